@@ -10,7 +10,7 @@ from bench.harness import filled, peers
 from bench.harness.measured import Measured, Round, rate_ratio, tell
 from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.env.disk import RealDisk
-from neumann.store import jobs
+from neumann.storage.store import helper_jobs
 
 _TABLES = 8
 _ROWS, _ROWS_QUICK = 800_000, 80_000
@@ -43,7 +43,7 @@ def _ours(directory: Path, inputs: list[str], rows: int) -> float:
         "drop_tombstones": True,
     }
     begin = time.process_time()
-    merged = jobs.merge(RealDisk(), params)["table"]
+    merged = helper_jobs.merge(RealDisk(), params)["table"]
     seconds = time.process_time() - begin
     assert merged.rows == rows
     (directory / f"{merged.name}.table").unlink()

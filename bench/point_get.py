@@ -15,7 +15,7 @@ from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.env.disk import RealDisk
 from neumann.format.command import row_key
 from neumann.format.manifest import Manifest
-from neumann.store.store import LsmTree
+from neumann.storage.store.store import LsmTree
 
 _ROWS, _ROWS_QUICK = 1_000_000, 100_000
 _HOT_ROWS = 10_000

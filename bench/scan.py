@@ -11,8 +11,8 @@ from bench.harness import collector, filled, peers
 from bench.harness.measured import Measured, Round, rate_ratio, tell
 from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.env.disk import RealDisk
-from neumann.store.store import LsmTree
-from neumann.store.view import View
+from neumann.storage.store.store import LsmTree
+from neumann.storage.store.view import View
 
 _ROWS, _ROWS_QUICK = 1_000_000, 100_000
 _CACHE_BYTES = 64 * 1024 * 1024

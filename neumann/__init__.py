@@ -21,20 +21,19 @@ if TYPE_CHECKING:
     from neumann.backup.expire import Expiry
     from neumann.backup.listing import BackupInfo, CopyInfo, Listing, TimelineInfo
     from neumann.backup.manage import DeletedBackup, Pin
+    from neumann.backup.restore.path import Window
     from neumann.backup.take import BackupResult
     from neumann.backup.verify import Verification
-    from neumann.changes.bounds import Bound
-    from neumann.changes.compare import RowChanges
     from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, Store
-    from neumann.client.jobs import Job
-    from neumann.client.models import TypedRow
-    from neumann.client.queue import Queue
-    from neumann.client.revert import RevertResult
-    from neumann.client.row_change import RowChange
+    from neumann.client.queues.job import Job
+    from neumann.client.queues.queue import Queue
+    from neumann.client.queues.worker import StopEvent
     from neumann.client.rows import Operation
-    from neumann.client.tables import Table
-    from neumann.client.transaction import Transaction, TransactionQueue, TransactionTable
-    from neumann.client.worker import StopEvent
+    from neumann.client.transactions.transaction import Transaction, TransactionQueue, TransactionTable
+    from neumann.client.typed.models import TypedRow
+    from neumann.client.typed.tables import Table
+    from neumann.client.undo.revert import RevertResult
+    from neumann.client.undo.row_change import RowChange
     from neumann.embedded.in_process import EmbeddedStore
     from neumann.embedded.shared import SharedStore
     from neumann.env.owner import PathLike
@@ -51,17 +50,18 @@ if TYPE_CHECKING:
         Verdict,
     )
     from neumann.format.tuple_keys import key, split_key
-    from neumann.past import PastState
+    from neumann.offline.changes.bounds import Bound
+    from neumann.offline.changes.compare import RowChanges
+    from neumann.offline.past import PastState
+    from neumann.offline.repository import Repository, RestoreResult
     from neumann.progress import Progress
-    from neumann.query.columns import SqlValue
-    from neumann.query.statement import Params, QueryResult
-    from neumann.repository import Repository, RestoreResult
-    from neumann.restore.path import Window
+    from neumann.storage.query.columns import SqlValue
+    from neumann.storage.query.statement import Params, QueryResult
+    from neumann.storage.wal.segment_file import RestorePoint
     from neumann.sync.queue import SyncQueue
     from neumann.sync.tables import SyncTable
     from neumann.sync.transaction import SyncTransaction, SyncTransactionTable
     from neumann.sync.watch import SyncWatch
-    from neumann.wal.segment_file import RestorePoint
 
 __version__ = "0.5.0"
 
@@ -85,18 +85,18 @@ _EXPORTS = {
     "backup.manage": "DeletedBackup Pin",
     "backup.take": "BackupResult",
     "backup.verify": "Verification",
-    "changes.bounds": "Bound",
-    "changes.compare": "RowChanges",
+    "offline.changes.bounds": "Bound",
+    "offline.changes.compare": "RowChanges",
     "client": "Change Check Client Delete Extend Held Put Row Store",
-    "client.jobs": "Job",
-    "client.queue": "Queue",
-    "client.models": "TypedRow",
-    "client.revert": "RevertResult",
-    "client.row_change": "RowChange",
+    "client.queues.job": "Job",
+    "client.queues.queue": "Queue",
+    "client.typed.models": "TypedRow",
+    "client.undo.revert": "RevertResult",
+    "client.undo.row_change": "RowChange",
     "client.rows": "Operation",
-    "client.tables": "Table",
-    "client.transaction": "Transaction TransactionQueue TransactionTable",
-    "client.worker": "StopEvent",
+    "client.typed.tables": "Table",
+    "client.transactions.transaction": "Transaction TransactionQueue TransactionTable",
+    "client.queues.worker": "StopEvent",
     "embedded.in_process": "EmbeddedStore",
     "embedded.shared": "SharedStore",
     "env.owner": "PathLike",
@@ -106,17 +106,17 @@ _EXPORTS = {
         "CopyStatus MemberStatus Problem ProtectionStatus RestorableWindow Status StepResult Verdict"
     ),
     "format.tuple_keys": "key split_key",
-    "past": "PastState",
+    "offline.past": "PastState",
     "progress": "Progress",
-    "query.columns": "SqlValue",
-    "query.statement": "Params QueryResult",
-    "repository": "Repository RestoreResult",
-    "restore.path": "Window",
+    "storage.query.columns": "SqlValue",
+    "storage.query.statement": "Params QueryResult",
+    "offline.repository": "Repository RestoreResult",
+    "backup.restore.path": "Window",
     "sync.queue": "SyncQueue",
     "sync.tables": "SyncTable",
     "sync.transaction": "SyncTransaction SyncTransactionTable",
     "sync.watch": "SyncWatch",
-    "wal.segment_file": "RestorePoint",
+    "storage.wal.segment_file": "RestorePoint",
 }
 """Module -> its public names. It is loaded at first use: a tool that needs no node or no client starts in
 half the time."""

@@ -17,8 +17,8 @@ def real_env(tls: Tls | None = None) -> Env:
     """The Env of a node; call it on the running event loop. `tls`: how to dial other nodes."""
     from neumann.env.child import is_frozen
     from neumann.env.command import run_command
+    from neumann.env.helper_jobs import RealJobs, ThreadJobs
     from neumann.env.io_thread import RealIoThread
-    from neumann.env.jobs import RealJobs, ThreadJobs
     from neumann.env.net import RealNet
 
     disk = RealDisk()

@@ -25,7 +25,7 @@ from neumann.cli.commands import COMMANDS, example_of, group
 from neumann.cli.server import parser
 from neumann.config import Config
 from neumann.errors import NeumannError, all_error_classes
-from neumann.node.inputs import Input
+from neumann.node.admin.inputs import Input
 from neumann.server import kv, query
 from neumann.server.access import ANYBODY
 from neumann.server.admin import HANDLERS

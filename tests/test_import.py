@@ -82,8 +82,8 @@ def test_a_type_checker_sees_the_same_names_as_a_program() -> None:
 @pytest.mark.parametrize(
     ("command", "unneeded"),
     [
-        ("push", {"asyncio", "http", "ssl", "neumann.node", "neumann.raft", "neumann.store"}),
-        ("rows.data", {"asyncio", "neumann.node", "neumann.wal", "neumann.store"}),
+        ("push", {"asyncio", "http", "ssl", "neumann.node", "neumann.raft", "neumann.storage.store"}),
+        ("rows.data", {"asyncio", "neumann.node", "neumann.storage.wal", "neumann.storage.store"}),
     ],
 )
 def test_a_short_command_loads_only_what_it_needs(command: str, unneeded: set[str]) -> None:

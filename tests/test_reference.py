@@ -15,7 +15,7 @@ from neumann.cli.commands import group
 from neumann.cli.server import parser
 from neumann.config import Config
 from neumann.errors import all_error_classes
-from neumann.node.admin import OPERATIONS
+from neumann.node.admin.operations import OPERATIONS
 from neumann.server import admin
 from neumann.server.metrics import METRICS
 from neumann.server.routes import routes_of

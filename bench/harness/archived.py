@@ -14,7 +14,7 @@ from neumann.format.frame import Frame, Kind
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.special import Marker
-from neumann.wal import Log, LogFiles
+from neumann.storage.wal import Log, LogFiles
 
 _CLUSTER_ID = b"c" * 16
 _TIMELINE = Timeline(1, 7)

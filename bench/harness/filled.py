@@ -13,6 +13,7 @@ from pathlib import Path
 
 from bench.harness import peers
 from bench.harness.measured import progress
+from neumann.backup.restore.adopt import empty_base, write_member
 from neumann.env.clock import RealEntropy
 from neumann.env.disk import RealDisk
 from neumann.format import command
@@ -20,12 +21,11 @@ from neumann.format.ids import ID_BYTES, LogPoint
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.format.table import Version
-from neumann.restore.adopt import empty_base, write_member
-from neumann.store import jobs
-from neumann.store.compaction import choose, drops_tombstones, install
-from neumann.store.manifests import load_newest, write_manifest
-from neumann.store.memtable import sorted_runs
-from neumann.store.table_writer import write_runs
+from neumann.storage.store import helper_jobs
+from neumann.storage.store.compaction import choose, drops_tombstones, install
+from neumann.storage.store.manifests import load_newest, write_manifest
+from neumann.storage.store.memtable import sorted_runs
+from neumann.storage.store.table_writer import write_runs
 
 TABLE = "rows"
 FLUSH_ROWS = 10_000
@@ -137,7 +137,7 @@ def _compacted(disk: RealDisk, directory: Path, manifest: Manifest) -> Manifest:
             "inputs": [digest.hex() for digest in compaction.inputs],
             "drop_tombstones": drops_tombstones(manifest),
         }
-        merged = jobs.merge(disk, params)["table"]
+        merged = helper_jobs.merge(disk, params)["table"]
         for digest in compaction.inputs:
             (directory / f"{digest.hex()}.table").unlink()
         manifest = manifest._replace(tables=install(manifest.tables, compaction, merged), compaction=None)

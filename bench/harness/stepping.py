@@ -17,11 +17,11 @@ from typing import Any
 
 STEPS = (
     ("neumann.server.rpc", "_Connection.data_received", "begin"),
-    ("neumann.replica.peers", "Peers._send_append", "begin"),
-    ("neumann.replica.peers", "Peers.on_message", "begin"),
-    ("neumann.wal.writer", "WriteBatch.run", "begin"),
-    ("neumann.wal.writer", "WriteBatch.run", "end"),
-    ("neumann.replica.peers", "Peers.on_reply", "begin"),
+    ("neumann.node.replica.peers", "Peers._send_append", "begin"),
+    ("neumann.node.replica.peers", "Peers.on_message", "begin"),
+    ("neumann.storage.wal.writer", "WriteBatch.run", "begin"),
+    ("neumann.storage.wal.writer", "WriteBatch.run", "end"),
+    ("neumann.node.replica.peers", "Peers.on_reply", "begin"),
     ("neumann.server.rpc", "_Connection.wrote", "begin"),
 )
 READ, SENT, ARRIVED, DISK_BEGAN, SYNCED, ACKNOWLEDGED, ANSWERED = range(len(STEPS))

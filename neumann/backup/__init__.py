@@ -1,4 +1,18 @@
-"""Backup repositories: taking, listing, verifying, copying and expiring backups, and restore drills.
+"""Backup and restore. The commands and the leader's automatic backups (node/protection/) share this code.
 
-`repository.py` states the layout. The commands and the leader's jobs (protection/) share this code.
+take.py       takes a backup; remote.py reaches the cluster, and admission.py checks the repository first
+upload.py     copies a snapshot into a repository; tables.py copies one table file
+verify.py     every check of a repository; integrity.py defines its problems
+drill.py      restore tests; textfile.py writes their metrics
+listing.py    what a repository contains, and what can be restored from it
+manage.py     pins, unpins and deletes one backup
+expire.py     deletes what the retention policy does not keep
+copy.py       copies a repository to a second site; copy_selection.py chooses the files
+planning.py   plans a restore from a repository
+standing.py   what a restore of `latest` would do with a given timeline
+
+retention/  the retention policy
+files/      the layout of a repository, and its records
+restore/    plans and executes a restore
+archive/    writes and reads the archived log
 """

@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any, Protocol
 
-from neumann.archive import backups_only, claim, ownership
-from neumann.archive.catalog import Catalog
-from neumann.archive.contradiction import contradiction
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
-from neumann.backup.extent import had_log
-from neumann.backup.header_cache import open_log
-from neumann.backup.repository import RepositoryFiles
+from neumann.backup.archive import backups_only, claim, ownership
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.contradiction import contradiction
+from neumann.backup.files.extent import had_log
+from neumann.backup.files.header_cache import open_log
+from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.upload import check_owner
 from neumann.errors import NeumannError, WrongHistory, WrongKey
 from neumann.format import history as history_format

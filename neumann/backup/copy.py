@@ -17,14 +17,12 @@ from functools import partial
 from typing import NamedTuple
 
 import neumann.upgrade_guard_0_5  # noqa: F401
-from neumann.archive import claim
-from neumann.archive.backups_only import start as start_backups_only
-from neumann.archive.catalog import Catalog
-from neumann.archive.ownership import require_own
-from neumann.archive.push import push
-from neumann.backup import inventory, upload
-from neumann.backup.check_records import READ, Check, read_checks, verified, write_check
-from neumann.backup.copy_records import CopyRun, record_copy
+from neumann.backup import upload
+from neumann.backup.archive import claim
+from neumann.backup.archive.backups_only import start as start_backups_only
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.ownership import require_own
+from neumann.backup.archive.push import push
 from neumann.backup.copy_selection import (
     Selection,
     Site,
@@ -33,12 +31,15 @@ from neumann.backup.copy_selection import (
     select_all,
     select_backups,
 )
-from neumann.backup.expired import track_expired
-from neumann.backup.extent import missing_log, note_log
+from neumann.backup.files.check_records import READ, Check, read_checks, verified, write_check
+from neumann.backup.files.copy_records import CopyRun, record_copy
+from neumann.backup.files.expired import track_expired
+from neumann.backup.files.extent import missing_log, note_log
+from neumann.backup.files.losses import read_losses
+from neumann.backup.files.repository import BACKUP, CLUSTER, LOG, PIN, Backup, RepositoryFiles
 from neumann.backup.integrity import missing_backup
-from neumann.backup.losses import read_losses
 from neumann.backup.manage import write_pin
-from neumann.backup.repository import BACKUP, CLUSTER, LOG, PIN, Backup, RepositoryFiles
+from neumann.backup.retention import inventory
 from neumann.backup.verify import Scope, verify
 from neumann.env.files import read_file, size_of
 from neumann.env.interfaces import ReadableFile
@@ -59,9 +60,9 @@ from neumann.format.manifest import layout_digest
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.progress import Progress
 from neumann.remedy import admin_command
-from neumann.snapshot.publish import table_path
-from neumann.store.table_reader import Table
-from neumann.wal.segment_file import End, intact_frames, scan_part
+from neumann.storage.snapshot.publish import table_path
+from neumann.storage.store.table_reader import Table
+from neumann.storage.wal.segment_file import End, intact_frames, scan_part
 
 _Work = dict[str, Callable[[], int | None]]
 """Transfers by backup id or file name. Each returns the bytes that it moved, or None for nothing to do."""

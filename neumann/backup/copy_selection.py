@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from neumann.archive import backups_only, timelines
-from neumann.archive.catalog import Catalog
-from neumann.backup import inventory, policy
-from neumann.backup.expired import Expired
-from neumann.backup.header_cache import open_log, with_histories
-from neumann.backup.repository import Backup, RepositoryFiles
+from neumann.backup.archive import backups_only, timelines
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.files.expired import Expired
+from neumann.backup.files.header_cache import open_log, with_histories
+from neumann.backup.files.repository import Backup, RepositoryFiles
+from neumann.backup.restore.path import latest_history
+from neumann.backup.retention import inventory, policy
 from neumann.errors import RefusedByState
 from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.remedy import admin_command
-from neumann.restore.path import latest_history
 
 
 class Site(NamedTuple):

@@ -5,17 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import neumann.upgrade_guard_0_5  # noqa: F401
-from neumann.archive.targets import LATEST, Target, TargetKind
+from neumann.backup.archive.targets import LATEST, Target, TargetKind
+from neumann.backup.files.repository import Backup, RepositoryFiles
 from neumann.backup.integrity import compare_rows
-from neumann.backup.repository import Backup, RepositoryFiles
-from neumann.backup.restoring import backup_target, planned_in_scratch
+from neumann.backup.planning import backup_target, planned_in_scratch
+from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.path import Survey
+from neumann.backup.restore.replay import ContentSummary
 from neumann.env.interfaces import Env
 from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, Corrupt, NotFound
 from neumann.format.restored import Restored
 from neumann.format.times import NS_PER_S
-from neumann.restore.execute import execute_plan
-from neumann.restore.path import Survey
-from neumann.restore.replay import ContentSummary
 
 
 @dataclass(frozen=True, slots=True)

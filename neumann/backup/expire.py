@@ -17,20 +17,20 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import neumann.upgrade_guard_0_5  # noqa: F401
-from neumann.backup import inventory, policy
-from neumann.backup.check_records import remove_checks
-from neumann.backup.expired import note_expired
-from neumann.backup.extent import forget_log
-from neumann.backup.header_cache import open_log, remember_log
-from neumann.backup.inventory import Inventory
-from neumann.backup.inventory_cache import InventoryCache
-from neumann.backup.policy import DAY_NS, Contents, Keep, RetentionPlan
-from neumann.backup.repository import BEGUN, LOG, MARKED, PIN, RepositoryFiles
+from neumann.backup.files.check_records import remove_checks
+from neumann.backup.files.expired import note_expired
+from neumann.backup.files.extent import forget_log
+from neumann.backup.files.header_cache import open_log, remember_log
+from neumann.backup.files.repository import BEGUN, LOG, MARKED, PIN, RepositoryFiles
+from neumann.backup.retention import inventory, policy
+from neumann.backup.retention.inventory import Inventory
+from neumann.backup.retention.inventory_cache import InventoryCache
+from neumann.backup.retention.policy import DAY_NS, Contents, Keep, RetentionPlan
 from neumann.errors import ColdObject, Corrupt, Unavailable
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
 from neumann.progress import Progress
-from neumann.store.table_reader import Table
+from neumann.storage.store.table_reader import Table
 
 WAIT_NS = 3600 * NS_PER_S
 _BATCH = 1000

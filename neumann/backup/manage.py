@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import NamedTuple
 
 import neumann.upgrade_guard_0_5  # noqa: F401
-from neumann.archive.catalog import Catalog
-from neumann.backup import inventory, policy
-from neumann.backup.check_records import remove_checks
+from neumann.backup.archive.catalog import Catalog
 from neumann.backup.expire import mark
-from neumann.backup.header_cache import open_log
-from neumann.backup.inventory import FOREVER_NS, Inventory
-from neumann.backup.repository import PIN, Backup, RepositoryFiles
+from neumann.backup.files.check_records import remove_checks
+from neumann.backup.files.header_cache import open_log
+from neumann.backup.files.repository import PIN, Backup, RepositoryFiles
+from neumann.backup.restore.path import Snapshot, Window, empty_snapshots, windows
+from neumann.backup.retention import inventory, policy
+from neumann.backup.retention.inventory import FOREVER_NS, Inventory
 from neumann.errors import NotFound, RefusedByState
 from neumann.format.times import time_text
 from neumann.remedy import admin_command
-from neumann.restore.path import Snapshot, Window, empty_snapshots, windows
 
 
 class Pin(NamedTuple):

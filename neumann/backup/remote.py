@@ -10,10 +10,10 @@ from neumann.env.clock import RealClock, sleep
 from neumann.errors import BadInput, Forbidden, NotFound
 from neumann.format.ids import LogPoint
 from neumann.format.times import NS_PER_S
-from neumann.snapshot.transfer import CHUNK_BYTES_MAX
+from neumann.storage.snapshot.transfer import CHUNK_BYTES_MAX
 
 Operation = Callable[[str, Mapping[str, object]], Mapping[str, Any]]
-"""Runs the operation of node/admin.py with this name and these inputs, and blocks until it has a result."""
+"""Runs the admin operation with this name and these inputs, and blocks until it has a result."""
 
 _POLL_S_MIN, _POLL_S_MAX, _POLL_GROWTH = 0.02, 0.5, 1.1
 _PAUSE_FACTOR, _PAUSE_S_MAX = 4, 1.0

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from neumann.archive import timelines
-from neumann.archive.catalog import Catalog
-from neumann.backup import retire
-from neumann.backup.header_cache import with_histories
-from neumann.backup.repository import RepositoryFiles
+from neumann.backup.archive import timelines
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.files import retire
+from neumann.backup.files.header_cache import with_histories
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restore.path import latest_history
 from neumann.errors import ArchiveGap, Corrupt, WrongHistory
 from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.status import Problem
-from neumann.restore.path import latest_history
 
 
 class Standing(NamedTuple):

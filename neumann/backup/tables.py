@@ -11,11 +11,11 @@ from collections.abc import Callable
 
 from neumann.backends.base import Upload
 from neumann.backends.remote import ReadAhead
-from neumann.backup.repository import RepositoryFiles
+from neumann.backup.files.repository import RepositoryFiles
 from neumann.env.interfaces import Openable, ReadableFile
 from neumann.errors import NeumannError
 from neumann.format.manifest import TableRef
-from neumann.store.table_reader import Table
+from neumann.storage.store.table_reader import Table
 
 PART_BYTES = 16 * 1024 * 1024
 Moved = Callable[[int], None]

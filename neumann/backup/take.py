@@ -12,9 +12,9 @@ from typing import NamedTuple, Protocol
 
 import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.backup import admission, upload
-from neumann.backup.extent import note_log
-from neumann.backup.header_cache import open_log
-from neumann.backup.repository import BACKUP, CLUSTER, RepositoryFiles
+from neumann.backup.files.extent import note_log
+from neumann.backup.files.header_cache import open_log
+from neumann.backup.files.repository import BACKUP, CLUSTER, RepositoryFiles
 from neumann.config import Config, hide
 from neumann.env.files import read_file
 from neumann.env.interfaces import Clock, Openable

@@ -12,8 +12,8 @@ import posixpath
 from bisect import bisect_right
 from typing import NamedTuple
 
-from neumann.archive.ownership import require_own
-from neumann.backup.repository import BEGUN, RepositoryFiles
+from neumann.backup.archive.ownership import require_own
+from neumann.backup.files.repository import BEGUN, RepositoryFiles
 from neumann.backup.tables import copy_table
 from neumann.env.interfaces import Files, Openable
 from neumann.errors import ColdObject, Corrupt, WrongHistory
@@ -22,8 +22,8 @@ from neumann.format import names
 from neumann.format.manifest import Manifest, TableRef, layout_digest
 from neumann.format.times import time_text
 from neumann.progress import Progress
-from neumann.snapshot.publish import list_published
-from neumann.store.table_reader import Table
+from neumann.storage.snapshot.publish import list_published
+from neumann.storage.store.table_reader import Table
 
 _DAY_NS = 86_400 * 1_000_000_000
 _NEIGHBORS = 8

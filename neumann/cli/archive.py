@@ -13,14 +13,17 @@ from typing import Any
 
 import click
 
-from neumann.archive import search as search_engine
-from neumann.archive.catalog import Catalog
-from neumann.archive.log_check import exit_code_of
-from neumann.archive.ownership import require_own
-from neumann.archive.read_back import read_back
-from neumann.archive.search import Query, search
-from neumann.archive.targets import parse_time
-from neumann.backup.header_cache import known_files
+from neumann.backup.archive import search as search_engine
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_check import exit_code_of
+from neumann.backup.archive.ownership import require_own
+from neumann.backup.archive.read_back import read_back
+from neumann.backup.archive.search import Query, search
+from neumann.backup.archive.targets import parse_time
+from neumann.backup.files.header_cache import known_files
+from neumann.backup.restore.coverage import Archived, recoverable
+from neumann.backup.restore.path import Survey
+from neumann.backup.restore.summary import survey_json, window_json
 from neumann.backup.verify import LOG, Scope, Verification
 from neumann.cli import output
 from neumann.cli.backups.verify import check, finish
@@ -41,9 +44,6 @@ from neumann.errors import NeumannError, NotFound
 from neumann.format import names
 from neumann.format.times import time_text
 from neumann.remedy import admin_command
-from neumann.restore.coverage import Archived, recoverable
-from neumann.restore.path import Survey
-from neumann.restore.summary import survey_json, window_json
 
 # --- reading an archive --------------------------------------------------------------------------
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import click
 
+from neumann.backup.restore import swap
+from neumann.backup.restore.init_cluster import left_by
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import NodeOptions, changing, find_node
@@ -13,8 +15,6 @@ from neumann.env.disk import RealDisk
 from neumann.env.owner import give_to_owner
 from neumann.format.names import Paths
 from neumann.format.times import time_text
-from neumann.restore import swap
-from neumann.restore.init_cluster import left_by
 
 _data_dir = click.option("--data-dir", metavar="DIR", help="Data directory. Default: the configured one.")
 _yes = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

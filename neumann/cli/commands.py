@@ -99,9 +99,9 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "key-change": ("neumann.cli.backups.keys", "$0 new.key --encryption-key-file old.key"),
     },
     "Recovery": {
-        "restore": ("neumann.cli.replay", '$0 --repo /mnt/backup --until "10 minutes ago" --dry-run'),
-        "wal-replay": ("neumann.cli.replay", "$0 --repo /mnt/backup --until 2024-01-15T10:30:00Z --dry-run"),
-        "backup-restore": ("neumann.cli.replay", "$0 --repo /mnt/backup --until-name before-upgrade --yes"),
+        "restore": ("neumann.cli.restore", '$0 --repo /mnt/backup --until "10 minutes ago" --dry-run'),
+        "wal-replay": ("neumann.cli.restore", "$0 --repo /mnt/backup --until 2024-01-15T10:30:00Z --dry-run"),
+        "backup-restore": ("neumann.cli.restore", "$0 --repo /mnt/backup --until-name before-upgrade --yes"),
         "init-cluster": ("neumann.cli.recovery", "$0 --bootstrap --yes"),
         "rejoin": ("neumann.cli.recovery", "$0 --data-dir /var/lib/neumann --yes"),
         "aside-list": ("neumann.cli.aside", "$0"),

@@ -14,18 +14,18 @@ from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
 from neumann.cli.connecting import connect, connect_option
 from neumann.cli.rows.node_rows import NodeRows
-from neumann.client.backlog import node_cannot_count
-from neumann.client.jobs import queue_name
+from neumann.client.queues.backlog import node_cannot_count
+from neumann.client.queues.job import queue_name
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, ConditionFailed, Unavailable
+from neumann.format.job_rows import FAILED
 from neumann.format.job_states import STATES
-from neumann.format.jobs import FAILED
 from neumann.format.tuple_keys import key, split_key
+from neumann.offline.tools.export_sources import Row, ViewSource
+from neumann.offline.tools.stopped_store import StoppedStore, read_stopped
 from neumann.remedy import admin_command
-from neumann.store.job_counts import count_jobs, counts_to_json
+from neumann.storage.store.job_counts import count_jobs, counts_to_json
 from neumann.sync.queue import SyncQueue
-from neumann.tools.export_sources import Row, ViewSource
-from neumann.tools.stopped_store import StoppedStore, read_stopped
 
 
 @subcommand("jobs")

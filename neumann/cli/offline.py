@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import time
 
-from neumann.backup.restoring import planned_in_scratch
+from neumann.backup.planning import planned_in_scratch
 from neumann.cli import output, settings
 from neumann.cli.call import Call
 from neumann.cli.options import (
@@ -21,9 +21,9 @@ from neumann.cli.options import (
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput
 from neumann.format.times import time_text
-from neumann.past import PastState, check_same_cluster, open_newest, open_planned, open_snapshot
+from neumann.offline.past import PastState, check_same_cluster, open_newest, open_planned, open_snapshot
+from neumann.offline.tools.stopped_store import StoppedStore, read_stopped
 from neumann.runtime import file_env
-from neumann.tools.stopped_store import StoppedStore, read_stopped
 
 
 def open_state(

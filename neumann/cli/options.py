@@ -28,10 +28,10 @@ from neumann.errors import BadInput, ConfigError, Corrupt, NeumannError, Unavail
 from neumann.format.names import Paths
 
 if TYPE_CHECKING:
-    from neumann.archive.sources import Source
-    from neumann.archive.targets import Target
-    from neumann.backup.repository import RepositoryFiles
-    from neumann.restore.coverage import ClusterView
+    from neumann.backup.archive.sources import Source
+    from neumann.backup.archive.targets import Target
+    from neumann.backup.files.repository import RepositoryFiles
+    from neumann.backup.restore.coverage import ClusterView
 
 _QUERY_TIMEOUT_S = 3.0
 _ARCHIVE_OPTIONS = (
@@ -144,7 +144,7 @@ class TargetOptions(NamedTuple):
 
     def parse(self, backup: str | None = None) -> Target:
         """BadInput unless there is exactly one target."""
-        from neumann.archive.targets import parse_target
+        from neumann.backup.archive.targets import parse_target
 
         named = self.until, self.until_index, self.until_name
         return parse_target(*named, self.exclusive, backup=backup, now_ns=time.time_ns())
@@ -163,7 +163,7 @@ def configured_repo(call: Call, archive: ArchiveOptions) -> str:
 
 def find_source(call: Call, files: Backends, archive: ArchiveOptions) -> Source:
     """The directories of an archive. BadInput or NotFound if they are none."""
-    from neumann.archive.sources import source
+    from neumann.backup.archive.sources import source
 
     repo, wal_dir, snapshot_dir = configured_repo(call, archive), archive.wal_dir, archive.snapshot_dir
     if repo:
@@ -182,7 +182,7 @@ def open_repository(
     call: Call, repo: str | None, *, create: bool = False, profile: str = ""
 ) -> Iterator[RepositoryFiles]:
     """The repository of backups in --repo, or the configured one, while the `with` block runs."""
-    from neumann.backup import access
+    from neumann.backup.files import access
     from neumann.runtime import file_env
 
     name = resolve_location(repo) or configured_repo(call, ArchiveOptions())
@@ -210,7 +210,7 @@ def open_archive(call: Call, repo: str) -> Iterator[tuple[Backends, RepositoryFi
 
 def query_cluster(call: Call) -> ClusterView:
     """What the configured node knows about its archive: from its status, or else from its data directory."""
-    from neumann.restore.coverage import NO_CLUSTER, ClusterView, archived_in, archived_on_disk
+    from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, archived_in, archived_on_disk
 
     if call.admin is None and call.config is None and call.node_dir is None:
         return NO_CLUSTER
@@ -300,6 +300,6 @@ def _member_in(root: str) -> bytes:
 
 
 def _node_id_in(root: str) -> str:
-    from neumann.restore.adopt import stored_node_id
+    from neumann.backup.restore.adopt import stored_node_id
 
     return stored_node_id(RealDisk(), root)

@@ -9,9 +9,9 @@ import contextlib
 
 import click
 
-from neumann.archive.push import push_to
 from neumann.backends.location import resolve
 from neumann.backends.router import Backends
+from neumann.backup.archive.push import push_to
 from neumann.cli import settings
 from neumann.cli.call import Call, key_option, subcommand
 from neumann.env.disk import RealDisk

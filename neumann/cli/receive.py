@@ -8,9 +8,9 @@ import signal
 
 import click
 
-from neumann.archive.receive import Closer, ReceiverLag, receive
 from neumann.backends.base import Backend
 from neumann.backup.admission import refuse_clear_text
+from neumann.backup.archive.receive import Closer, ReceiverLag, receive
 from neumann.cli import output
 from neumann.cli.call import Call, key_option, subcommand
 from neumann.cli.options import open_backends, resolve_location

@@ -11,6 +11,8 @@ from typing import Any
 
 import click
 
+from neumann.backup.restore import init_cluster as engine
+from neumann.backup.restore import swap
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import NodeOptions, changing, find_node, if_log_end_option, node_options
@@ -21,11 +23,9 @@ from neumann.env.owner import give_to_owner
 from neumann.env.tls import tls_of
 from neumann.errors import BadInput, Corrupt, InUse
 from neumann.format.names import Paths
-from neumann.node.formation import remedy_elsewhere
-from neumann.node.quorum_loss import steps_after_bootstrap
-from neumann.node.rejoin import request_consent_offline
-from neumann.restore import init_cluster as engine
-from neumann.restore import swap
+from neumann.node.discovery.formation import remedy_elsewhere
+from neumann.node.discovery.quorum_loss import steps_after_bootstrap
+from neumann.node.lifecycle.rejoin import request_consent_offline
 from neumann.runtime import real_env
 
 

@@ -23,7 +23,7 @@ from neumann.config import Config, LogConfig, unknown_names
 from neumann.env import daemon
 from neumann.errors import BadInput, NeumannError, StorageFailed
 from neumann.format.times import time_text
-from neumann.node.explain import explain_start
+from neumann.node.lifecycle.explain import explain_start
 from neumann.server.running import running
 
 log = logging.getLogger("neumann")

@@ -113,9 +113,9 @@ def _check_repo(call: Call, report: Status) -> None:
 
 
 def _read_repo(call: Call, report: Status) -> dict[str, Any]:
+    from neumann.backup.restore.coverage import archived_in, recoverable
+    from neumann.backup.restore.summary import window_json
     from neumann.cli.options import ArchiveOptions, find_source, open_backends
-    from neumann.restore.coverage import archived_in, recoverable
-    from neumann.restore.summary import window_json
 
     try:
         with open_backends() as files:

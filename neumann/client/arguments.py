@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from neumann.errors import BadInput
 from neumann.format import command
-from neumann.query.statement import Params
+from neumann.storage.query.statement import Params
 
 T = TypeVar("T")
 

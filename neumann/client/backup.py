@@ -8,8 +8,8 @@ from typing import Any
 
 import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.backends.location import resolve
-from neumann.backup.access import opened
 from neumann.backup.admission import refuse_clear_text
+from neumann.backup.files.access import opened
 from neumann.backup.remote import RemoteCluster
 from neumann.backup.take import BackupResult, take_backup
 from neumann.env.owner import PathLike, absolute_path, path_text

@@ -6,26 +6,29 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from neumann.client import arguments, find, leading, locks, protection, reads, transaction, watch, writes
+from neumann.client import arguments, find, protection, reads, watch, writes
 from neumann.client.arguments import text
-from neumann.client.held import Held
-from neumann.client.jobs import V
 from neumann.client.lifetime import keeping
-from neumann.client.models import M
-from neumann.client.queue import Queue
+from neumann.client.locks import leading
+from neumann.client.locks.held import Held
+from neumann.client.locks.lock import hold
+from neumann.client.queues.job import V
+from neumann.client.queues.queue import Queue
 from neumann.client.rows import Operation, Put, Row, condition, row_of
-from neumann.client.tables import Table
-from neumann.client.transaction import Transaction
+from neumann.client.transactions import transaction
+from neumann.client.transactions.transaction import Transaction
 from neumann.client.transport import Transport
+from neumann.client.typed.models import M
+from neumann.client.typed.tables import Table
 from neumann.client.watch import Change
 from neumann.format import command
 from neumann.format.status import Status
-from neumann.query.statement import Params, QueryResult
+from neumann.storage.query.statement import Params, QueryResult
 
 if TYPE_CHECKING:
     from neumann.backup.take import BackupResult
-    from neumann.client.revert import RevertResult
-    from neumann.client.row_change import RowChange
+    from neumann.client.undo.revert import RevertResult
+    from neumann.client.undo.row_change import RowChange
     from neumann.env.owner import PathLike
     from neumann.progress import Progress
 
@@ -517,7 +520,7 @@ class Store:
             result = await db.revert(changes)
             ```
         """
-        from neumann.client.revert import revert_in_thread  # A store that reverts nothing starts faster.
+        from neumann.client.undo.revert import revert_in_thread  # A store that reverts nothing starts faster.
 
         return await revert_in_thread(self.transport, changes, skip_conflicts, progress)
 
@@ -624,7 +627,7 @@ class Store:
                 await db.batch([held.check, Put("reports", "today", report)])
             ```
         """
-        return locks.hold(self.transport, name, ttl, wait_s)
+        return hold(self.transport, name, ttl, wait_s)
 
     async def lead(self, name: str, function: Callable[[Held], Awaitable[T]], *, ttl: float = 10.0) -> T:
         """Wait for a lock, and run `function(held)` with it. Call this in every instance.

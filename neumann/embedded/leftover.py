@@ -14,13 +14,21 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from neumann.archive import claim
-from neumann.archive.catalog import Catalog
-from neumann.archive.search import Query, client_writes, search
-from neumann.archive.targets import Target, TargetKind
-from neumann.archive.timelines import competitors, fork_indexes, has_client_writes, has_writes, lineage_of
-from neumann.backup.access import backends_of, open_repository
-from neumann.backup.header_cache import open_log, with_histories
+from neumann.backup.archive import claim
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.search import Query, client_writes, search
+from neumann.backup.archive.targets import Target, TargetKind
+from neumann.backup.archive.timelines import (
+    competitors,
+    fork_indexes,
+    has_client_writes,
+    has_writes,
+    lineage_of,
+)
+from neumann.backup.files.access import backends_of, open_repository
+from neumann.backup.files.header_cache import open_log, with_histories
+from neumann.backup.restore import swap
+from neumann.backup.restore.adopt import read_identity
 from neumann.config import Config
 from neumann.embedded import closing, protection_note
 from neumann.env.interfaces import Disk, Env
@@ -29,14 +37,12 @@ from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
-from neumann.node.restoring import check_repository
-from neumann.node.startup import Action, Decision, look
-from neumann.protection import seen_rivals
+from neumann.node.discovery.decision import Action, Decision, look
+from neumann.node.lifecycle.restoring import check_repository
+from neumann.node.protection import seen_rivals
 from neumann.remedy import admin_command, diff_commands, repository_options
-from neumann.restore import swap
-from neumann.restore.adopt import read_identity
-from neumann.store.manifests import load_newest
-from neumann.wal.segment_file import configurations_of
+from neumann.storage.store.manifests import load_newest
+from neumann.storage.wal.segment_file import configurations_of
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Protocol, TypeVar
 
-from neumann.archive.targets import LATEST
-from neumann.backup.access import opened_in
+from neumann.backup.archive.targets import LATEST
+from neumann.backup.files.access import opened_in
 from neumann.config import Config, NodeConfig
 from neumann.embedded import leftover, protection_note
 from neumann.embedded.closing import require_last_upload
@@ -142,9 +142,9 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
 
 def _restore_latest(env: Env, config: Config) -> None:
     # Most starts restore nothing, and these modules take long to load.
-    from neumann.backup.restoring import planned
-    from neumann.restore.execute import execute_plan
-    from neumann.restore.plan import Request
+    from neumann.backup.planning import planned
+    from neumann.backup.restore.execute import execute_plan
+    from neumann.backup.restore.plan import Request
 
     root = config.node.data_dir
     # The snapshots of an outdated directory would add its own timeline to the candidates for `latest`.

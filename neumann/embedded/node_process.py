@@ -40,7 +40,7 @@ from neumann.env.shared_page import SharedPage
 from neumann.errors import InUse, NeumannError, StorageFailed
 from neumann.format.change_page import ChangePage
 from neumann.format.rpc import error_to_wire
-from neumann.node import readiness
+from neumann.node.lifecycle import readiness
 from neumann.node.node import Node
 from neumann.runtime import file_env
 from neumann.server.running import Running, running

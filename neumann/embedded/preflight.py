@@ -15,6 +15,7 @@ from typing import Any
 
 import msgpack
 
+from neumann.backup.restore.adopt import read_identity
 from neumann.config import Config, split_address
 from neumann.embedded import leftover
 from neumann.embedded.control_messages import (
@@ -28,8 +29,7 @@ from neumann.env.io_thread import RealIoThread
 from neumann.errors import ConfigError, Corrupt, InUse, NeumannError, Unavailable
 from neumann.format import rpc
 from neumann.format.names import Paths
-from neumann.node.startup import look
-from neumann.restore.adopt import read_identity
+from neumann.node.discovery.decision import look
 from neumann.runtime import file_env
 from neumann.server import access
 from neumann.server.listener import check_bindable

@@ -1,7 +1,7 @@
 """Helper processes for a command that has no event loop and can use several cores: a large restore.
 
-env/worker.py is the other end, as for the jobs of a node (env/jobs.py). A process starts with its first job.
-It dies with the command, so it writes nothing once the command's lock is gone.
+env/worker.py is the other end, as for the jobs of a node (env/helper_jobs.py). A process starts with its
+first job. It dies with the command, so it writes nothing once the command's lock is gone.
 """
 
 from __future__ import annotations

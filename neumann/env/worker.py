@@ -24,8 +24,8 @@ LENGTH_BYTES = 4
 PROGRAM = f"from {__name__} import main; main(int(sys.argv[1]))"
 """For `child.start_helper`."""
 _MOVED = {
-    "neumann.recovery.init_cluster:check_state": "neumann.restore.init_cluster:check_state",
-    "neumann.recovery.replay:count_content": "neumann.restore.replay:count_content",
+    "neumann.recovery.init_cluster:check_state": "neumann.backup.restore.init_cluster:check_state",
+    "neumann.recovery.replay:count_content": "neumann.backup.restore.replay:count_content",
 }
 """The jobs that a running 0.3.0 requests under another name, after an upgrade has replaced its files."""
 

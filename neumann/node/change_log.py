@@ -13,8 +13,8 @@ from logging import INFO, WARNING
 
 from neumann.format.status import Problem, ProtectionStatus
 from neumann.node import status
-from neumann.node.host import Host
-from neumann.replica.replica import Replica
+from neumann.node.lifecycle.host import Host
+from neumann.node.replica.replica import Replica
 
 log = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Sequence
 from typing import Protocol
 
 from neumann.errors import NeumannError, OutcomeUnknown
-from neumann.replica.replica import Replica
-from neumann.store.store import COLD
-from neumann.store.table_reader import PeekResult
+from neumann.node.replica.replica import Replica
+from neumann.storage.store.store import COLD
+from neumann.storage.store.table_reader import PeekResult
 
 _WRITES_PER_YIELD = 8
 """A lone write may complete without suspending. Every eighth one yields afterwards, so that a writer in a

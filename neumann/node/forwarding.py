@@ -14,10 +14,10 @@ from typing import Any
 
 from neumann.env.wait import wait_until
 from neumann.errors import BackPressure, DiskFull, NeumannError, NotLeader, OutcomeUnknown, Unavailable
-from neumann.node.host import Host
-from neumann.replica.ranges import RangedCommand
-from neumann.replica.replica import Replica
-from neumann.replica.responses import FutureSink, Sink
+from neumann.node.lifecycle.host import Host
+from neumann.node.replica.ranges import RangedCommand
+from neumann.node.replica.replica import Replica
+from neumann.node.replica.responses import FutureSink, Sink
 
 FORWARDED_WRITE = "leader.write"
 FORWARDED_WRITE_IF = "leader.write_if"

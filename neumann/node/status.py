@@ -10,19 +10,19 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from neumann.archive.archiver import Archiver
+from neumann.backup.archive.archiver import Archiver
 from neumann.config import hide
 from neumann.errors import DiskFull
 from neumann.format.ids import voters_wanted
 from neumann.format.manifest import Manifest
 from neumann.format.status import CopyStatus, Problem, ProtectionStatus, Status, assess, down
 from neumann.format.times import time_text
-from neumann.node import diagnosis
+from neumann.node.discovery import diagnosis
+from neumann.node.replica.metrics import Metrics
+from neumann.node.replica.proposer import BACKLOG_HOLDS_PROPOSALS
+from neumann.node.replica.replica import Replica
 from neumann.raft.quorum import majority
 from neumann.remedy import admin_command
-from neumann.replica.metrics import Metrics
-from neumann.replica.proposer import BACKLOG_HOLDS_PROPOSALS
-from neumann.replica.replica import Replica
 
 HELD = "this cluster was restored from another cluster's backup, and archiving has not been confirmed"
 HELD_REMEDY = f"give it a repository of its own, then run {admin_command('archive-check', '--begin')}"
@@ -209,7 +209,7 @@ def own_problems(replica: Replica) -> list[Problem]:
 
 def heard_lately(replica: Replica) -> set[str]:
     """This leader, and the members that have replied to it within three election timeouts. A member that has
-    given up its state (node/rejoin.py) does not count."""
+    given up its state (lifecycle/rejoin.py) does not count."""
     now = replica.env.clock.monotonic_ns()
     fresh_ns = _FRESH_TIMEOUTS * replica.config.raft.election_timeout_ms * 1_000_000
     heard = {n for n, state in replica.peers.states.items() if now - state.heard_ns <= fresh_ns}

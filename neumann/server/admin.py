@@ -15,11 +15,11 @@ import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.config import Config
 from neumann.errors import ConfigError, InUse, NeumannError, Unavailable
 from neumann.format.limits import KEY_BYTES_MAX
-from neumann.node import readiness
-from neumann.node.admin import within
-from neumann.node.inputs import Inputs, timeout
+from neumann.node.admin.inputs import Inputs, timeout
+from neumann.node.admin.operations import within
+from neumann.node.lifecycle import readiness
 from neumann.node.node import Node
-from neumann.replica.responses import End, end_all
+from neumann.node.replica.responses import End, end_all
 from neumann.server import connections, openapi
 from neumann.server.access import Access
 from neumann.server.backups import BackupRoutes

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from neumann.node.inputs import Inputs
+from neumann.node.admin.inputs import Inputs
 from neumann.node.node import Node
-from neumann.protection.listings import Listings
+from neumann.node.protection.listings import Listings
 from neumann.server.http import Response, json_response
 from neumann.server.request import Request
 from neumann.server.routes import route

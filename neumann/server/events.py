@@ -23,7 +23,7 @@ from neumann.errors import BadInput, NeumannError
 from neumann.format import values
 from neumann.format.times import time_text
 from neumann.node.node import Node
-from neumann.replica.changes import PackedChange
+from neumann.node.replica.recent_changes import PackedChange
 from neumann.server.request import AiohttpRequest
 
 _HEADERS = {

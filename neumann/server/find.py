@@ -17,9 +17,9 @@ from neumann.format import values
 from neumann.format.command import unpack_untrusted
 from neumann.format.find import Field, Query, make_query, not_ready
 from neumann.format.sort_keys import KINDS, PLAIN
-from neumann.node.finding import LIMIT_MAX, WAIT_S_MAX, Freshness, NotReady
-from neumann.node.inputs import Flag, Input, Inputs, Integer, Schema, Seconds, Text
+from neumann.node.admin.inputs import Flag, Input, Inputs, Integer, Schema, Seconds, Text
 from neumann.node.node import Node
+from neumann.node.reads.finding import LIMIT_MAX, WAIT_S_MAX, Freshness, NotReady
 from neumann.server.http import Response, json_response
 from neumann.server.kv import listed_rows
 from neumann.server.request import Request

@@ -20,7 +20,7 @@ from typing import Any
 
 from neumann.errors import NeumannError
 from neumann.node.node import Node
-from neumann.replica.responses import ReadSink, Version
+from neumann.node.replica.responses import ReadSink, Version
 
 _LARGE_READS = (
     "get",

@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 
 from neumann.errors import NeumannError, Unauthorized
-from neumann.replica.metrics import Histogram
+from neumann.node.replica.metrics import Histogram
 
 _RETRY_AFTER_S = 1
 

@@ -22,7 +22,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from neumann import __version__
-from neumann.replica.metrics import SECONDS_BOUNDS, Histogram
+from neumann.node.replica.metrics import SECONDS_BOUNDS, Histogram
 from neumann.server.http import HttpCounters
 
 PREFIX = "neumann_"

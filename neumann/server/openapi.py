@@ -13,7 +13,7 @@ from typing import Any
 
 from neumann import __version__
 from neumann.errors import BadInput, Forbidden, NeumannError, TooLarge, Unauthorized, all_error_classes
-from neumann.node.inputs import Input, Schema
+from neumann.node.admin.inputs import Input, Schema
 from neumann.server.access import ANYBODY
 from neumann.server.routes import Route
 

@@ -1,11 +1,11 @@
-"""The HTTP routes of the admin operations, derived from their declarations in node/admin.py."""
+"""The HTTP routes of the admin operations, derived from their declarations in admin/operations.py."""
 
 from __future__ import annotations
 
 from functools import wraps
 
-from neumann.node.admin import OPERATIONS, Operation
-from neumann.node.inputs import Inputs
+from neumann.node.admin.inputs import Inputs
+from neumann.node.admin.operations import OPERATIONS, Operation
 from neumann.node.node import Node
 from neumann.server.http import Response, json_response
 from neumann.server.request import Request

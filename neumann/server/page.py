@@ -10,7 +10,7 @@ from base64 import b64encode
 from hashlib import sha256
 from importlib.resources import files
 
-from neumann.node.inputs import Inputs
+from neumann.node.admin.inputs import Inputs
 from neumann.server.http import Response
 from neumann.server.request import Request
 from neumann.server.routes import HTML, route

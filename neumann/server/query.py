@@ -15,12 +15,12 @@ import json
 
 from neumann.errors import BadInput
 from neumann.format import values
-from neumann.node.inputs import Flag, Input, Inputs, Integer, Schema, Text, timeout
+from neumann.node.admin.inputs import Flag, Input, Inputs, Integer, Schema, Text, timeout
 from neumann.node.node import Node
-from neumann.query.statement import QueryResult, warnings_of
 from neumann.server.http import Response
 from neumann.server.request import Request, while_connected
 from neumann.server.routes import route
+from neumann.storage.query.statement import QueryResult, warnings_of
 
 _TIMEOUT = timeout(None)  # limits.query_timeout_s
 

@@ -28,7 +28,7 @@ from aiohttp import web
 from neumann.config import LimitsConfig
 from neumann.errors import BadInput
 from neumann.format import values
-from neumann.node.inputs import Input, Inputs, Schema, check_map, nearest
+from neumann.node.admin.inputs import Input, Inputs, Schema, check_map, nearest
 from neumann.server.http import Response
 from neumann.server.request import Request
 

@@ -18,12 +18,12 @@ from neumann.env.tls import check_fit_for_peers
 from neumann.errors import ConfigError, NeumannError
 from neumann.node.change_log import ChangeLog
 from neumann.node.node import Node
-from neumann.protection import Protection
-from neumann.query.statement import limit_memory
+from neumann.node.protection import Protection
 from neumann.runtime import real_env
 from neumann.server import access, rpc
 from neumann.server.listener import check_bindable
 from neumann.server.reload import Reload, Settings
+from neumann.storage.query.statement import limit_memory
 
 log = logging.getLogger(__name__)
 

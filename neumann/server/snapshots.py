@@ -15,9 +15,9 @@ from aiohttp import web
 
 from neumann.env.interfaces import IoThread, ReadableFile
 from neumann.errors import BadInput, Corrupt
-from neumann.node import published
-from neumann.node.admin import OPERATIONS
-from neumann.node.inputs import Inputs
+from neumann.node.admin import published
+from neumann.node.admin.inputs import Inputs
+from neumann.node.admin.operations import OPERATIONS
 from neumann.node.node import Node
 from neumann.server.http import error_response
 from neumann.server.request import AiohttpRequest, Request

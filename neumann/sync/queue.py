@@ -1,4 +1,4 @@
-"""Job queues without asyncio. client/queue.py and client/delivery.py have the logic."""
+"""Job queues without asyncio. queues/queue.py and queues/delivery.py have the logic."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Generic
 
-from neumann.client import arguments, backlog
-from neumann.client.delivery import Delivery
-from neumann.client.jobs import Job, V, decode_listed, job_codec, queue_name
-from neumann.client.queue import Queue
-from neumann.client.worker import StopEvent, Worker, check_handler, is_async
+from neumann.client import arguments
+from neumann.client.queues import backlog
+from neumann.client.queues.delivery import Delivery
+from neumann.client.queues.job import Job, V, decode_listed, job_codec, queue_name
+from neumann.client.queues.queue import Queue
+from neumann.client.queues.worker import StopEvent, Worker, check_handler, is_async
 from neumann.errors import BadInput, Unavailable
 from neumann.format.job_states import JobCounts, JobState
 from neumann.sync.transport import BlockingTransport, finish

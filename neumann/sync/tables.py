@@ -1,4 +1,4 @@
-"""Typed tables without asyncio. client/models.py converts their values."""
+"""Typed tables without asyncio. typed/models.py converts their values."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Generic
 
 from neumann.client.find import Find, count
-from neumann.client.models import Codec, M, TypedRow
+from neumann.client.typed.models import Codec, M, TypedRow
 from neumann.sync.transport import finish
 
 

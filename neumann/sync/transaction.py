@@ -1,4 +1,4 @@
-"""Transactions without asyncio. The function runs in the calling thread. client/attempt.py has the logic."""
+"""Transactions without asyncio. The function runs in the calling thread, on client/transactions/."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from contextlib import suppress
 from typing import Any, TypeVar, Unpack
 
 from neumann.client import arguments
-from neumann.client.attempt_reads import Find, Scan
 from neumann.client.find import build_query
-from neumann.client.held import Held
-from neumann.client.models import M, TypedRow
-from neumann.client.retries import Attempts
+from neumann.client.locks.held import Held
 from neumann.client.rows import Row
-from neumann.client.transaction import BaseTransaction, BaseTransactionTable, Bounds
+from neumann.client.transactions.attempt_reads import Find, Scan
+from neumann.client.transactions.retries import Attempts
+from neumann.client.transactions.transaction import BaseTransaction, BaseTransactionTable, Bounds
+from neumann.client.typed.models import M, TypedRow
 from neumann.errors import OutcomeUnknown
 from neumann.sync.transport import BlockingTransport, finish
 

@@ -19,7 +19,7 @@ from neumann.env.identity import process_id
 from neumann.env.loop_thread import Caller, LoopThread
 from neumann.errors import NotLeader, OutcomeUnknown, Unavailable
 from neumann.format import command
-from neumann.machine.outcome import index_of
+from neumann.storage.machine.outcome import index_of
 from neumann.sync.runner import Runner
 
 T = TypeVar("T")

@@ -8,7 +8,8 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
-from neumann.archive.archiver import Archiver, PeerSearch, Settings
+from neumann.backup.archive.archiver import Archiver, PeerSearch, Settings
+from neumann.backup.restore.adopt import empty_base
 from neumann.env import Env
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable
@@ -17,8 +18,7 @@ from neumann.format.history import History
 from neumann.format.manifest import Archiving
 from neumann.format.names import Paths
 from neumann.format.special import Archived, Break
-from neumann.restore.adopt import empty_base
-from neumann.wal.segment import SegmentInfo
+from neumann.storage.wal.segment import SegmentInfo
 from tests.support.histories import Cluster
 
 HISTORY = empty_base("n1", "h:1", b"s" * 16, 1, b"c" * 16, 7, 1024).history

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive import archiver
+from neumann.backup.archive import archiver
 from neumann.env import Env
 from neumann.runtime import real_env
 from tests.archive.archiving import Log, RealLog, World

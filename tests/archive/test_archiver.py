@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.archiver import Archiver, PeerSearch, Settings, substitute
+from neumann.backup.archive.archiver import Archiver, PeerSearch, Settings, substitute
 from neumann.env import Env
 from neumann.format import history as history_format
 from neumann.format.manifest import Archiving

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.archiver import Settings
-from neumann.archive.catalog import Catalog
-from neumann.archive.log_check import check_log
+from neumann.backup.archive.archiver import Settings
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_check import check_log
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap
 from tests.archive.archiving import RealLog, World

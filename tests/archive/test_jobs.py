@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.targets import parse_target
 from neumann.backends.router import Backends
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.execute import RestoreReport
+from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt, InUse, RefusedByState
-from neumann.restore.execute import RestoreReport
-from neumann.restore.plan import Request, plan_restore
 from tests.support import programs, remotes
 from tests.support.histories import Cluster, make_env, rows_in
 from tests.support.restores import restore

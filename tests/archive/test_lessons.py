@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 
 from neumann import config
-from neumann.archive.archiver import Settings
-from neumann.archive.catalog import Catalog
-from neumann.archive.log_check import check_log
+from neumann.backup.archive.archiver import Settings
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_check import check_log
+from neumann.backup.restore.adopt import Fork, rebase
 from neumann.env.disk import RealDisk
 from neumann.errors import ConfigError, Corrupt, DiskFull, RefusedByState, Unavailable, WrongHistory
 from neumann.format.manifest import Archiving, Manifest
-from neumann.restore.adopt import Fork, rebase
-from neumann.wal.retention import retain
-from neumann.wal.segment import SegmentInfo
+from neumann.storage.wal.retention import retain
+from neumann.storage.wal.segment import SegmentInfo
 from tests.archive.archiving import World
 from tests.archive.refusals import raises_with
 from tests.campaigns.sim.disk import SimDisk, SimFile

@@ -20,10 +20,11 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.push import PushResult, push
-from neumann.archive.sources import directory, source
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
+from neumann.backup.archive.push import PushResult, push
+from neumann.backup.archive.sources import directory, source
+from neumann.backup.restore.path import survey
 from neumann.env.disk import RealDisk
 from neumann.errors import (
     BadInput,
@@ -35,7 +36,6 @@ from neumann.errors import (
     Unavailable,
     WrongHistory,
 )
-from neumann.restore.path import survey
 from tests.archive.refusals import raises_with
 from tests.support import remotes
 from tests.support.pushing import make_node

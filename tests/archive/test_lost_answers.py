@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.push import push
 from neumann.backends.router import Backends
+from neumann.backup.archive.push import push
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable
 from tests.support import remotes

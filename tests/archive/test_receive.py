@@ -16,13 +16,14 @@ from typing import Any
 
 import pytest
 
-from neumann.archive.catalog import Catalog
-from neumann.archive.log_check import check_log
-from neumann.archive.receive import Closer, LogDescription, Parts, ReceiverLag, receive
-from neumann.archive.sources import source
 from neumann.backends.base import Backend
 from neumann.backends.directory import DirectoryBackend
 from neumann.backends.router import Backends
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_check import check_log
+from neumann.backup.archive.receive import Closer, LogDescription, Parts, ReceiverLag, receive
+from neumann.backup.archive.sources import source
+from neumann.backup.restore.path import survey
 from neumann.env.disk import RealDisk
 from neumann.env.files import write_new
 from neumann.env.io_thread import RealIoThread
@@ -33,7 +34,6 @@ from neumann.format import history as history_format
 from neumann.format.frame import Frame, Kind, decode_run
 from neumann.format.special import Marker
 from neumann.node.node import Node
-from neumann.restore.path import survey
 from tests.archive.archiving import HISTORY
 from tests.campaigns.sim.disk import SimDisk
 from tests.support import remotes

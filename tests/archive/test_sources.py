@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.search import Query, search
-from neumann.archive.sources import Source, source
 from neumann.backends.location import normalize
+from neumann.backup.archive.search import Query, search
+from neumann.backup.archive.sources import Source, source
+from neumann.backup.restore.path import survey
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, NeumannError, NotFound
-from neumann.restore.path import survey
 from tests.archive.refusals import raises_with
 
 DISK = RealDisk()

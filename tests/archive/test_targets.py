@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from neumann.archive.targets import Target, TargetKind, parse_target, parse_time
+from neumann.backup.archive.targets import Target, TargetKind, parse_target, parse_time
 from neumann.errors import BadInput
 from neumann.format.times import time_text
 

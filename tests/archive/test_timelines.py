@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.catalog import Catalog
-from neumann.archive.sources import Source
-from neumann.archive.targets import LATEST, Target, parse_target
-from neumann.archive.timelines import lineage_of
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.sources import Source
+from neumann.backup.archive.targets import LATEST, Target, parse_target
+from neumann.backup.archive.timelines import lineage_of
+from neumann.backup.restore import swap
+from neumann.backup.restore.path import survey
+from neumann.backup.restore.plan import Plan, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, BadInput, BeyondArchive, WrongHistory
 from neumann.format import history as history_format
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Timeline
 from neumann.format.special import Ended
-from neumann.restore import swap
-from neumann.restore.path import survey
-from neumann.restore.plan import Plan, plan_restore
 from tests.restore.test_restore import by_time, own, recover, request, run_restore
 from tests.support.histories import SECOND, T0, Cluster, Peers, make_env, segment_files
 

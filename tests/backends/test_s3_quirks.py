@@ -11,9 +11,9 @@ import pytest
 
 from neumann.backends import s3, s3_client
 from neumann.backends.s3 import S3Backend
+from neumann.backup.restore.adopt import empty_base
 from neumann.errors import AccessDenied, ColdObject, NeumannError, Unavailable
-from neumann.protection import log_files
-from neumann.restore.adopt import empty_base
+from neumann.node.protection import log_files
 from tests.backends.test_replies import OLD, Request, Store, error, tag, xml
 from tests.campaigns.losses.scenario import environment
 from tests.support import remotes

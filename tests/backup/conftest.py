@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from neumann.backends.router import Backends
-from neumann.backup.repository import RepositoryFiles
+from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.verify import CHECKSUMS, verify
 from neumann.env.disk import RealDisk
 from tests.support import remotes

@@ -6,18 +6,19 @@ import asyncio
 import random
 from pathlib import Path
 
-from neumann.archive.targets import parse_target
 from neumann.backends.router import Backends
-from neumann.backup import inventory, upload
-from neumann.backup.check_records import READ, Check, write_check
+from neumann.backup import upload
+from neumann.backup.archive.targets import parse_target
 from neumann.backup.copy import copy
-from neumann.backup.repository import RepositoryFiles
+from neumann.backup.files.check_records import READ, Check, write_check
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restore.plan import Request, plan_restore
+from neumann.backup.retention import inventory
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.env.interfaces import ReadableFile
 from neumann.format import manifest as manifest_format
 from neumann.format.ids import LogPoint
-from neumann.restore.plan import Request, plan_restore
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, copy_tree, make_env
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 from tests.support.restores import restore

@@ -10,10 +10,10 @@ import pytest
 import neumann.sync
 from neumann import Repository
 from neumann.backends.router import Backends
-from neumann.backup import retire
 from neumann.backup.copy import copy
+from neumann.backup.files import retire
+from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.integrity import read_backup
-from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, Corrupt, WrongHistory
 from tests.backup.months import Months, files_in

@@ -9,10 +9,10 @@ import pytest
 from neumann.backup import manage, upload
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire, mark
-from neumann.backup.extent import note_log
+from neumann.backup.files.extent import note_log
+from neumann.backup.files.repository import BEGUN, CHECK, KINDS, LOG, MARKED, PIN
 from neumann.backup.listing import list_repository
-from neumann.backup.policy import Keep
-from neumann.backup.repository import BEGUN, CHECK, KINDS, LOG, MARKED, PIN
+from neumann.backup.retention.policy import Keep
 from tests.backup.months import DAY, Months, files_in
 from tests.support.histories import T0
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from neumann.backends.router import Backends
-from neumann.backup.repository import CHECK, RepositoryFiles
+from neumann.backup.files.repository import CHECK, RepositoryFiles
 from neumann.env.disk import RealDisk
 from tests.support.cli import Admin, Server, run_admin
 

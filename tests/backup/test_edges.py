@@ -8,18 +8,19 @@ from types import SimpleNamespace
 import pytest
 
 from neumann import Repository
-from neumann.backup import admission, inventory, manage, upload
-from neumann.backup.check_records import READ, Check, read_checks, verified, write_check
+from neumann.backup import admission, manage, upload
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire, mark
+from neumann.backup.files.check_records import READ, Check, read_checks, verified, write_check
+from neumann.backup.files.repository import BACKUP, BEGUN, CHECK, MARKED, PIN
 from neumann.backup.integrity import read_backup
 from neumann.backup.listing import list_repository
-from neumann.backup.policy import Keep
-from neumann.backup.repository import BACKUP, BEGUN, CHECK, MARKED, PIN
+from neumann.backup.retention import inventory
+from neumann.backup.retention.policy import Keep
 from neumann.backup.upload import remove_leftovers
 from neumann.config import BackupConfig
 from neumann.errors import ArchiveGap, BadInput, Corrupt, RefusedByState
-from neumann.wal.segment_file import intact_frames
+from neumann.storage.wal.segment_file import intact_frames
 from tests.backup.months import DAY, Months, files_in, in_memory
 from tests.support import memory_backend
 from tests.support.histories import SECOND, T0, segment_files

@@ -11,9 +11,9 @@ import pytest
 
 from neumann.backup import expire, upload
 from neumann.backup.copy import copy
-from neumann.backup.policy import Keep
-from neumann.backup.repository import RepositoryFiles
-from neumann.snapshot.verify import verify_snapshot
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.retention.policy import Keep
+from neumann.storage.snapshot.verify import verify_snapshot
 from tests.backup.conftest import problems_in
 from tests.backup.months import Months, files_in
 from tests.backup.steps import Killed, before_step, kill

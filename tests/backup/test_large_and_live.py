@@ -6,21 +6,22 @@ from collections import Counter
 
 import pytest
 
-from neumann.archive.catalog import Catalog
-from neumann.archive.log_check import check_log
-from neumann.archive.push import push
 from neumann.backends.s3 import S3Backend
-from neumann.backup import expire, inventory
+from neumann.backup import expire
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_check import check_log
+from neumann.backup.archive.push import push
 from neumann.backup.copy import copy
-from neumann.backup.header_cache import open_log, remember_log
+from neumann.backup.files.header_cache import open_log, remember_log
+from neumann.backup.files.repository import PIN
 from neumann.backup.listing import list_repository
-from neumann.backup.policy import Keep
-from neumann.backup.repository import PIN
+from neumann.backup.restore.path import survey
+from neumann.backup.restore.summary import survey_json
+from neumann.backup.retention import inventory
+from neumann.backup.retention.policy import Keep
 from neumann.backup.upload import create
 from neumann.backup.verify import FULL, verify
 from neumann.env.disk import RealDisk
-from neumann.restore.path import survey
-from neumann.restore.summary import survey_json
 from tests.backup.months import Months, in_memory
 from tests.support.histories import SECOND, segment_files
 

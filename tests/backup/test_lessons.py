@@ -1,7 +1,7 @@
 """Retention against the reports in tests/backup_lessons.py."""
 
 from neumann.backup import manage
-from neumann.backup.policy import Keep
+from neumann.backup.retention.policy import Keep
 from tests.backup.months import Months
 from tests.backup.test_retention import HOUR, check_restores, run_expire
 from tests.support.histories import T0

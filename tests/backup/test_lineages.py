@@ -8,18 +8,18 @@ from pathlib import Path
 import pytest
 
 from neumann import Repository
-from neumann.archive.targets import LATEST
-from neumann.archive.timelines import lineage_of
+from neumann.backup.archive.targets import LATEST
+from neumann.backup.archive.timelines import lineage_of
 from neumann.backup.expire import expire
-from neumann.backup.header_cache import open_log
-from neumann.backup.policy import Keep
-from neumann.backup.repository import LOG, PIN
-from neumann.backup.retire import retire
+from neumann.backup.files.header_cache import open_log
+from neumann.backup.files.repository import LOG, PIN
+from neumann.backup.files.retire import retire
+from neumann.backup.restore.init_cluster import InitRequest, init_cluster
+from neumann.backup.restore.plan import Request, plan_restore
+from neumann.backup.retention.policy import Keep
 from neumann.backup.verify import Scope, verify
 from neumann.env.disk import RealDisk
 from neumann.format.special import Ended
-from neumann.restore.init_cluster import InitRequest, init_cluster
-from neumann.restore.plan import Request, plan_restore
 from tests.backup.conftest import problems_in
 from tests.backup.months import DAY, Months
 from tests.backup.test_retention import HOUR, check_restores, run_expire

@@ -12,13 +12,13 @@ import pytest
 from neumann.backup import manage, upload
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire
+from neumann.backup.files.repository import BACKUP, BEGUN, CHECK
 from neumann.backup.listing import list_repository
-from neumann.backup.policy import Keep
-from neumann.backup.repository import BACKUP, BEGUN, CHECK
+from neumann.backup.retention.policy import Keep
 from neumann.config.keys import BackupConfig
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.wal.segment_file import intact_frames
+from neumann.storage.wal.segment_file import intact_frames
 from tests.backup.months import DAY, Months, files_in
 from tests.backup.steps import Killed, before_step, kill
 from tests.support.histories import SECOND, T0, segment_files

@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.targets import LATEST, Target, TargetKind
 from neumann.backup import expire, verify
-from neumann.backup.access import open_repository
-from neumann.backup.header_cache import known_files, open_log, remember_log
-from neumann.backup.policy import DAY_NS, Keep
-from neumann.backup.repository import RepositoryFiles
-from neumann.backup.restoring import planned_in_scratch
+from neumann.backup.archive.targets import LATEST, Target, TargetKind
+from neumann.backup.files.access import open_repository
+from neumann.backup.files.header_cache import known_files, open_log, remember_log
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.planning import planned_in_scratch
+from neumann.backup.restore.path import RecoveryPath, all_windows, empty_snapshots, snapshots_in, windows
+from neumann.backup.retention.policy import DAY_NS, Keep
 from neumann.errors import Corrupt, WrongHistory
 from neumann.format import names
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.protection import expiry_schedule, jobs
-from neumann.restore.path import RecoveryPath, all_windows, empty_snapshots, snapshots_in, windows
+from neumann.node.protection import expiry_schedule, helper_jobs
 from neumann.runtime import file_env
 from tests.support.bucket import LOCATION, Bucket, serving
 from tests.support.many_starts import put, run_job, write_log, write_starts
@@ -137,10 +137,10 @@ def test_verification_reads_the_history_files_that_a_restore_skips(tmp_path):
 
 def test_automatic_verification_and_expiry_read_few_backups(bucket):
     timeline = str(write_starts(bucket.root, RUNS)[-1].history.timeline)
-    job = jobs.Expire(Keep(), timeline, DAY_NS)
+    job = helper_jobs.Expire(Keep(), timeline, DAY_NS)
     job.run(opened(LOCATION), file_env())
     bucket.reset()
-    assert jobs.Verify(opened(bucket.root).find("latest").id).run(opened(LOCATION), file_env()) == ""
+    assert helper_jobs.Verify(opened(bucket.root).find("latest").id).run(opened(LOCATION), file_env()) == ""
     assert job.run(opened(LOCATION), file_env()).confirmed
     assert len(bucket.downloads) <= 10, bucket.downloads
 

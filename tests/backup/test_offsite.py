@@ -7,12 +7,13 @@ import pytest
 import neumann.sync
 from neumann import Repository
 from neumann.backends.router import Backends
-from neumann.backup import manage, retire
+from neumann.backup import manage
 from neumann.backup.copy import copy
-from neumann.backup.copy_records import successful_copies
 from neumann.backup.expire import WAIT_NS, expire
-from neumann.backup.policy import Keep
-from neumann.backup.repository import COPY, RepositoryFiles
+from neumann.backup.files import retire
+from neumann.backup.files.copy_records import successful_copies
+from neumann.backup.files.repository import COPY, RepositoryFiles
+from neumann.backup.retention.policy import Keep
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from neumann.format import names

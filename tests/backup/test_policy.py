@@ -1,4 +1,4 @@
-"""neumann/backup/policy.py against a cluster that lives for months: what it promises can always be restored.
+"""The retention policy against a cluster that lives for months: what it promises can always be restored.
 
 The cluster writes, makes backups, restores, and has wrong clocks. `expire` runs all the time, and deletes
 what the policy says, or only the first part of that. A few lines here work out what could be restored before,
@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from neumann.backup.policy import (
+from neumann.backup.retention.policy import (
     DAY_NS,
     GAP_MAX_NS,
     BackupItem,

@@ -9,11 +9,11 @@ import pytest
 
 from neumann import sync
 from neumann.backends.router import Backends
-from neumann.backup.repository import BACKUP, PIN, RepositoryFiles
+from neumann.backup.files.repository import BACKUP, PIN, RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NotFound
-from neumann.snapshot.publish import list_published
-from neumann.snapshot.verify import verify_snapshot
+from neumann.storage.snapshot.publish import list_published
+from neumann.storage.snapshot.verify import verify_snapshot
 
 
 def _snapshot(root: Path) -> str:

@@ -11,18 +11,19 @@ import random
 from pathlib import Path
 from typing import Any
 
-from neumann.archive.catalog import Catalog
-from neumann.archive.log_check import check_log
-from neumann.archive.targets import parse_target
-from neumann.backup import expire, inventory
+from neumann.backup import expire
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_check import check_log
+from neumann.backup.archive.targets import parse_target
 from neumann.backup.copy import copy
-from neumann.backup.header_cache import open_log, remember_log
-from neumann.backup.policy import Keep
-from neumann.backup.repository import MARKED, PIN, RepositoryFiles
+from neumann.backup.files.header_cache import open_log, remember_log
+from neumann.backup.files.repository import MARKED, PIN, RepositoryFiles
+from neumann.backup.restore.plan import Request, plan_restore
+from neumann.backup.retention import inventory
+from neumann.backup.retention.policy import Keep
 from neumann.env.disk import RealDisk
 from neumann.format.frame import HEADER_BYTES
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.restore.plan import Request, plan_restore
 from tests.backup.conftest import problems_in
 from tests.backup.months import DAY, Months, files_in
 from tests.support.cluster import BIN, must

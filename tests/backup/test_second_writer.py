@@ -11,15 +11,16 @@ from types import SimpleNamespace
 import pytest
 
 from neumann import Repository
-from neumann.archive.targets import LATEST, Target, TargetKind
-from neumann.backup import admission, retire
+from neumann.backup import admission
+from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire
+from neumann.backup.files import retire
 from neumann.backup.listing import list_repository
-from neumann.backup.policy import Keep
+from neumann.backup.restore.plan import Request, plan_restore
+from neumann.backup.retention.policy import Keep
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, WrongHistory
-from neumann.restore.plan import Request, plan_restore
 from tests.backup.months import DAY, Months, files_in
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
 from tests.support.restores import restore

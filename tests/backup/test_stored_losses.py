@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from neumann import Repository
-from neumann.backup.losses import read_losses
+from neumann.backup.files.losses import read_losses
 from tests.backup import test_losses
 from tests.backup.test_losses import flip, months, oldest  # noqa: F401
 from tests.support.histories import segment_files

@@ -10,9 +10,9 @@ import pytest
 import neumann.sync
 from neumann import Repository
 from neumann.backends.keys import create_key_file
-from neumann.backup.access import opened
 from neumann.backup.copy import copy
-from neumann.backup.extent import note_log
+from neumann.backup.files.access import opened
+from neumann.backup.files.extent import note_log
 from neumann.errors import ArchiveGap, Corrupt, RefusedByState
 from neumann.format import names
 from tests.backup.months import Months, files_in

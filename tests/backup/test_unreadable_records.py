@@ -9,11 +9,13 @@ import os
 import pytest
 
 from neumann import Repository
-from neumann.backup import extent, inventory, losses, manage, verify
-from neumann.backup.check_records import read_checks
+from neumann.backup import manage, verify
 from neumann.backup.copy import copy
-from neumann.backup.policy import DAY_NS
-from neumann.backup.repository import BACKUP, RepositoryFiles
+from neumann.backup.files import extent, losses
+from neumann.backup.files.check_records import read_checks
+from neumann.backup.files.repository import BACKUP, RepositoryFiles
+from neumann.backup.retention import inventory
+from neumann.backup.retention.policy import DAY_NS
 from neumann.errors import Corrupt
 from tests.backup.months import Months
 from tests.support.histories import T0, segment_files

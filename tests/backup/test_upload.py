@@ -13,7 +13,7 @@ import pytest
 
 from neumann import sync
 from neumann.backends.router import Backends
-from neumann.backup.repository import BEGUN, CLUSTER, MARKED, RepositoryFiles
+from neumann.backup.files.repository import BEGUN, CLUSTER, MARKED, RepositoryFiles
 from neumann.backup.upload import remove_leftovers
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap

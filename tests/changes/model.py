@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 import neumann
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.plan import Request, plan_restore
 from neumann.client.rows import batch_of
 from neumann.env.disk import RealDisk
 from neumann.format import command
 from neumann.format.frame import Kind
 from neumann.format.history import History
-from neumann.restore.execute import execute_plan
-from neumann.restore.plan import Request, plan_restore
 from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, make_env
 
 ROWS = [(table, key) for table in ("t", "t2", "locks") for key in ("a", "ab", "b", "é")]

@@ -10,8 +10,9 @@ import pytest
 import neumann
 from neumann import errors
 from neumann.backends.keys import create_key_file
-from neumann.backup import inventory, policy, retire
-from neumann.backup.access import opened
+from neumann.backup.files import retire
+from neumann.backup.files.access import opened
+from neumann.backup.retention import inventory, policy
 from neumann.env.disk import RealDisk
 from neumann.format.times import time_text
 from tests.embedded.test_shared import admin

@@ -5,9 +5,9 @@ import time
 import pytest
 
 import neumann.sync
-from neumann.changes.lines import change_line, read_changes
+from neumann.backup.restore import replay
 from neumann.errors import ConditionFailed
-from neumann.restore import replay
+from neumann.offline.changes.lines import change_line, read_changes
 from tests.changes.model import ROWS, World
 from tests.support.histories import SECOND, T0
 

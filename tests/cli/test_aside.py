@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from neumann.archive.targets import LATEST, parse_target
-from neumann.restore import swap
+from neumann.backup.archive.targets import LATEST, parse_target
+from neumann.backup.restore import swap
 from tests.archive.test_timelines import number_of, restored
 from tests.restore.test_restore import DISK, recover, request, run_restore
 from tests.support.cli import Admin

@@ -19,7 +19,7 @@ from neumann.cli import output
 from neumann.cli.commands import COMMANDS, COMMON, COMPLETION_VARIABLE, example_of, group
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
-from neumann.tools.verify_directory import verify_directory
+from neumann.offline.tools.verify_directory import verify_directory
 from tests.support.cli import Admin, Server
 from tests.support.cluster import BIN
 

@@ -11,8 +11,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from neumann.restore import execute, swap
-from neumann.snapshot import renames
+from neumann.backup.restore import execute, swap
+from neumann.storage.snapshot import renames
 from tests.cli.test_offline import make_one_of_two, replay
 from tests.support.cli import Admin, files, until
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from neumann.node import status
-from neumann.replica.metrics import Metrics
+from neumann.node.replica.metrics import Metrics
 from tests.support.cli import Server, run_admin, until
 
 MINUTE_NS = 60_000_000_000

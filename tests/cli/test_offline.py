@@ -15,8 +15,8 @@ from neumann.errors import NotFound, StorageFailed
 from neumann.format.ids import VOTER
 from neumann.format.ids import Member as IdsMember
 from neumann.format.names import Paths
-from neumann.node.startup import look
-from neumann.store.manifests import load_newest, write_manifest
+from neumann.node.discovery.decision import look
+from neumann.storage.store.manifests import load_newest, write_manifest
 from tests.support.cli import Admin, files, find, flip, run_admin
 
 # --- inspect ------------------------------------------------------------------------------------------

@@ -29,7 +29,7 @@ from neumann.client.rows import Extend
 from neumann.errors import Unavailable, WrongHistory
 from neumann.format.command import pack_value
 from neumann.format.times import time_text
-from neumann.tools.export_rows import export_rows
+from neumann.offline.tools.export_rows import export_rows
 from tests.support.cli import Admin, Ended, Server
 from tests.support.cluster import BIN, Cluster, must
 

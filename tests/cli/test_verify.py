@@ -15,7 +15,7 @@ import pytest
 
 from neumann.env.disk import RealDisk
 from neumann.format.names import Paths
-from neumann.store.manifests import load_newest, write_manifest
+from neumann.storage.store.manifests import load_newest, write_manifest
 from tests.support.cli import Admin, Server, files, find, flip
 
 

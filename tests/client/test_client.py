@@ -28,7 +28,7 @@ from neumann.errors import (
 )
 from neumann.format import command, rpc
 from neumann.format.limits import SESSION_SERIALS_MAX
-from neumann.machine.outcome import Outcome
+from neumann.storage.machine.outcome import Outcome
 
 Responder = Callable[[str], Any]
 """The response to a method: a result, a NeumannError, a future of either, or HANG_UP. For the write that

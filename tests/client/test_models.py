@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import AfterValidator, AliasChoices, AliasPath, BaseModel, Field, SecretStr
 
-from neumann.client.models import Codec
+from neumann.client.typed.models import Codec
 from neumann.errors import ModelMismatch
 from neumann.format.command import pack_value, unpack_value
 

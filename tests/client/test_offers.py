@@ -9,10 +9,10 @@ from contextlib import AsyncExitStack
 import pytest
 
 import neumann
-from neumann.client.claiming import Claimer
+from neumann.client.queues.claiming import Claimer
 from neumann.errors import BackPressure, BadInput
-from neumann.format.jobs import DUE, LEASES, TAKEN
-from neumann.node import offers
+from neumann.format.job_rows import DUE, LEASES, TAKEN
+from neumann.node.reads import offers
 from tests.client.intercepting import intercept
 from tests.client.test_queue import drain
 from tests.support import nodes
@@ -125,7 +125,7 @@ async def test_a_worker_with_a_slow_clock_delays_no_other(node, connect):
 
 
 async def test_jobs_keep_their_order_when_more_arrive_than_the_node_remembers(tmp_path, monkeypatch):
-    monkeypatch.setattr("neumann.node.queue_head._FREE_KEYS_MAX", 4)
+    monkeypatch.setattr("neumann.node.reads.queue_head._FREE_KEYS_MAX", 4)
     async with neumann.open(tmp_path) as db:
         for other_writes in (0, 300):
             assert await drain(db.queue("q")) == []

@@ -14,12 +14,12 @@ import pytest
 
 import neumann
 import neumann.sync
-from neumann.client.delivery import Delivery
-from neumann.client.jobs import new_job
+from neumann.client.queues.delivery import Delivery
+from neumann.client.queues.job import new_job
 from neumann.errors import BadInput, ConditionFailed, LockLost, QueueTimeout, TooLarge, Unavailable
 from neumann.format.command import EXPIRY_LEVEL
-from neumann.format.jobs import DUE, FAILED, LEASES, TAKEN
-from neumann.store import view
+from neumann.format.job_rows import DUE, FAILED, LEASES, TAKEN
+from neumann.storage.store import view
 from tests.client.intercepting import intercept
 from tests.support import nodes
 from tests.support.cluster import Cluster

@@ -10,7 +10,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann import Extend, Row, RowChange
-from neumann.client.revert import Revert
+from neumann.client.undo.revert import Revert
 from neumann.errors import ConditionFailed, TooLarge, Unavailable
 from neumann.progress import no_progress
 from neumann.sync.transport import finish

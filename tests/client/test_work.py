@@ -10,7 +10,7 @@ import pytest
 
 import neumann
 import neumann.sync
-from neumann.client.delivery import Delivery
+from neumann.client.queues.delivery import Delivery
 from neumann.errors import Forbidden, LockLost, OutcomeUnknown, QueueTimeout, Unavailable
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World

@@ -8,8 +8,8 @@ import pytest
 from neumann import JobCounts, key
 from neumann.client.reads import PAGE_ROWS
 from neumann.errors import BadInput, LockLost, QueueTimeout
+from neumann.format.job_rows import LEASES
 from neumann.format.job_states import STATES
-from neumann.format.jobs import LEASES
 from tests.contract import covers
 
 EMPTY = JobCounts(waiting=0, delayed=0, running=0, failed=0, oldest_waiting_s=0)

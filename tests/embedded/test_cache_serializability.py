@@ -17,7 +17,7 @@ _IMPORT = "from tests.embedded.transaction_load import Load\n"
 _FIRST = Call("first", 0, 0, {}, dict.fromkeys(KEYS, "first"))
 _PLANTED = {
     "cached reads are not validated": """
-from neumann.client.attempt import Attempt
+from neumann.client.transactions.attempt import Attempt
 Attempt._are_current = lambda self, rows: True
 """,
     "the rows of a dead node stay valid": """

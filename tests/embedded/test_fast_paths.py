@@ -27,9 +27,9 @@ from neumann.errors import (
     TooLarge,
 )
 from neumann.node.direct import read_now
+from neumann.node.replica import applier
 from neumann.raft import Raft, invariants
-from neumann.replica import applier
-from neumann.store.store import COLD
+from neumann.storage.store.store import COLD
 
 
 async def test_another_thread_never_sees_rows_of_a_frame_that_is_being_applied(tmp_path, monkeypatch):

@@ -13,7 +13,7 @@ from neumann.backends.router import Backends
 from neumann.backup.admission import refuse_clear_text
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable, WrongKey
-from neumann.protection.log_files import ensure_history
+from neumann.node.protection.log_files import ensure_history
 from tests.campaigns.sim.disk import SimDisk
 from tests.support.apps import until
 from tests.support.cli import run_admin

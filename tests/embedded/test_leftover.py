@@ -11,14 +11,14 @@ import pytest
 
 import neumann
 import neumann.sync
-from neumann.archive.catalog import Catalog
 from neumann.backends.keys import create_key_file
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.restore.adopt import read_identity
 from neumann.embedded.leftover import Leftover, compare, set_aside
 from neumann.embedded.options import config_of
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, Unavailable, WrongHistory, WrongKey
 from neumann.format.names import Paths
-from neumann.restore.adopt import read_identity
 from neumann.runtime import file_env
 from tests.embedded.test_protect import keys
 from tests.embedded.test_without_a_volume import DAY_S, SHIFTED_CLOCK

@@ -11,7 +11,7 @@ import pytest
 import neumann.sync
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
-from neumann.tools.verify_directory import verify_directory
+from neumann.offline.tools.verify_directory import verify_directory
 
 
 def admin(*words):

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 import neumann.sync
-from neumann.backup.access import opened
 from neumann.backup.expire import WAIT_NS, expire
-from neumann.backup.policy import Keep
+from neumann.backup.files.access import opened
+from neumann.backup.retention.policy import Keep
 from neumann.backup.verify import ONE_BACKUP, verify
 from neumann.env.disk import RealDisk
 from neumann.format.manifest import Manifest
-from neumann.store.compaction import FAN
-from neumann.store.manifests import load_newest
+from neumann.storage.store.compaction import FAN
+from neumann.storage.store.manifests import load_newest
 from tests.support.pages import DOCS, blocks
 
 

@@ -9,12 +9,12 @@ import pytest
 
 import neumann
 import neumann.sync
-from neumann.archive import claim
 from neumann.backends.keys import create_key_file
-from neumann.backup.access import opened
+from neumann.backup.archive import claim
+from neumann.backup.files.access import opened
 from neumann.errors import BeyondArchive, NotFound, WrongHistory, WrongKey
 from neumann.format import names
-from neumann.protection.log_files import ensure_history
+from neumann.node.protection.log_files import ensure_history
 from tests.protection.test_claim import new_history
 
 FIRST = new_history(1)

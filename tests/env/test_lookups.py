@@ -8,7 +8,7 @@ import pytest
 from neumann.cli import settings
 from neumann.env.disk import RealDisk
 from neumann.errors import ConfigError
-from neumann.past import open_newest
+from neumann.offline.past import open_newest
 
 
 @pytest.fixture

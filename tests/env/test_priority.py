@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 
-from neumann.env.jobs import _Helper
+from neumann.env.helper_jobs import _Helper
 
 
 async def test_a_child_starts_with_the_usual_policy():

@@ -8,15 +8,15 @@ import sys
 
 import msgpack
 
+from neumann.env.helper_jobs import RealJobs
 from neumann.env.helpers import Helpers
-from neumann.env.jobs import RealJobs
 from neumann.env.worker import LENGTH_BYTES, encode_job
-from neumann.store.jobs import VERIFY
+from neumann.storage.store.helper_jobs import VERIFY
 
 
 def test_it_ends_quietly_when_its_node_is_gone() -> None:
     """A helper that was working when its node was killed left a traceback in the node's log."""
-    request = msgpack.packb(("neumann.store.jobs:flush", {}))
+    request = msgpack.packb(("neumann.storage.store.helper_jobs:flush", {}))
     worker = subprocess.Popen(
         [sys.executable, "-c", "from neumann.env.worker import main; main()"],
         stdin=subprocess.PIPE,

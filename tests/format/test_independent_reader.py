@@ -19,8 +19,8 @@ from neumann.format.ids import Configuration, LogPoint, Member
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.segment import SegmentHeader, encode_header
 from neumann.format.special import Archived, Break, Ended, Marker, Noop, Pause, Resume, Special
-from neumann.store.manifests import write_manifest
-from neumann.wal import Log, LogFiles
+from neumann.storage.store.manifests import write_manifest
+from neumann.storage.wal import Log, LogFiles
 from tests.format import independent_reader
 from tests.support.rows import Rows, in_order, live, manifest_of, some_rows
 from tests.support.tables import write_table

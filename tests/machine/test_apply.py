@@ -18,10 +18,10 @@ from neumann.format.ids import Configuration, LogPoint
 from neumann.format.manifest import Archiving
 from neumann.format.special import Pause
 from neumann.format.table import Version
-from neumann.machine import apply as apply_module
-from neumann.machine.apply import Result, Rows, apply_data, derive_rows, needed_rows, unusual
-from neumann.machine.outcome import Outcome
-from neumann.machine.state import MachineState
+from neumann.storage.machine import apply as apply_module
+from neumann.storage.machine.apply import Result, Rows, apply_data, derive_rows, needed_rows, unusual
+from neumann.storage.machine.outcome import Outcome
+from neumann.storage.machine.state import MachineState
 
 BASE = LogPoint(0, 1, 7)
 

@@ -16,10 +16,10 @@ from neumann.format.limits import SESSION_SERIALS_MAX, SESSIONS_MAX
 from neumann.format.manifest import Archiving
 from neumann.format.special import Pause
 from neumann.format.table import Version
-from neumann.machine.apply import Result, apply_data, derive_rows
-from neumann.machine.outcome import Outcome
-from neumann.machine.sessions import Sessions
-from neumann.machine.state import MachineState
+from neumann.storage.machine.apply import Result, apply_data, derive_rows
+from neumann.storage.machine.outcome import Outcome
+from neumann.storage.machine.sessions import Sessions
+from neumann.storage.machine.state import MachineState
 from tests.format.examples import MANIFEST
 
 

@@ -12,7 +12,7 @@ from neumann.format.ids import Configuration, LogPoint, Member, Timeline
 from neumann.format.limits import TERM_GAPS_MAX
 from neumann.format.manifest import Archiving
 from neumann.format.special import Archived, Break, Ended, Marker, Noop, Pause, Resume, Special
-from neumann.machine.state import MachineState, apply_special
+from neumann.storage.machine.state import MachineState, apply_special
 from tests.format.examples import MANIFEST
 
 MEMBERS = Configuration((Member("n1", b"s" * 16, "127.0.0.1:7878", "voter"),))

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from neumann.node import quorum_loss
+from neumann.node.discovery import quorum_loss
 from tests.campaigns.protection.test_restore_if_missing import PEERS, boot, is_ready, until
 from tests.campaigns.protection.world import Host, World
 from tests.campaigns.sim.loop import SimLoop

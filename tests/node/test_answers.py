@@ -14,7 +14,7 @@ import pytest
 import neumann
 from neumann.errors import NeumannError, OutcomeUnknown, StorageFailed, Unavailable
 from neumann.format.command import row_key
-from neumann.replica.responses import FutureSink, Version
+from neumann.node.replica.responses import FutureSink, Version
 from tests.support.nodes import (
     cluster,
     config_of,

@@ -10,8 +10,8 @@ import pytest
 
 from neumann.errors import StorageFailed
 from neumann.format import node_files
-from neumann.replica.responses import end_all
-from neumann.wal import TwoSlotFile
+from neumann.node.replica.responses import end_all
+from neumann.storage.wal import TwoSlotFile
 from tests.support.nodes import config_of, leads, one_node, start, until, write_rows
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.restore.init_cluster import InitRequest, init_cluster
+from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from tests.support.nodes import config_of, keys_of, one_node, start, write_rows
 

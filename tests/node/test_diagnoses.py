@@ -9,9 +9,10 @@ import pytest
 
 from neumann.config import BackupConfig, SecurityConfig
 from neumann.format.status import Problem
-from neumann.node import change_log, diagnosis, status
-from neumann.node.quorum_loss import NodeState, recovery_steps
-from neumann.node.startup import PeerReport
+from neumann.node import change_log, status
+from neumann.node.discovery import diagnosis
+from neumann.node.discovery.decision import PeerReport
+from neumann.node.discovery.quorum_loss import NodeState, recovery_steps
 from neumann.server.running import running
 from tests.server.test_certificates import Authority
 from tests.support.nodes import cluster, config_of, configs_of, leads, start, until

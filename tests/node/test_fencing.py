@@ -12,9 +12,9 @@ from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Timeline
 from neumann.format.limits import TERM_GAPS_MAX
 from neumann.format.manifest import TermGap
-from neumann.node import fencing
-from neumann.node.fencing import LIMIT_ROUNDS, Meeting
-from neumann.node.startup import PeerReport
+from neumann.node.discovery import fencing
+from neumann.node.discovery.decision import PeerReport
+from neumann.node.discovery.fencing import LIMIT_ROUNDS, Meeting
 
 CLUSTER = b"c" * 16
 MINUTE_NS = 60 * 10**9

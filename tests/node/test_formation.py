@@ -8,14 +8,14 @@ from random import Random
 
 import pytest
 
+from neumann.backup.restore import adopt
+from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, StorageFailed
 from neumann.format.names import Paths
 from neumann.node.node import Node
-from neumann.restore import adopt
-from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
-from neumann.snapshot.publish import list_published
+from neumann.storage.snapshot.publish import list_published
 from tests.campaigns.sim.disk import SimDisk
 from tests.support.histories import Cluster, copy_tree
 from tests.support.nodes import config_of, configs_of, one_node, start, until

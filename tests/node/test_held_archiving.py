@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from neumann.archive.archiver import is_held
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.archiver import is_held
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.adopt import empty_base
+from neumann.backup.restore.plan import Request, plan_restore
 from neumann.errors import RefusedByState
 from neumann.format.manifest import Archiving
-from neumann.restore.adopt import empty_base
-from neumann.restore.plan import Request, plan_restore
 from neumann.runtime import real_env
 from tests.replica.test_archiving import archive_in, archiving, settings
 from tests.support.nodes import config_of, one_node, until, write_rows

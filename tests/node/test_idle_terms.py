@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from neumann.node.fencing import was_inactive
+from neumann.node.discovery.fencing import was_inactive
 from tests.campaigns.sim.settings import make_config
 from tests.campaigns.sim.world import World
 

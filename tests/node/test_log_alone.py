@@ -4,10 +4,10 @@ import shutil
 
 import pytest
 
+from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.errors import RefusedByState
 from neumann.format.names import Paths
 from neumann.node.node import Node
-from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from neumann.server import rpc
 from tests.support.nodes import Running, config_of, configs_of, one_node, start, until, write_rows

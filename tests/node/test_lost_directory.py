@@ -46,7 +46,7 @@ def files_in(data):
 
 @pytest.fixture(autouse=True)
 def frequent_checks(monkeypatch):
-    monkeypatch.setattr("neumann.node.directory._CHECK_S", 0.01)
+    monkeypatch.setattr("neumann.node.lifecycle.directory._CHECK_S", 0.01)
 
 
 async def idle_node(tmp_path):
@@ -73,7 +73,7 @@ async def test_the_node_stops(tmp_path, loss):
 
 @pytest.mark.parametrize("step", ["snapshot", "stop"])
 async def test_a_replacement_is_not_touched_before_the_next_check(tmp_path, monkeypatch, step):
-    monkeypatch.setattr("neumann.node.directory._CHECK_S", 3600)
+    monkeypatch.setattr("neumann.node.lifecycle.directory._CHECK_S", 3600)
     node, data = await idle_node(tmp_path), tmp_path / "n1"
     replace_with_copy(data)
     copy = files_in(data)

@@ -47,7 +47,7 @@ async def test_an_unreadable_repository_is_not_taken_for_an_empty_one(
         return []
 
     monkeypatch.setattr(env.backends, "list", listed)
-    monkeypatch.setattr("neumann.node.starting._REPOSITORY_RETRY_S", 0.05)
+    monkeypatch.setattr("neumann.node.lifecycle.starter._REPOSITORY_RETRY_S", 0.05)
     node = await Node.start(protected(tmp_path, tmp_path / "place"), env, bootstrap=True)
     try:
         await until(lambda: "can't be read" in node.serving()[1], "it waits")

@@ -21,9 +21,9 @@ from neumann.format.frame import Kind
 from neumann.format.ids import Configuration
 from neumann.format.ids import Member as Line
 from neumann.format.message import Envelope, VoteReply, VoteRequest
-from neumann.node import operations, status
-from neumann.replica.leader import Membership
-from neumann.replica.replica import Replica
+from neumann.node import leader_operations, status
+from neumann.node.replica.leader import Membership
+from neumann.node.replica.replica import Replica
 from tests.support.nodes import (
     Running,
     cluster,
@@ -299,5 +299,5 @@ async def test_a_node_that_joined_after_a_snapshot_is_not_named_as_its_holder(tm
         others = {one.node.config.node.id for one in running} - {leader.node.config.node.id}
         await until(lambda: min(map(newest, others)) >= newer["index"], "all have told of a newer one")
         held: dict[str, bool] = {}
-        await operations.find_holders(replica, made["index"], made["id"], digest, held)
+        await leader_operations.find_holders(replica, made["index"], made["id"], digest, held)
         assert held == {node_id: node_id != config.node.id for node_id in others}

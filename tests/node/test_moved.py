@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.config import Config
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
-from neumann.node.startup import Action, DiskState, PeerReport, look
-from neumann.restore.init_cluster import InitRequest, init_cluster
+from neumann.node.discovery.decision import Action, DiskState, PeerReport, look
 from neumann.runtime import real_env
 from tests.node.test_startup import OLD, choose, leader
 from tests.support.nodes import (

@@ -16,7 +16,7 @@ from neumann.env.interfaces import File
 from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format import names, node_files
 from neumann.format.names import Paths
-from neumann.replica.opening import open_replica
+from neumann.node.replica.opening import open_replica
 from neumann.runtime import real_env
 from tests.campaigns.crash.runs import make
 from tests.campaigns.crash.witness import LIMIT_S, Witness

@@ -12,7 +12,7 @@ import pytest
 from neumann.errors import Paused
 from neumann.format import names
 from neumann.format.frame import Frame
-from neumann.wal import Log
+from neumann.storage.wal import Log
 from tests.support.nodes import config_of, one_node, put, start, until
 
 

@@ -15,9 +15,9 @@ from neumann.config import LimitsConfig
 from neumann.errors import BackPressure, BadInput, TooLarge, Unavailable
 from neumann.format import command
 from neumann.node.node import Node
-from neumann.node.queries import QUERIES_MAX
-from neumann.query.statement import QueryResult
-from neumann.store.view import View
+from neumann.node.reads.queries import QUERIES_MAX
+from neumann.storage.query.statement import QueryResult
+from neumann.storage.store.view import View
 from tests.support.nodes import cluster, config_of, one_node, put, until
 
 ENDLESS = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"

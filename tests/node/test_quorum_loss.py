@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import shlex
 
-from neumann.node.quorum_loss import NodeState, only_here, recovery_steps
-from neumann.node.startup import Action, DiskState, GivenUp, PeerReport, remedy_elsewhere
+from neumann.node.discovery.decision import Action, DiskState, GivenUp, PeerReport, remedy_elsewhere
+from neumann.node.discovery.quorum_loss import NodeState, only_here, recovery_steps
 from tests.node.test_startup import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
 
 MEMBER = NodeState(1, (3, 40), member=True, votes=True, data_dir="/d")

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from neumann.errors import BadInput
-from neumann.node import rejoin
-from neumann.node.rejoin import consenting_leader, refusal
-from neumann.node.startup import DiskState, PeerReport
-from neumann.replica.peers import SILENT_TIMEOUTS
+from neumann.node.discovery.decision import DiskState, PeerReport
+from neumann.node.lifecycle import rejoin
+from neumann.node.lifecycle.rejoin import consenting_leader, refusal
+from neumann.node.replica.peers import SILENT_TIMEOUTS
 from tests.node.test_startup import ALL, NEW, OLD, leader
 from tests.support.nodes import (
     Running,

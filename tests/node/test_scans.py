@@ -40,7 +40,7 @@ async def test_a_row_larger_than_a_page_gets_its_own_page(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with one_node(config_of(tmp_path)) as node:
-        monkeypatch.setattr("neumann.node.queries._PAGE_BYTES", 10)
+        monkeypatch.setattr("neumann.node.reads.queries._PAGE_BYTES", 10)
         await node.write(put("a", "x" * 50))
         await node.write(put("b", "x" * 50))
         page = await node.scan("t")

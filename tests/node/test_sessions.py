@@ -12,9 +12,9 @@ import pytest
 from neumann.errors import BackPressure, DiskFull, NeumannError, Paused
 from neumann.format.command import ABSENT, encode_open, encode_put, pack_value, with_session
 from neumann.format.ids import VOTER
-from neumann.machine.outcome import Outcome
 from neumann.node.node import Node
-from neumann.replica.responses import FutureSink
+from neumann.node.replica.responses import FutureSink
+from neumann.storage.machine.outcome import Outcome
 from tests.support.nodes import (
     config_of,
     configs_of,

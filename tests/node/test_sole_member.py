@@ -11,9 +11,9 @@ from neumann.errors import NeumannError, RefusedByState, Unavailable
 from neumann.format.command import row_key
 from neumann.node.direct import read_now
 from neumann.node.node import Node
-from neumann.replica.responses import FutureSink
+from neumann.node.replica.responses import FutureSink
 from neumann.runtime import real_env
-from neumann.store.store import COLD
+from neumann.storage.store.store import COLD
 from tests.node.test_answers import _Counting
 from tests.support.nodes import config_of, configs_of, leads, one_node, put, start, until
 

@@ -7,9 +7,10 @@ import asyncio
 import pytest
 
 from neumann.format.ids import Timeline
-from neumann.node import fencing, rejoin
-from neumann.node.split_brain import TimelineGuard
-from neumann.node.startup import DiskState, PeerReport
+from neumann.node.discovery import fencing
+from neumann.node.discovery.decision import DiskState, PeerReport
+from neumann.node.discovery.split_brain import TimelineGuard
+from neumann.node.lifecycle import rejoin
 from tests.support.nodes import config_of, leads, one_node, until
 
 

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from neumann.backup.restore import adopt
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import File
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Configuration, Timeline
 from neumann.format.names import Paths
-from neumann.node.rejoin import refusal
-from neumann.node.startup import Action, Data, Decision, DiskState, PeerReport, decide, look
-from neumann.restore import adopt
+from neumann.node.discovery.decision import Action, Data, Decision, DiskState, PeerReport, decide, look
+from neumann.node.lifecycle.rejoin import refusal
 from tests.campaigns.sim.disk import SimDisk
 from tests.support.histories import Cluster, segment_files
 

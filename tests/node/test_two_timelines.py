@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.config import Config, RaftConfig
 from neumann.env import net
 from neumann.errors import Unavailable
-from neumann.node import fencing, peer_watch
-from neumann.restore.init_cluster import InitRequest, init_cluster
+from neumann.node.discovery import fencing
+from neumann.node.lifecycle import peer_watch
 from neumann.runtime import real_env
 from tests.support.nodes import Running, configs_of, is_formed, keys_of, leads, put, start, until, write_rows
 from tests.support.ports import free_ports

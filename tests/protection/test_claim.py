@@ -5,11 +5,11 @@ import contextlib
 
 import pytest
 
-from neumann.archive import claim
 from neumann.backends.router import Backends
+from neumann.backup.archive import claim
+from neumann.backup.restore.adopt import INDEX_JUMP, Fork, empty_base, rebase
 from neumann.errors import Corrupt, WrongHistory
-from neumann.protection.log_files import ensure_history
-from neumann.restore.adopt import INDEX_JUMP, Fork, empty_base, rebase
+from neumann.node.protection.log_files import ensure_history
 from tests.campaigns.sim.disk import SimDisk
 from tests.protection.test_simulated import BOTH, simulated
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage

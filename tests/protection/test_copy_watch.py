@@ -4,7 +4,7 @@ import asyncio
 
 import neumann.sync
 from neumann.backup.copy import copy
-from neumann.backup.repository import RepositoryFiles
+from neumann.backup.files.repository import RepositoryFiles
 from tests.campaigns.protection.world import DAY_S
 from tests.protection import COPY_METRICS
 from tests.protection.test_simulated import BOTH, simulated

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from neumann.store.jobs import MERGE
+from neumann.storage.store.helper_jobs import MERGE
 from tests.campaigns.protection.world import Host
 from tests.protection.test_simulated import simulated
 

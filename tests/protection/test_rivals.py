@@ -8,7 +8,7 @@ import pytest
 
 from neumann.errors import AccessDenied
 from neumann.format import names
-from neumann.protection import seen_rivals
+from neumann.node.protection import seen_rivals
 from tests.campaigns.protection.world import Host
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.net import Network

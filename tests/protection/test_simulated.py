@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from neumann.backup import manage, verify
-from neumann.backup.check_records import read_checks, verified
+from neumann.backup.files.check_records import read_checks, verified
 from neumann.format.status import Status
-from neumann.protection import jobs, leadership, monitor
-from neumann.protection.listings import Listings
-from neumann.protection.service import Protection
+from neumann.node.protection import helper_jobs, leadership, monitor
+from neumann.node.protection.listings import Listings
+from neumann.node.protection.service import Protection
 from tests.campaigns.protection.scenario import Scenario, new_key_file, simulate
 from tests.campaigns.protection.world import DAY_S, Host, Unversioned
 from tests.campaigns.sim.disk import SimDisk
@@ -359,9 +359,9 @@ async def test_a_node_that_never_runs_for_long_takes_an_overdue_backup_at_shutdo
 
 
 def record_expiries(monkeypatch):
-    expiries, run = [], jobs.Expire.run
+    expiries, run = [], helper_jobs.Expire.run
     monkeypatch.setattr(
-        jobs.Expire, "run", lambda *arguments: expiries.append(run(*arguments)) or expiries[-1]
+        helper_jobs.Expire, "run", lambda *arguments: expiries.append(run(*arguments)) or expiries[-1]
     )
     return expiries
 

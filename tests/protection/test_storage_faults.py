@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from neumann.archive.catalog import Catalog
+from neumann.backup.archive.catalog import Catalog
 from neumann.errors import Unavailable
-from neumann.protection import log_files
+from neumann.node.protection import log_files
 from tests.campaigns.protection.scenario import new_key_file
 from tests.campaigns.sim.disk import SimDisk
 from tests.protection.test_simulated import BOTH, simulated

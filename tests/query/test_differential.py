@@ -14,7 +14,7 @@ import pytest
 
 from neumann.format.times import time_text
 from neumann.format.values import plain
-from neumann.store.view import View
+from neumann.storage.store.view import View
 from tests.support.query_state import SECOND_NS, State, rows_of, run_query
 
 FIELDS = ("a", "b", "c", "Long name")

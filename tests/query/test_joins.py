@@ -5,8 +5,8 @@ import resource
 import pytest
 
 from neumann.errors import BadInput
-from neumann.query import columns
-from neumann.query.statement import warnings_of
+from neumann.storage.query import columns
+from neumann.storage.query.statement import warnings_of
 from tests.query.test_statement import Counting
 from tests.support.query_state import State, rows_of, run_query
 

@@ -6,8 +6,8 @@ import pytest
 
 from neumann.errors import TooLarge
 from neumann.format.command import pack_value, row_key
-from neumann.query.statement import run, warnings_of
-from neumann.store.view import View
+from neumann.storage.query.statement import run, warnings_of
+from neumann.storage.store.view import View
 from tests.support.query_state import INDEX, rows_of, run_query
 
 

@@ -12,10 +12,10 @@ import pytest
 
 from neumann.errors import BadInput, Corrupt, NeumannError, TooLarge
 from neumann.format.command import pack_value, row_key
-from neumann.query import columns
-from neumann.query.columns import COLUMNS_MAX
-from neumann.query.statement import run, warnings_of
-from neumann.store.view import View
+from neumann.storage.query import columns
+from neumann.storage.query.columns import COLUMNS_MAX
+from neumann.storage.query.statement import run, warnings_of
+from neumann.storage.store.view import View
 from tests.support.query_state import INDEX, State, nothing, rows_of, run_query
 
 CITIES = {
@@ -401,8 +401,8 @@ def test_a_corrupt_table_file_is_reported(tmp_path: Path) -> None:
 def test_without_apsw_the_error_names_the_extra() -> None:
     program = (
         "import sys; sys.modules['apsw'] = None\n"
-        "from neumann.query.statement import run\n"
-        "from neumann.store.view import View\n"
+        "from neumann.storage.query.statement import run\n"
+        "from neumann.storage.store.view import View\n"
         "try: run(View({}, (), ()), 0, 'SELECT 1', (), rows_max=1, check=lambda: None)\n"
         "except Exception as error: print(type(error).__name__, error)\n"
     )

@@ -11,11 +11,11 @@ from neumann.format.manifest import Manifest
 from neumann.format.message import MemberReport, Message
 from neumann.format.names import Paths
 from neumann.format.special import Special
-from neumann.replica.context import Context, IoThreads
-from neumann.replica.metrics import Metrics
-from neumann.replica.replica import FailOnError
-from neumann.replica.waiters import Waiters
-from neumann.wal import Synced
+from neumann.node.replica.context import Context, IoThreads
+from neumann.node.replica.metrics import Metrics
+from neumann.node.replica.replica import FailOnError
+from neumann.node.replica.waiters import Waiters
+from neumann.storage.wal import Synced
 
 
 class LoneContext(Context):

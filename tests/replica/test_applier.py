@@ -18,16 +18,16 @@ from neumann.env.disk import RealDisk
 from neumann.format.command import VALUE, encode_put, pack_value, row_key
 from neumann.format.frame import Frame, Kind
 from neumann.format.names import Paths
-from neumann.machine.state import MachineState
-from neumann.replica import applier
-from neumann.replica.applier import Applier, ArchiveLag
-from neumann.replica.log_time import LogTime
-from neumann.replica.opening import open_replica
-from neumann.replica.peers import Peers
-from neumann.replica.proposer import Proposer
-from neumann.replica.repair import ReplicaRepair, SealedSegments
-from neumann.replica.replica import make_core
+from neumann.node.replica import applier
+from neumann.node.replica.applier import Applier, ArchiveLag
+from neumann.node.replica.log_time import LogTime
+from neumann.node.replica.opening import open_replica
+from neumann.node.replica.peers import Peers
+from neumann.node.replica.proposer import Proposer
+from neumann.node.replica.repair import ReplicaRepair, SealedSegments
+from neumann.node.replica.replica import make_core
 from neumann.runtime import real_env
+from neumann.storage.machine.state import MachineState
 from tests.replica.context import LoneContext
 from tests.support.nodes import config_of, one_node, put, unhandled_errors, until
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from neumann.archive import archiver
-from neumann.archive.catalog import Catalog
-from neumann.archive.log_check import check_log
-from neumann.archive.read_back import read_back
+from neumann.backup.archive import archiver
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_check import check_log
+from neumann.backup.archive.read_back import read_back
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.errors import (

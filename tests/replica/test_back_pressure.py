@@ -14,9 +14,9 @@ from neumann.config import Config
 from neumann.errors import BackPressure
 from neumann.format.command import row_key
 from neumann.node.node import Node
-from neumann.replica.applier import Applier
-from neumann.replica.responses import FutureSink
-from neumann.store.store import COLD
+from neumann.node.replica.applier import Applier
+from neumann.node.replica.responses import FutureSink
+from neumann.storage.store.store import COLD
 from tests.support.nodes import cluster, config_of, leads, one_node, put, until
 
 LIMIT = 20_000

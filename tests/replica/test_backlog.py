@@ -12,17 +12,17 @@ from typing import Any
 import pytest
 
 from neumann import config
-from neumann.archive.catalog import Catalog
-from neumann.archive.log_check import check_log
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_check import check_log
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, BackPressure, ConfigError
 from neumann.format.frame import FrameHeader, Kind
 from neumann.node import status
 from neumann.node.node import Node
-from neumann.replica import applier
-from neumann.replica.applier import ArchiveLag
-from neumann.replica.replica import Replica
+from neumann.node.replica import applier
+from neumann.node.replica.applier import ArchiveLag
+from neumann.node.replica.replica import Replica
 from neumann.runtime import real_env
 from tests.support.nodes import (
     TIMEOUT_S,

@@ -16,10 +16,10 @@ import pytest
 from neumann.env.interfaces import DoneCallback
 from neumann.errors import Corrupt, StorageFailed, Unavailable
 from neumann.format.message import SnapshotOffer
+from neumann.node.discovery.decision import Action, Decision
 from neumann.node.node import Node
-from neumann.node.startup import Action, Decision
-from neumann.replica.replica import Replica
-from neumann.snapshot import install
+from neumann.node.replica.replica import Replica
+from neumann.storage.snapshot import install
 from tests.support.nodes import cluster, config_of, leads, one_node, start, until, write_rows
 
 

@@ -23,11 +23,11 @@ from neumann.format.frame import Frame, Kind
 from neumann.format.ids import Candidate, LogPoint, Timeline
 from neumann.format.message import Message, VoteReply
 from neumann.format.node_files import SyncMark, Vote
-from neumann.replica.durability import Durability, SyncMarkWriter
-from neumann.replica.peers import Peers
-from neumann.replica.replica import Replica
+from neumann.node.replica.durability import Durability, SyncMarkWriter
+from neumann.node.replica.peers import Peers
+from neumann.node.replica.replica import Replica
 from neumann.runtime import real_env
-from neumann.wal import Log, LogFiles, Synced, TwoSlotFile
+from neumann.storage.wal import Log, LogFiles, Synced, TwoSlotFile
 from tests.replica.context import LoneContext
 from tests.support.nodes import configs_of, is_formed, leads, start, until, write_rows
 

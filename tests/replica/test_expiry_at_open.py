@@ -9,7 +9,7 @@ import pytest
 import neumann
 from neumann import Extend, Put
 from neumann.format import command, expiry_note
-from neumann.replica.expiry import Expiry
+from neumann.node.replica.expiry import Expiry
 from tests.replica.test_expiry import clock, gone
 
 __all__ = ["clock"]

@@ -10,7 +10,7 @@ from neumann.errors import FormatTooNew
 from neumann.format import manifest as manifest_format
 from neumann.format.limits import FEATURE_LEVEL
 from neumann.format.special import Marker
-from neumann.replica.replica import Replica
+from neumann.node.replica.replica import Replica
 from tests.format.examples import MANIFEST
 from tests.support.nodes import cluster, config_of, leads, one_node, until
 
@@ -51,7 +51,7 @@ async def test_one_member_without_the_level_holds_it_back(
     async with cluster(tmp_path) as running:
         leader = next(one.node for one in running if leads(one.node))
         assert leader.replica is not None
-        monkeypatch.setattr("neumann.replica.leader.FEATURE_LEVEL", NEXT)
+        monkeypatch.setattr("neumann.node.replica.leader.FEATURE_LEVEL", NEXT)
         own = leader.replica.duties
         names = {one.node.config.node.id for one in running}
         others = sorted(names - {leader.config.node.id})

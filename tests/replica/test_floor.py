@@ -13,8 +13,8 @@ from neumann.format.ids import LogPoint
 from neumann.format.names import Paths
 from neumann.format.node_files import SyncMark, Vote
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.replica.opening import raise_floor
-from neumann.wal.slots import TwoSlotFile
+from neumann.node.replica.opening import raise_floor
+from neumann.storage.wal.slots import TwoSlotFile
 from tests.support.nodes import (
     Running,
     cluster,

@@ -14,11 +14,11 @@ import pytest
 
 from neumann.env.disk import RealDisk
 from neumann.format.message import SnapshotOffer
-from neumann.node import installing
+from neumann.node.lifecycle import installing
 from neumann.node.node import Node
 from neumann.runtime import real_env
-from neumann.snapshot import transfer
-from neumann.snapshot.publish import list_published
+from neumann.storage.snapshot import transfer
+from neumann.storage.snapshot.publish import list_published
 from tests.support.nodes import config_of, configs_of, keys_of, leads, one_node, start, until, write_rows
 
 

@@ -18,11 +18,11 @@ from neumann.config import Config
 from neumann.env.disk import RealDisk
 from neumann.format import names
 from neumann.format.command import encode_put, pack_value
-from neumann.node import host
+from neumann.node.lifecycle import host
 from neumann.node.node import Node
-from neumann.replica.proposer import BACKLOG_HOLDS_PROPOSALS
+from neumann.node.replica.proposer import BACKLOG_HOLDS_PROPOSALS
 from neumann.runtime import real_env
-from neumann.snapshot import publish
+from neumann.storage.snapshot import publish
 from tests.support.nodes import config_of, one_node, put, rounds, until
 
 

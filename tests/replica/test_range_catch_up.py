@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from neumann.format import command, frame
-from neumann.replica.changes import RecentChanges
-from neumann.replica.ranges import Budget, Ranges
+from neumann.node.replica.ranges import Budget, Ranges
+from neumann.node.replica.recent_changes import RecentChanges
 
 
 @pytest.mark.parametrize("conflict_at", [None, *range(1, 11)])

@@ -3,8 +3,8 @@
 from itertools import combinations_with_replacement, product
 
 from neumann.format import command
-from neumann.replica.ranges import Ranges
-from neumann.replica.written import ProposedWrites
+from neumann.node.replica.ranges import Ranges
+from neumann.node.replica.written import ProposedWrites
 
 TABLES = ("t", "tt")
 BOUNDS = ("", "b", "d", "f")

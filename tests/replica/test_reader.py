@@ -23,13 +23,13 @@ from neumann.errors import (
 )
 from neumann.format.command import row_key
 from neumann.format.node_files import Identity
-from neumann.machine.state import MachineState
-from neumann.replica import reader
-from neumann.replica.reader import READ_INDEX, Reader
-from neumann.replica.repair import Repair
-from neumann.replica.responses import FutureSink
+from neumann.node.replica import reader
+from neumann.node.replica.reader import READ_INDEX, Reader
+from neumann.node.replica.repair import Repair
+from neumann.node.replica.responses import FutureSink
 from neumann.runtime import real_env
-from neumann.store.store import LsmTree
+from neumann.storage.machine.state import MachineState
+from neumann.storage.store.store import LsmTree
 from tests.raft.build import core_with, frames, make_durable, vote_reply
 from tests.raft.harness import ELECTION_TICKS
 from tests.replica.context import LoneContext

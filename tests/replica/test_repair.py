@@ -21,8 +21,8 @@ from neumann.errors import Corrupt, OutcomeUnknown
 from neumann.format import frame, names, special
 from neumann.format.special import Marker
 from neumann.node.node import Node
-from neumann.replica.scrub import Scrub
-from neumann.wal.verify import SegmentSummary, verify_segment
+from neumann.node.replica.scrub import Scrub
+from neumann.storage.wal.verify import SegmentSummary, verify_segment
 from tests.support.nodes import (
     TIMEOUT_S,
     Running,
@@ -144,7 +144,7 @@ async def test_a_read_of_a_block_that_no_peer_has_fails_with_a_remedy(tmp_path: 
 async def test_a_leader_is_degraded_while_it_has_a_corrupt_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, found_by: str
 ) -> None:
-    monkeypatch.setattr("neumann.replica.scrub.PASS_AFTER_CORRUPTION_S", 0.05)
+    monkeypatch.setattr("neumann.node.replica.scrub.PASS_AFTER_CORRUPTION_S", 0.05)
     async with one_node(config_of(tmp_path)) as node:
         await write_rows(node, range(50), {"text": "x" * 50})
         await node.snapshot()

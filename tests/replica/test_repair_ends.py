@@ -16,8 +16,8 @@ from neumann.errors import Corrupt, NeumannError, Unavailable
 from neumann.format import names
 from neumann.format.command import ABSENT, encode_put, pack_value
 from neumann.format.names import Paths
-from neumann.replica.metrics import Metrics
-from neumann.replica.repair import Repair, _CorruptFile
+from neumann.node.replica.metrics import Metrics
+from neumann.node.replica.repair import Repair, _CorruptFile
 from neumann.runtime import real_env
 from tests.replica.test_repair import flip, tables, with_a_snapshot
 from tests.support.nodes import TIMEOUT_S, cluster, leads, until

@@ -12,7 +12,7 @@ import pytest
 from neumann.config import SnapshotConfig
 from neumann.env import File
 from neumann.env.disk import RealDisk
-from neumann.replica import archiving
+from neumann.node.replica import archiving
 from neumann.runtime import real_env
 from tests.support.nodes import config_of, one_node, put, unhandled_errors, until
 

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 import neumann
-from neumann.archive.catalog import Catalog
-from neumann.archive.log_check import check_log
-from neumann.archive.push import push
 from neumann.backends.directory import DirectoryBackend
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_check import check_log
+from neumann.backup.archive.push import push
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt
 from neumann.format import names
-from neumann.replica import archiving
+from neumann.node.replica import archiving
 from tests.support.nodes import config_of, configs_of, is_formed, leads, one_node, start, until, write_rows
 
 

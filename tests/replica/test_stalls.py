@@ -18,13 +18,13 @@ import pytest
 from neumann.config import SnapshotConfig
 from neumann.env import Env, File, IoThread
 from neumann.env.disk import RealDisk, RealFile
+from neumann.env.helper_jobs import RealJobs
 from neumann.env.io_thread import RealIoThread
-from neumann.env.jobs import RealJobs
 from neumann.errors import NeumannError
 from neumann.format.command import ABSENT, encode_put, pack_value, row_key
 from neumann.node.node import Node
 from neumann.runtime import real_env
-from neumann.store.store import COLD
+from neumann.storage.store.store import COLD
 from tests.support.nodes import Running, configs_of, is_formed, leads, put, start, until
 
 

@@ -15,8 +15,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import StorageFailed
 from neumann.format import manifest, names, record
 from neumann.node.node import Node
-from neumann.store import manifests
-from neumann.store.checkpoint import _Merge
+from neumann.storage.store import manifests
+from neumann.storage.store.checkpoint import _Merge
 from tests.replica.test_repair import flip, scrubbed
 from tests.support.nodes import cluster, config_of, keys_of, leads, one_node, start, until, write_rows
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from neumann.errors import StorageFailed
-from neumann.replica.waiters import Waiters
+from neumann.node.replica.waiters import Waiters
 from tests.support.nodes import config_of, one_node, put
 
 

@@ -12,13 +12,13 @@ import random
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from neumann.archive.targets import Target, TargetKind
+from neumann.backup.archive.targets import Target, TargetKind
+from neumann.backup.restore.plan import Request
 from neumann.env.interfaces import Disk
 from neumann.format import names
 from neumann.format.history import HistoryRecord
 from neumann.format.ids import Timeline
 from neumann.format.special import Ended
-from neumann.restore.plan import Request
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, Frame, Rows
 
 BAD_INPUT, BEYOND, AMBIGUOUS = 2, 3, 6

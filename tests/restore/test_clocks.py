@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.sources import Source
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.sources import Source
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.path import survey
+from neumann.backup.restore.plan import Plan, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import BeyondArchive, RefusedByState
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.special import Marker, Noop
-from neumann.restore.path import survey
-from neumann.restore.plan import Plan, plan_restore
 from tests.restore.test_restore import by_time, own, request, run_restore
 from tests.support.histories import SECOND, Cluster, Frame, make_env
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.plan import plan_restore
 from neumann.errors import WrongHistory
 from neumann.format.names import Paths
-from neumann.restore.plan import plan_restore
-from neumann.store.manifests import load_newest
+from neumann.storage.store.manifests import load_newest
 from tests.restore.test_restore import DISK, own, recover, request, run_restore
 from tests.support.histories import Cluster, make_env
 

@@ -4,15 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive import timelines
-from neumann.archive.catalog import Catalog
-from neumann.archive.targets import LATEST, parse_target
+from neumann.backup.archive import timelines
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.targets import LATEST, parse_target
+from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.plan import plan_restore
 from neumann.errors import WrongHistory
 from neumann.format import command, names
 from neumann.format.frame import Kind
 from neumann.format.special import Ended
-from neumann.restore.execute import execute_plan
-from neumann.restore.plan import plan_restore
 from tests.restore.test_restore import DISK, own, recover, request
 from tests.support.histories import SECOND, T0, Cluster, make_env
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.plan import plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt
-from neumann.restore.plan import plan_restore
 from tests.restore.test_restore import request
 from tests.support.histories import Cluster, make_env, segment_files
 

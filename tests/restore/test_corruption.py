@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.catalog import Catalog
-from neumann.archive.log_check import check_log
-from neumann.archive.targets import Target, TargetKind, parse_target
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_check import check_log
+from neumann.backup.archive.targets import Target, TargetKind, parse_target
+from neumann.backup.restore.plan import Plan, Request, plan_restore
 from neumann.env.disk import RealDisk, RealFile
 from neumann.errors import (
     ArchiveGap,
@@ -32,7 +33,6 @@ from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.command import row_key
 from neumann.format.table import fingerprints_of
-from neumann.restore.plan import Plan, Request, plan_restore
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in, segment_files
 from tests.support.restores import restore
 

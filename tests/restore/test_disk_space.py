@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import DiskFull
 from neumann.format import names
-from neumann.restore.plan import Request, plan_restore
 from tests.restore.test_restore import request
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in
 from tests.support.restores import restore

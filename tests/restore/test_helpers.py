@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore import replay
 from neumann.env import helpers, worker
 from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format import names
 from neumann.format.command import encode_put
 from neumann.format.frame import Kind
 from neumann.format.table import Columns
-from neumann.restore import replay
-from neumann.store.jobs import FLUSH_FRAMES, VERIFY
-from neumann.store.table_writer import write_runs
+from neumann.storage.store.helper_jobs import FLUSH_FRAMES, VERIFY
+from neumann.storage.store.table_writer import write_runs
 from tests.restore.test_restore import DISK, request, run_restore
 from tests.support.histories import Cluster, rows_in
 from tests.support.process import own_children

@@ -12,19 +12,27 @@ from pathlib import Path
 import pytest
 
 import neumann.sync
+from neumann.backup.restore import swap
+from neumann.backup.restore.adopt import (
+    Fork,
+    SoleVoter,
+    adopt,
+    empty_base,
+    find_data,
+    newest_data,
+    write_member,
+)
+from neumann.backup.restore.init_cluster import InitOutcome, InitReport, InitRequest, init_cluster
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Env
 from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.format import node_files
 from neumann.format.names import Paths
 from neumann.format.node_files import SyncMark
-from neumann.node.startup import Action, decide, look
-from neumann.restore import swap
-from neumann.restore.adopt import Fork, SoleVoter, adopt, empty_base, find_data, newest_data, write_member
-from neumann.restore.init_cluster import InitOutcome, InitReport, InitRequest, init_cluster
-from neumann.snapshot.publish import open_published
-from neumann.store.manifests import load_newest, write_manifest
-from neumann.wal.slots import TwoSlotFile
+from neumann.node.discovery.decision import Action, decide, look
+from neumann.storage.snapshot.publish import open_published
+from neumann.storage.store.manifests import load_newest, write_manifest
+from neumann.storage.wal.slots import TwoSlotFile
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 from tests.campaigns.sim.record import ContentSync, NamesSync
 from tests.support.cli import run_admin

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
+from neumann.backup.restore import swap
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.format.names import Paths
-from neumann.restore import swap
-from neumann.store.manifests import load_newest
+from neumann.storage.store.manifests import load_newest
 from tests.support.histories import Cluster, Rows, rows_in
 
 DISK = RealDisk()

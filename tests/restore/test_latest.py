@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import NotFound
 from neumann.format.special import Noop
-from neumann.restore.plan import Request, plan_restore
 from tests.restore.test_restore import by_time, request, run_restore
 from tests.support.histories import Cluster, make_env, rows_in, segment_files
 

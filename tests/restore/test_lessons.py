@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.sources import Source
-from neumann.archive.targets import Target, TargetKind, parse_target
+from neumann.backup.archive.sources import Source
+from neumann.backup.archive.targets import Target, TargetKind, parse_target
+from neumann.backup.restore.execute import RestoreReport
+from neumann.backup.restore.path import survey
+from neumann.backup.restore.plan import Plan, Request, plan_restore
 from neumann.env.disk import RealDisk, RealFile
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, WrongHistory
 from neumann.format.names import Paths
-from neumann.restore.execute import RestoreReport
-from neumann.restore.path import survey
-from neumann.restore.plan import Plan, Request, plan_restore
-from neumann.snapshot.publish import list_published
-from neumann.store.manifests import load_newest
+from neumann.storage.snapshot.publish import list_published
+from neumann.storage.store.manifests import load_newest
 from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, make_env, rows_in, segment_files
 from tests.support.restores import restore
 

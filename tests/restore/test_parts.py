@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.catalog import Catalog
-from neumann.archive.log_check import check_log
-from neumann.archive.search import Query, search
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_check import check_log
+from neumann.backup.archive.search import Query, search
+from neumann.backup.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt, NeumannError
 from neumann.format import names
 from neumann.format.frame import decode_run
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader, encode_header
-from neumann.wal.segment_file import intact_frames
+from neumann.storage.wal.segment_file import intact_frames
 from tests.restore.test_corruption import plan
 from tests.restore.test_restore import request, run_restore
 from tests.support.histories import Cluster, Rows, rows_in

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.plan import plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError, RefusedByState
-from neumann.restore.plan import plan_restore
 from tests.restore.test_restore import by_time, own, request, run_restore
 from tests.support.histories import Cluster, make_env, rows_in
 

@@ -14,9 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.sources import Source
-from neumann.archive.targets import Target, parse_target
-from neumann.cli.replay import plan_json, plan_lines
+from neumann.backup.archive.sources import Source
+from neumann.backup.archive.targets import Target, parse_target
+from neumann.backup.restore import replay
+from neumann.backup.restore.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
+from neumann.backup.restore.execute import RestoreReport
+from neumann.backup.restore.path import survey
+from neumann.backup.restore.plan import Request, plan_restore
+from neumann.cli.restore import plan_json, plan_lines
 from neumann.env.disk import RealDisk
 from neumann.errors import (
     BadInput,
@@ -30,13 +35,8 @@ from neumann.format import names
 from neumann.format.names import Paths
 from neumann.format.node_files import Vote, decode_vote, encode_vote_slot
 from neumann.format.special import Marker
-from neumann.restore import replay
-from neumann.restore.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
-from neumann.restore.execute import RestoreReport
-from neumann.restore.path import survey
-from neumann.restore.plan import Request, plan_restore
-from neumann.store.manifests import load_newest
-from neumann.wal.slots import TwoSlotFile
+from neumann.storage.store.manifests import load_newest
+from neumann.storage.wal.slots import TwoSlotFile
 from tests.support.histories import (
     SECOND,
     SEGMENT_BYTES,

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.targets import parse_target
 from neumann.format.frame import Kind
 from neumann.format.names import Paths
-from neumann.store.manifests import load_newest
+from neumann.storage.store.manifests import load_newest
 from tests.restore.test_restore import DISK, recover
 from tests.support.histories import Cluster
 

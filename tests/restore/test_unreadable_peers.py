@@ -8,15 +8,15 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from neumann.backup.restore import execute
+from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.cli.certificates import create_certificates
 from neumann.config import SecurityConfig
 from neumann.env.net import RealNet
 from neumann.env.tls import tls_of
 from neumann.errors import BackPressure, BadInput, InUse, RefusedByState
 from neumann.format import rpc
-from neumann.node.rejoin import request_consent_offline
-from neumann.restore import execute
-from neumann.restore.init_cluster import InitRequest, init_cluster
+from neumann.node.lifecycle.rejoin import request_consent_offline
 from neumann.runtime import real_env
 from neumann.server.listener import Listener
 from neumann.server.rpc import RpcServer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from neumann.restore import plan
+from neumann.backup.restore import plan
 from tests.restore.wrong_clocks import KINDS, WrongResult, run_clocks
 
 

@@ -14,13 +14,13 @@ from collections import Counter
 from random import Random
 from typing import NamedTuple
 
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.plan import Request, plan_restore
 from neumann.config import Config
 from neumann.errors import BeyondArchive, NeumannError
 from neumann.format.command import encode_put, pack_value
 from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.format.times import time_text
-from neumann.restore.plan import Request, plan_restore
 from tests.campaigns.sim.loop import ProcessDied
 from tests.campaigns.sim.settings import ARCHIVE, make_config
 from tests.campaigns.sim.world import World

@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 
 from neumann.config import Config, LimitsConfig, NodeConfig, RaftConfig, SecurityConfig
-from neumann.node.inputs import Inputs
+from neumann.node.admin.inputs import Inputs
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.server import admin

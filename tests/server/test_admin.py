@@ -15,7 +15,7 @@ import pytest
 from neumann.config import Config, LogConfig, SecurityConfig
 from neumann.errors import ConfigError, InUse
 from neumann.node.node import Node
-from neumann.replica.metrics import usage_of
+from neumann.node.replica.metrics import usage_of
 from neumann.runtime import real_env
 from neumann.server import admin
 from neumann.server.access import Access

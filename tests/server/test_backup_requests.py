@@ -6,18 +6,18 @@ from functools import partial
 
 import pytest
 
-from neumann.backup.access import opened
+from neumann.backup.files.access import opened
+from neumann.backup.files.repository import CLUSTER
 from neumann.backup.remote import RemoteCluster
-from neumann.backup.repository import CLUSTER
 from neumann.backup.take import take_backup
 from neumann.cli.backups.backup import _over_http
 from neumann.cli.call import Call
 from neumann.cli.http_client import Endpoint, describe_cluster
 from neumann.cli.rows.node_rows import NodeRows
 from neumann.client.backup import back_up
-from neumann.node import counting
-from neumann.node.admin import OPERATIONS
-from neumann.store.view import View
+from neumann.node.admin import counting
+from neumann.node.admin.operations import OPERATIONS
+from neumann.storage.store.view import View
 
 
 async def back_up_by_rpc(web, repository):

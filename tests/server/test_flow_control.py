@@ -11,9 +11,9 @@ import pytest
 from neumann.config import split_address
 from neumann.format import command, rpc
 from neumann.format.find import make_query
-from neumann.replica.responses import FutureSink
+from neumann.node.replica.responses import FutureSink
 from neumann.server import flow_control
-from neumann.store.store import COLD
+from neumann.storage.store.store import COLD
 from tests.server.test_rpc import Wire
 from tests.support.nodes import cluster, config_of, leads, put, start, unhandled_errors, until
 

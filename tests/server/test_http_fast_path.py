@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from neumann.config import Config
-from neumann.replica.applier import Applier
+from neumann.node.replica.applier import Applier
 from neumann.server import connections
 from neumann.server.http_fast_path import FastPathConnection
 from tests.server.conftest import Web, serving

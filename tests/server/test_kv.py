@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from neumann.format.command import encode_put, pack_value
-from neumann.replica.applier import Applier
+from neumann.node.replica.applier import Applier
 from tests.server.conftest import Web
 
 

@@ -16,9 +16,9 @@ import pytest
 from neumann.format import command, limits, rpc
 from neumann.format import message as message_format
 from neumann.format.message import Append, AppendReply, Envelope, MemberReport, TimeoutNow, VoteRequest
-from neumann.machine.outcome import Outcome
 from neumann.node.node import Node
 from neumann.server import rpc as rpc_server
+from neumann.storage.machine.outcome import Outcome
 from tests.support.nodes import config_of, one_node, put, unhandled_errors
 
 RESPONSE_TIMEOUT_S = 10.0

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from neumann.backup.restore.adopt import empty_base, write_vote
 from neumann.env.files import read_file, write_new
 from neumann.errors import Corrupt, Unavailable
 from neumann.format import manifest as manifest_format
@@ -18,12 +19,11 @@ from neumann.format.manifest import Manifest
 from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
 from neumann.format.node_files import decode_mark
-from neumann.restore.adopt import empty_base, write_vote
-from neumann.snapshot import install, renames
-from neumann.snapshot.publish import list_published, open_published, publish
-from neumann.snapshot.verify import open_view, verify_tables
-from neumann.store.manifests import load_newest
-from neumann.wal import Expected, Log, LogFiles
+from neumann.storage.snapshot import install, renames
+from neumann.storage.snapshot.publish import list_published, open_published, publish
+from neumann.storage.snapshot.verify import open_view, verify_tables
+from neumann.storage.store.manifests import load_newest
+from neumann.storage.wal import Expected, Log, LogFiles
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 from tests.campaigns.sim.inode import FileNode
 from tests.support.histories import SEGMENT_BYTES, Cluster
@@ -201,8 +201,8 @@ def test_an_interrupted_file_is_continued_even_after_a_power_failure(
     assert isinstance(disk, SimDisk)
     whole = fetch(leader, disk.fork()).bytes
     leader.bytes_sent = 0
-    monkeypatch.setattr("neumann.snapshot.fetch.CHUNK_BYTES", 200)
-    monkeypatch.setattr("neumann.snapshot.fetch._RETRY_S", 0.0)
+    monkeypatch.setattr("neumann.storage.snapshot.fetch.CHUNK_BYTES", 200)
+    monkeypatch.setattr("neumann.storage.snapshot.fetch._RETRY_S", 0.0)
     rounds, came = 0, 0
     while rounds < 100:
         calls = iter([False] * 5)  # the description and four chunks arrive, and then nothing more
@@ -253,7 +253,7 @@ def test_an_fsync_that_failed_leaves_no_hole(leader: Leader, monkeypatch: pytest
     """Bug: after a failed fsync, the fetch continued after bytes that never reached the disk. The next fsync
     took them for clean, and the check read them from memory. A power failure then left a gap in the installed
     file."""
-    monkeypatch.setattr("neumann.snapshot.fetch.CHUNK_BYTES", 100)
+    monkeypatch.setattr("neumann.storage.snapshot.fetch.CHUNK_BYTES", 100)
     for number in itertools.count():
         disk = FailingDisk()
         disk.make_dirs(JOINER.root)

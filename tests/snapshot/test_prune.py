@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 
 from neumann.format.names import Paths
-from neumann.snapshot.prune import Ages, Policy, choose, prune
-from neumann.snapshot.publish import Published, list_published, publish
+from neumann.storage.snapshot.prune import Ages, Policy, choose, prune
+from neumann.storage.snapshot.publish import Published, list_published, publish
 from tests.campaigns.sim.disk import SimDisk
 from tests.snapshot.test_publish import snapshot
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from neumann.backup.restore.adopt import empty_base
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk, Files
@@ -18,10 +19,9 @@ from neumann.format.command import row_key
 from neumann.format.ids import LogPoint
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
-from neumann.restore.adopt import empty_base
-from neumann.snapshot import publish as publishing
-from neumann.snapshot.publish import audit, list_published, newest_complete, open_published, publish
-from neumann.snapshot.verify import open_view, verify_snapshot
+from neumann.storage.snapshot import publish as publishing
+from neumann.storage.snapshot.publish import audit, list_published, newest_complete, open_published, publish
+from neumann.storage.snapshot.verify import open_view, verify_snapshot
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 from tests.support.tables import write_table
 

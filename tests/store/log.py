@@ -14,7 +14,7 @@ from neumann.format import special as special_format
 from neumann.format.frame import Frame, Kind
 from neumann.format.ids import LogPoint
 from neumann.format.special import Special
-from neumann.store.checkpoint import Piece
+from neumann.storage.store.checkpoint import Piece
 
 
 class Log:

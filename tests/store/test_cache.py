@@ -8,8 +8,8 @@ from pathlib import Path
 from neumann.env.disk import RealDisk
 from neumann.format.ids import LogPoint
 from neumann.format.table import Version
-from neumann.store.cache import RowCache
-from neumann.store.store import COLD, LsmTree
+from neumann.storage.store.cache import RowCache
+from neumann.storage.store.store import COLD, LsmTree
 from tests.support.rows import Rows, in_order, manifest_of
 from tests.support.tables import write_table
 

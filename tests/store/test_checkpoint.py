@@ -25,11 +25,11 @@ from neumann.format.ids import Configuration, Member
 from neumann.format.manifest import Manifest
 from neumann.format.special import Archived, Marker, Noop, Pause, Resume
 from neumann.format.table import FOOTER_BYTES, Version
-from neumann.machine.apply import apply_data
-from neumann.machine.state import MachineState, apply_special
-from neumann.store.checkpoint import Checkpointer
-from neumann.store.manifests import load_newest
-from neumann.store.store import LsmTree
+from neumann.storage.machine.apply import apply_data
+from neumann.storage.machine.state import MachineState, apply_special
+from neumann.storage.store.checkpoint import Checkpointer
+from neumann.storage.store.manifests import load_newest
+from neumann.storage.store.store import LsmTree
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 from tests.campaigns.sim.interfaces import Pace, SimIoThread, SimJobs
 from tests.campaigns.sim.loop import Process, ProcessDied, SimLoop

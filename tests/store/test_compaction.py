@@ -10,8 +10,8 @@ import pytest
 from neumann.format.ids import LogPoint
 from neumann.format.manifest import Compaction, Manifest, TableRef
 from neumann.format.special import Marker, Pause
-from neumann.machine.state import MachineState
-from neumann.store.compaction import (
+from neumann.storage.machine.state import MachineState
+from neumann.storage.store.compaction import (
     FAN,
     INPUTS_MAX,
     PURGE_BYTES_PER_TOMBSTONE,

@@ -9,10 +9,10 @@ import pytest
 from neumann.env.disk import RealDisk
 from neumann.format.ids import LogPoint
 from neumann.format.special import Marker
-from neumann.machine.state import MachineState
-from neumann.store import compaction, jobs, view
-from neumann.store.store import LsmTree
-from neumann.store.table_reader import Table
+from neumann.storage.machine.state import MachineState
+from neumann.storage.store import compaction, helper_jobs, view
+from neumann.storage.store.store import LsmTree
+from neumann.storage.store.table_reader import Table
 from tests.support.rows import in_order, live, manifest_of
 from tests.support.tables import write_table
 
@@ -50,7 +50,7 @@ class Modeled:
                 "inputs": [digest.hex() for digest in before.compaction.inputs],
                 "drop_tombstones": compaction.drops_tombstones(before),
             }
-            merged = jobs.merge(DISK, params)["table"]
+            merged = helper_jobs.merge(DISK, params)["table"]
             marker = marker._replace(compaction=before.compaction.chosen_index)
         state = MachineState.from_manifest(before)
         state.applied = frozen.point
@@ -69,8 +69,8 @@ def keys(table, numbers):
 @pytest.mark.parametrize("seed", range(8))
 def test_scans_equal_the_model_while_ranges_are_deleted_and_refilled(tmp_path, monkeypatch, seed, level):
     monkeypatch.setattr(view, "TOMBSTONES_MIN", 1)
-    monkeypatch.setattr("neumann.store.memtable._SCAN_RUN_ROWS_MIN", 2)
-    monkeypatch.setattr("neumann.store.memtable._SCAN_RUN_ROWS_MAX", 4)
+    monkeypatch.setattr("neumann.storage.store.memtable._SCAN_RUN_ROWS_MIN", 2)
+    monkeypatch.setattr("neumann.storage.store.memtable._SCAN_RUN_ROWS_MAX", 4)
     rng, modeled = random.Random(seed), Modeled(tmp_path, level)
     every, views = keys("t", range(150)), []
     for _ in range(150):

@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 from neumann.env.disk import RealDisk
-from neumann.env.jobs import RealJobs
+from neumann.env.helper_jobs import RealJobs
 from neumann.errors import Corrupt, StorageFailed
 from neumann.format import command as c
 from neumann.format import names
 from neumann.format.frame import Kind
 from neumann.format.manifest import TableRef
 from neumann.format.special import Noop
-from neumann.store.jobs import FLUSH, MERGE
-from neumann.store.table_reader import Table
+from neumann.storage.store.helper_jobs import FLUSH, MERGE
+from neumann.storage.store.table_reader import Table
 from tests.store.log import Log
 from tests.support.process import own_children
 from tests.support.rows import HISTORY, Rows, in_order, live, pairs, some_rows

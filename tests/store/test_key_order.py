@@ -7,7 +7,7 @@ import pytest
 
 from neumann.env.disk import RealDisk
 from neumann.format.ids import LogPoint
-from neumann.store.store import LsmTree
+from neumann.storage.store.store import LsmTree
 from tests.support.rows import live, manifest_of
 
 

@@ -11,7 +11,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt
 from neumann.format import names
 from neumann.format.manifest import Manifest
-from neumann.store.manifests import kept_manifests, load_newest, remove_old, write_manifest
+from neumann.storage.store.manifests import kept_manifests, load_newest, remove_old, write_manifest
 from tests.support.rows import in_order, manifest_of, some_rows
 from tests.support.tables import write_table
 

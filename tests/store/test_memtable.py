@@ -10,10 +10,10 @@ import pytest
 from neumann.format import frame as frame_format
 from neumann.format.command import decode_body, encode_batch, encode_put
 from neumann.format.frame import Frame, Kind
-from neumann.machine.apply import Rows, apply_data
-from neumann.machine.state import MachineState
-from neumann.store.memtable import FrozenMemtable, Memtable
-from neumann.store.view import View
+from neumann.storage.machine.apply import Rows, apply_data
+from neumann.storage.machine.state import MachineState
+from neumann.storage.store.memtable import FrozenMemtable, Memtable
+from neumann.storage.store.view import View
 from tests.support.rows import manifest_of
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from neumann.format.table import Columns
-from neumann.store.merge import merge
+from neumann.storage.store.merge import merge
 from tests.support.rows import Rows, in_order, live, pairs, some_rows, sorted_columns
 
 

@@ -10,20 +10,20 @@ import pytest
 import uvloop
 
 from neumann.env.disk import RealDisk
+from neumann.env.helper_jobs import RealJobs
 from neumann.env.io_thread import RealIoThread
-from neumann.env.jobs import RealJobs
 from neumann.errors import Corrupt
 from neumann.format import special as special_format
 from neumann.format.command import decode_body
 from neumann.format.frame import Kind
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.special import Marker
-from neumann.machine.apply import apply_data
-from neumann.machine.state import MachineState, apply_special
-from neumann.store.checkpoint import Checkpointer
-from neumann.store.compaction import FAN
-from neumann.store.manifests import load_newest
-from neumann.store.store import LsmTree
+from neumann.storage.machine.apply import apply_data
+from neumann.storage.machine.state import MachineState, apply_special
+from neumann.storage.store.checkpoint import Checkpointer
+from neumann.storage.store.compaction import FAN
+from neumann.storage.store.manifests import load_newest
+from neumann.storage.store.store import LsmTree
 from tests.store.log import Log, some_command
 from tests.support.rows import HISTORY, manifest_of
 

@@ -12,10 +12,10 @@ from neumann.errors import Corrupt
 from neumann.format import names
 from neumann.format.ids import LogPoint
 from neumann.format.table import Version
-from neumann.replica.responses import as_version
-from neumann.store.memtable import FrozenMemtable
-from neumann.store.store import COLD, LsmTree
-from neumann.store.view import View
+from neumann.node.replica.responses import as_version
+from neumann.storage.store.memtable import FrozenMemtable
+from neumann.storage.store.store import COLD, LsmTree
+from neumann.storage.store.view import View
 from tests.support.rows import HISTORY, Rows, in_order, live, manifest_of, some_rows
 from tests.support.tables import write_table
 

@@ -23,9 +23,9 @@ from neumann.format.table import (
     fingerprint_of,
     fingerprints_of,
 )
-from neumann.store.cache import BlockCache
-from neumann.store.table_reader import COLD, PeekResult, Reading, Table
-from neumann.store.table_writer import write_runs
+from neumann.storage.store.cache import BlockCache
+from neumann.storage.store.table_reader import COLD, PeekResult, Reading, Table
+from neumann.storage.store.table_writer import write_runs
 from tests.support.rows import Rows, in_order, pairs, some_rows, sorted_columns
 from tests.support.tables import write_table
 

@@ -6,14 +6,14 @@ import random
 from pathlib import Path
 
 from neumann.backends.router import Backends
-from neumann.backup.check_records import READ, Check, write_check
-from neumann.backup.header_cache import remember_log
-from neumann.backup.repository import RepositoryFiles
+from neumann.backup.files.check_records import READ, Check, write_check
+from neumann.backup.files.header_cache import remember_log
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restore.adopt import empty_base
 from neumann.env.disk import RealDisk
 from neumann.format import command, frame, history, manifest, names, segment, special
 from neumann.format.manifest import Archiving
 from neumann.format.table import Version
-from neumann.restore.adopt import empty_base
 from tests.support.tables import write_table
 
 TABLE, LAST_POINT = "t", "last"

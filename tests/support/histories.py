@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from neumann.backends.router import Backends
+from neumann.backup.restore import adopt
 from neumann.env.clock import RealEntropy
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file, write_new
@@ -28,11 +29,10 @@ from neumann.format.ids import Configuration, LogPoint
 from neumann.format.limits import SESSION_SERIALS_MAX
 from neumann.format.manifest import Archiving, Manifest, SessionRecord
 from neumann.format.names import Paths
-from neumann.restore import adopt
-from neumann.snapshot.publish import publish
-from neumann.snapshot.verify import open_view
-from neumann.store.manifests import load_newest, write_manifest
-from neumann.wal import Log, LogFiles
+from neumann.storage.snapshot.publish import publish
+from neumann.storage.snapshot.verify import open_view
+from neumann.storage.store.manifests import load_newest, write_manifest
+from neumann.storage.wal import Log, LogFiles
 from tests.support.tables import write_table
 
 T0 = 1_700_000_000_000_000_000

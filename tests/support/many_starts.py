@@ -10,14 +10,14 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from neumann.backends.router import Backends
-from neumann.backup.check_records import READ, Check, write_check
-from neumann.backup.repository import BACKUP, RepositoryFiles
+from neumann.backup.files.check_records import READ, Check, write_check
+from neumann.backup.files.repository import BACKUP, RepositoryFiles
+from neumann.backup.restore.adopt import empty_base
 from neumann.env.disk import RealDisk
 from neumann.format import command, frame, history, manifest, names, segment, special
 from neumann.format.history import LATEST_IF_MISSING, HistoryRecord
 from neumann.format.ids import Timeline
 from neumann.format.manifest import Archiving, Manifest
-from neumann.restore.adopt import empty_base
 from tests.support.tables import write_table
 
 TABLE = "t"

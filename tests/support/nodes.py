@@ -23,7 +23,7 @@ from neumann.env import Env
 from neumann.errors import RefusedByState
 from neumann.format.command import encode_put, pack_value
 from neumann.node.node import Node
-from neumann.replica.replica import Replica
+from neumann.node.replica.replica import Replica
 from neumann.runtime import real_env
 from neumann.server import rpc
 from tests.support.ports import free_ports

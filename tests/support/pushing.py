@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from neumann.archive.push import PushResult, push
 from neumann.backends.directory import DirectoryBackend
+from neumann.backup.archive.push import PushResult, push
 from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import Disk
 from neumann.format import history as history_format

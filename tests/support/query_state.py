@@ -10,9 +10,9 @@ from neumann.env.disk import RealDisk
 from neumann.format.command import pack_value, row_key
 from neumann.format.ids import LogPoint
 from neumann.format.table import Version
-from neumann.query.statement import Params, QueryResult, run
-from neumann.store.store import LsmTree
-from neumann.store.view import View
+from neumann.storage.query.statement import Params, QueryResult, run
+from neumann.storage.store.store import LsmTree
+from neumann.storage.store.view import View
 from tests.support.rows import Rows, in_order, manifest_of
 from tests.support.tables import write_table
 

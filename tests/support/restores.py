@@ -1,9 +1,9 @@
 """A restore for tests that run on an event loop."""
 
+from neumann.backup.restore.execute import RestoreReport, execute_plan, query_peers
+from neumann.backup.restore.plan import Plan
 from neumann.env.interfaces import Env
 from neumann.progress import Progress
-from neumann.restore.execute import RestoreReport, execute_plan, query_peers
-from neumann.restore.plan import Plan
 
 
 async def restore(env: Env, plan: Plan, progress: Progress | None = None) -> RestoreReport:

@@ -8,7 +8,7 @@ from itertools import islice
 from neumann.env import Disk
 from neumann.format.manifest import TableRef
 from neumann.format.table import Columns, Version
-from neumann.store.table_writer import write_runs
+from neumann.storage.store.table_writer import write_runs
 
 _ROWS_AT_ONCE = 4096
 

@@ -10,11 +10,11 @@ from neumann.errors import BadInput
 from neumann.format import values
 from neumann.format.command import pack_value, row_key, unpack_value
 from neumann.format.history import History
-from neumann.store.view import View
-from neumann.tools.export_rows import export_rows
-from neumann.tools.export_sources import ViewSource
-from neumann.tools.import_records import Reading
-from neumann.tools.import_rows import Import
+from neumann.offline.tools.export_rows import export_rows
+from neumann.offline.tools.export_sources import ViewSource
+from neumann.offline.tools.import_records import Reading
+from neumann.offline.tools.import_rows import Import
+from neumann.storage.store.view import View
 
 NAMES = st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=6)
 NUMBERS = st.integers(-(2**63), 2**64 - 1) | st.floats()

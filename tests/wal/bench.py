@@ -19,8 +19,8 @@ from neumann.format.frame import Frame, Kind
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.node_files import SyncMark
 from neumann.format.special import Marker
-from neumann.wal import Expected, Log, LogFiles, Loss, Recovery, Synced, TwoSlotFile, WriteBatch
-from neumann.wal.recover import refuse
+from neumann.storage.wal import Expected, Log, LogFiles, Loss, Recovery, Synced, TwoSlotFile, WriteBatch
+from neumann.storage.wal.recover import refuse
 from tests.campaigns.sim.disk import SimDisk
 
 CLUSTER = b"c" * 16

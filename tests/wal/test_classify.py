@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from neumann.wal.classify import RULES, LogState, Verdict, classify
+from neumann.storage.wal.classify import RULES, LogState, Verdict, classify
 
 INTACT = LogState(
     base_index=10,

@@ -1,4 +1,4 @@
-"""Where a start resumes a log that is damaged below the newest manifest, or below the mark (wal/find.py)."""
+"""Where a start resumes a log that is damaged below the newest manifest, or below the mark."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from neumann.env.files import read_file
 from neumann.format import names
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.wal import Synced
-from neumann.wal.front import read_front
+from neumann.storage.wal import Synced
+from neumann.storage.wal.front import read_front
 from tests.campaigns.sim.disk import SimDisk
 from tests.wal.bench import TIMELINE, Bench, overwrite, paths, refused, three_segments
 

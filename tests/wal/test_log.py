@@ -16,8 +16,8 @@ from neumann.format.frame import decode_run
 from neumann.format.ids import LogPoint
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.segment import decode_header as decode_segment_header
-from neumann.wal.front import end_before, read_front
-from neumann.wal.segment import SegmentInfo
+from neumann.storage.wal.front import end_before, read_front
+from neumann.storage.wal.segment import SegmentInfo
 from tests.campaigns.sim.disk import SimDisk
 from tests.wal.bench import BASE, CLUSTER, ROOT, TIMELINE, Bench, data_frame
 

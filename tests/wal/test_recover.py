@@ -15,7 +15,7 @@ from neumann.format import segment as segment_format
 from neumann.format.frame import Frame
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
-from neumann.wal import Expected, Log, Synced
+from neumann.storage.wal import Expected, Log, Synced
 from tests.campaigns.sim.disk import SimDisk
 from tests.wal.bench import (
     BASE,

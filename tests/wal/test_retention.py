@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from neumann.wal.retention import RECENT_BYTES, entries_within, retain
-from neumann.wal.segment import SegmentInfo
+from neumann.storage.wal.retention import RECENT_BYTES, entries_within, retain
+from neumann.storage.wal.segment import SegmentInfo
 
 
 def segment(first: int, last: int, sealed: bool = True) -> SegmentInfo:

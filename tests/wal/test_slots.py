@@ -10,7 +10,7 @@ import pytest
 from neumann.errors import Corrupt, StorageFailed
 from neumann.format.node_files import Vote, decode_vote, encode_vote_slot
 from neumann.format.record import SLOT_BYTES
-from neumann.wal import TwoSlotFile
+from neumann.storage.wal import TwoSlotFile
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 
 PATH = "/raft/vote"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from neumann.errors import Corrupt
-from neumann.wal.verify import verify_segment
+from neumann.storage.wal.verify import verify_segment
 from tests.campaigns.sim.disk import SimDisk
 from tests.wal.bench import Bench
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from neumann.errors import DiskFull, StorageFailed
-from neumann.wal import Log, LogFiles
+from neumann.storage.wal import Log, LogFiles
 from tests.campaigns.sim.disk import SimDisk
 from tests.wal.bench import BASE, CLUSTER, SEGMENT_BYTES, TIMELINE, Bench
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from neumann.backends.keys import create_key_file
-from neumann.backup.repository import COPY
+from neumann.backup.files.repository import COPY
 from neumann.cli import settings
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import open_repository, repo_option

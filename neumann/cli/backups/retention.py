@@ -10,12 +10,13 @@ from typing import Any
 
 import click
 
-from neumann.archive.log_check import exit_code_of
-from neumann.archive.targets import parse_time
-from neumann.backup import listing, manage, retire
+from neumann.backup import listing, manage
+from neumann.backup.archive.log_check import exit_code_of
+from neumann.backup.archive.targets import parse_time
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire as run_expire
-from neumann.backup.policy import Keep
+from neumann.backup.files import retire
+from neumann.backup.retention.policy import Keep
 from neumann.backup.verify import QUICK
 from neumann.cli import output
 from neumann.cli.backups.verify import check, finish

@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from neumann.archive import sources
+from neumann.backup.archive import sources
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import local, open_backends
-from neumann.snapshot import listing
-from neumann.snapshot.publish import list_published
+from neumann.storage.snapshot import listing
+from neumann.storage.snapshot.publish import list_published
 
 
 @subcommand("snapshot")

@@ -9,11 +9,12 @@ from typing import Any
 
 import click
 
-from neumann.archive.log_check import exit_code_of
-from neumann.archive.sources import Source
 from neumann.backends.router import Backends
 from neumann.backup import verify as engine
-from neumann.backup.repository import RepositoryFiles
+from neumann.backup.archive.log_check import exit_code_of
+from neumann.backup.archive.sources import Source
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restore.coverage import NO_CLUSTER
 from neumann.backup.textfile import write_textfile
 from neumann.backup.verify import Scope, Verification
 from neumann.cli import output, settings
@@ -21,7 +22,6 @@ from neumann.cli.call import Call, subcommand
 from neumann.cli.options import open_repository, query_cluster, repo_option
 from neumann.env import priority
 from neumann.format.times import time_text
-from neumann.restore.coverage import NO_CLUSTER
 from neumann.runtime import file_env
 
 

@@ -10,15 +10,15 @@ from typing import Any
 
 import click
 
-from neumann.changes.lines import change_line
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
 from neumann.cli.changes.text import Summary, bounds_text, describe, kind_of
 from neumann.cli.changes.window import Window, selection_options, window_options
 from neumann.cli.row_keys import key_json_option, key_of
-from neumann.client.row_change import RowChange
+from neumann.client.undo.row_change import RowChange
 from neumann.format.times import time_text
-from neumann.tools.streams import private_output
+from neumann.offline.changes.lines import change_line
+from neumann.offline.tools.streams import private_output
 
 
 @subcommand("diff")

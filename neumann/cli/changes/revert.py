@@ -14,7 +14,6 @@ from typing import Any
 
 import click
 
-from neumann.changes.lines import change_line, read_changes
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
 from neumann.cli.changes.command_line import this_command
@@ -23,13 +22,14 @@ from neumann.cli.changes.text import Summary, bounds_text, row_name
 from neumann.cli.changes.window import Window, selection_options, window_options
 from neumann.cli.connecting import connect, connect_option
 from neumann.cli.rows.node_rows import count
-from neumann.client.revert import Action, Revert
-from neumann.client.row_change import RowChange
+from neumann.client.undo.revert import Action, Revert
+from neumann.client.undo.row_change import RowChange
 from neumann.errors import BadInput, ConditionFailed, NeumannError, OutcomeUnknown, StorageFailed
 from neumann.format.times import time_text
+from neumann.offline.changes.lines import change_line, read_changes
+from neumann.offline.tools.streams import journal
 from neumann.progress import no_progress
 from neumann.sync.transport import finish
-from neumann.tools.streams import journal
 
 _KINDS = {
     Action.PUT: "restore",

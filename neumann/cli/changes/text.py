@@ -7,13 +7,13 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from neumann.changes.compare import RowChanges
 from neumann.cli import output
 from neumann.cli.row_keys import key_text
-from neumann.client.row_change import RowChange
 from neumann.client.rows import Row
+from neumann.client.undo.row_change import RowChange
 from neumann.format import values
 from neumann.format.times import time_text
+from neumann.offline.changes.compare import RowChanges
 
 _VALUE_CHARACTERS = 100
 _ABSENT = object()

@@ -11,15 +11,15 @@ from typing import Any, NamedTuple
 
 import click
 
-from neumann.archive.targets import is_time, parse_target
-from neumann.changes import compare
-from neumann.changes.bounds import BoundLike
+from neumann.backup.archive.targets import is_time, parse_target
 from neumann.cli import output
 from neumann.cli.call import Call
 from neumann.cli.changes.command_line import this_command
 from neumann.cli.connecting import connect
 from neumann.cli.options import open_repository, query_cluster, repo_option
 from neumann.errors import BadInput, BeyondArchive, Forbidden, NeumannError, RefusedByState
+from neumann.offline.changes import compare
+from neumann.offline.changes.bounds import BoundLike
 from neumann.runtime import file_env
 
 _INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3})+")

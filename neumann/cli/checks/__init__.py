@@ -1,1 +1,1 @@
-"""Commands that check files. The checks themselves are in neumann/tools/."""
+"""Commands that check files. The checks themselves are in neumann/offline/tools/."""

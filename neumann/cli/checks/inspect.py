@@ -11,7 +11,7 @@ from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NotFound
-from neumann.tools.inspect import Fields, inspect_file
+from neumann.offline.tools.inspect import Fields, inspect_file
 
 
 @subcommand("inspect")

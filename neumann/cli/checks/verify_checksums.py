@@ -9,7 +9,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from neumann.archive.sources import directory
+from neumann.backup.archive.sources import directory
+from neumann.backup.restore.replay import ContentSummary
 from neumann.backup.verify import CHECKSUMS
 from neumann.cli import output, settings
 from neumann.cli.backups.verify import check, finish
@@ -28,10 +29,8 @@ from neumann.errors import (
 )
 from neumann.format.names import Paths
 from neumann.format.times import time_text
-from neumann.restore.replay import ContentSummary
-from neumann.snapshot.verify import Summary, summarize
-from neumann.tools.verify_directory import Corruption, Report, verify_directory
-from neumann.tools.verify_state import (
+from neumann.offline.tools.verify_directory import Corruption, Report, verify_directory
+from neumann.offline.tools.verify_state import (
     Reference,
     State,
     check_content,
@@ -40,6 +39,7 @@ from neumann.tools.verify_state import (
     check_snapshot,
     read_reference,
 )
+from neumann.storage.snapshot.verify import Summary, summarize
 
 _POLL_S = 0.2
 _INTACT = "no corruption found"

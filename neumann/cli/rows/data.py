@@ -24,7 +24,7 @@ from neumann.format.times import time_text
 
 if TYPE_CHECKING:
     from neumann.client import Row
-    from neumann.past import PastState
+    from neumann.offline.past import PastState
 
 _PAGE = 1000
 

@@ -20,10 +20,10 @@ from neumann.cli.options import (
     target_options,
 )
 from neumann.cli.rows.node_rows import NodeRows, count
+from neumann.offline.tools.export_rows import export_rows
+from neumann.offline.tools.export_sources import Source
+from neumann.offline.tools.streams import private_output
 from neumann.progress import no_progress
-from neumann.tools.export_rows import export_rows
-from neumann.tools.export_sources import Source
-from neumann.tools.streams import private_output
 
 
 @subcommand("export")

@@ -14,9 +14,9 @@ from neumann.cli.call import Call, subcommand
 from neumann.cli.rows.node_rows import NodeRows, count
 from neumann.errors import BadInput, NeumannError
 from neumann.format import limits
+from neumann.offline.tools.import_records import Notice, Reading
+from neumann.offline.tools.import_rows import Counts, Import
 from neumann.progress import no_progress
-from neumann.tools.import_records import Notice, Reading
-from neumann.tools.import_rows import Counts, Import
 
 _BATCH = click.IntRange(1, limits.BATCH_ROWS_MAX)
 

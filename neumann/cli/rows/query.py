@@ -15,7 +15,7 @@ from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, 
 from neumann.cli.row_keys import key_cell
 from neumann.errors import TooLarge
 from neumann.format import values
-from neumann.query.statement import warnings_of
+from neumann.storage.query.statement import warnings_of
 
 _Body = dict[str, Any]
 

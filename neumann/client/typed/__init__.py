@@ -1,9 +1,11 @@
-"""The parts of the `Codec` in models.py.
+"""Typed tables, whose values are dataclasses or pydantic models.
 
-schema.py      the fields of a model, whichever library defines it
-convert.py     instances to plain values and back, with aliases
-restore.py     undoes the changes that a model's own code makes during a read
-compare.py     finds where a value that was read differs from the one that was put
-search.py      how `find` compares a field
-failures.py    describes an error without the value that caused it
+tables.py         the API
+models.py         the `Codec`, which converts values with the parts below
+schema.py         the fields of a model, whichever library defines it
+convert.py        instances to plain values and back, with aliases
+stored_values.py  undoes the changes that a model's own code makes during a read
+compare.py        finds where a value that was read differs from the one that was put
+search.py         how `find` compares a field
+failures.py       describes an error without the value that caused it
 """

@@ -213,7 +213,7 @@ def _prepare_fields(model: Any, plain: dict[Any, Any], in_pydantic: bool) -> dic
     variables = dict(zip(getattr(cls, "__parameters__", ()), get_args(model), strict=False))
     for name, field in schema.fields(cls).items():
         if in_pydantic and not field.is_init:
-            plain.pop(name, None)  # pydantic accepts no value for it, so restore.py sets it
+            plain.pop(name, None)  # pydantic accepts no value for it, so stored_values.py sets it
         elif isinstance(plain.get(name), dict | list):
             plain[name] = _prepare(_substitute(field.annotation, variables), plain[name], in_pydantic)
     return plain

@@ -19,18 +19,18 @@ from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
-from neumann.archive.catalog import Catalog
-from neumann.archive.targets import parse_target
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore import swap
+from neumann.backup.restore.init_cluster import InitRequest, init_cluster
+from neumann.backup.restore.plan import Request, plan_restore
 from neumann.config import BackupConfig, Config
 from neumann.env import Env
 from neumann.errors import Corrupt, InUse, NeumannError
 from neumann.format.command import encode_put, pack_value
-from neumann.node import rejoin
-from neumann.node.formation import remedy_elsewhere
-from neumann.restore import swap
-from neumann.restore.init_cluster import InitRequest, init_cluster
-from neumann.restore.plan import Request, plan_restore
-from neumann.store.manifests import load_newest
+from neumann.node.discovery.formation import remedy_elsewhere
+from neumann.node.lifecycle import rejoin
+from neumann.storage.store.manifests import load_newest
 from tests.campaigns.advice.steps import Step, steps
 from tests.campaigns.sim.disk import SimCrash
 from tests.campaigns.sim.loop import ProcessDied

@@ -1,4 +1,4 @@
-"""What a person does with a line of advice. neumann/node/quorum_loss.py has the grammar.
+"""What a person does with a line of advice. neumann/node/discovery/quorum_loss.py has the grammar.
 
 The person knows no more than the line says, and whether its conditions are true.
 """

@@ -10,16 +10,16 @@ from collections import Counter
 from enum import Enum
 from typing import NamedTuple
 
-from neumann.archive.catalog import Catalog
+from neumann.backup.archive.catalog import Catalog
 from neumann.config import Config
 from neumann.env.files import read_file
 from neumann.errors import NeumannError
 from neumann.format import node_files
 from neumann.format.names import Paths
-from neumann.replica.opening import DurableState, open_replica
-from neumann.store.view import View
-from neumann.tools.verify_directory import verify_directory
-from neumann.wal.segment_file import End
+from neumann.node.replica.opening import DurableState, open_replica
+from neumann.offline.tools.verify_directory import verify_directory
+from neumann.storage.store.view import View
+from neumann.storage.wal.segment_file import End
 from tests.campaigns.corruption.directory import ARCHIVE, ROOT
 from tests.campaigns.sim.disk import SimDisk
 

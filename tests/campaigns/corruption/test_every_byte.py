@@ -15,7 +15,7 @@ import pytest
 from neumann.config import Config
 from neumann.env.files import read_file
 from neumann.format.names import Paths
-from neumann.replica.opening import open_replica
+from neumann.node.replica.opening import open_replica
 from tests.campaigns.corruption import judge
 from tests.campaigns.corruption.directory import ROOT, files, kinds, load, make
 from tests.campaigns.corruption.every import KINDS, OPENS_MAX, Case, every_flip, every_length

@@ -18,9 +18,9 @@ from neumann.errors import NeumannError
 from neumann.format import message
 from neumann.format.ids import LogPoint
 from neumann.format.message import Append, Envelope
+from neumann.node.replica.replica import Replica
 from neumann.raft.log import FrameLog
-from neumann.replica.replica import Replica
-from neumann.snapshot import publish
+from neumann.storage.snapshot import publish
 from tests.campaigns.crash.witness import Promise, Witness
 from tests.campaigns.sim.checkers.layout import Layout
 from tests.campaigns.sim.checkers.replicas import compare_rows

@@ -29,7 +29,7 @@ BUGS = (
     Planted(
         Mutation(
             "frames are acknowledged before they are synced",
-            "neumann.wal.writer",
+            "neumann.storage.wal.writer",
             "Writer._drain",
             "            self._file.sync()\n",
             "",
@@ -39,7 +39,7 @@ BUGS = (
     Planted(
         Mutation(
             "answers go out before the disk has what they promise",
-            "neumann.replica.durability",
+            "neumann.node.replica.durability",
             "Durability._write_batch",
             "        floor = self._context",
             "        self._release(after)\n        after = []\n        floor = self._context",
@@ -69,7 +69,7 @@ BUGS = (
     Planted(
         Mutation(
             "a new segment's name is taken for durable",
-            "neumann.wal.writer",
+            "neumann.storage.wal.writer",
             "Writer._create",
             "        self._disk.sync_dir(self._directory)\n",
             "",
@@ -79,7 +79,7 @@ BUGS = (
     Planted(
         Mutation(
             "a table is named by a manifest before it is synced",
-            "neumann.store.table_writer",
+            "neumann.storage.store.table_writer",
             "TableWriter.finish",
             "        self._file.sync()\n",
             "",
@@ -90,7 +90,7 @@ BUGS = (
     Planted(
         Mutation(
             "the mark stays above what a truncation cuts",
-            "neumann.replica.durability",
+            "neumann.node.replica.durability",
             "SyncMarkWriter.lower",
             "        if highest.index <= mark.index:\n",
             "        if True:\n",
@@ -101,7 +101,7 @@ BUGS = (
     Planted(
         Mutation(
             "an install's journal goes before what it moved is durable",
-            "neumann.snapshot.renames",
+            "neumann.storage.snapshot.renames",
             "_move_new_state",
             "    _sync_parents(disk, paths, journal.place)\n",
             "",
@@ -112,7 +112,7 @@ BUGS = (
     Planted(
         Mutation(
             "an install moves files before its journal is durable",
-            "neumann.snapshot.renames",
+            "neumann.storage.snapshot.renames",
             "run",
             "    write_durable(disk, paths.journal, journal_format.encode(journal))\n"
             "    finish(disk, paths)\n",
@@ -127,7 +127,7 @@ BUGS = (
     Planted(
         Mutation(
             "a vote is written and not synced",
-            "neumann.wal.slots",
+            "neumann.storage.wal.slots",
             "TwoSlotFile.write",
             "                self._file.sync()\n",
             "",

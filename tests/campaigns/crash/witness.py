@@ -28,7 +28,7 @@ from neumann.format import message
 from neumann.format.command import encode_put, pack_value
 from neumann.format.ids import LogPoint
 from neumann.format.message import AppendReply, VoteReply
-from neumann.replica.replica import Replica
+from neumann.node.replica.replica import Replica
 from tests.campaigns.sim.checkers.clients import Operation
 from tests.campaigns.sim.checkers.committed import BEGINNING
 from tests.campaigns.sim.checkers.violation import require

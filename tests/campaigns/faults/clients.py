@@ -18,7 +18,7 @@ import neumann
 from neumann.env.net import RealNet
 from neumann.errors import NeumannError, OutcomeUnknown, Paused, StorageFailed, Unavailable
 from neumann.format import command
-from neumann.machine.outcome import Outcome
+from neumann.storage.machine.outcome import Outcome
 from tests.campaigns.history.record import DELETE, GET, INSERT, PUT, REPLACE, Recorder
 
 REGISTERS, JOURNAL = "registers", "journal"

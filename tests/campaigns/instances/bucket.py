@@ -4,20 +4,20 @@ from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
-from neumann.archive.targets import LATEST
 from neumann.backends.router import Backends
-from neumann.backup.access import open_repository
-from neumann.backup.restoring import planned
-from neumann.backup.retire import retire
+from neumann.backup.archive.targets import LATEST
+from neumann.backup.files.access import open_repository
+from neumann.backup.files.retire import retire
+from neumann.backup.planning import planned
+from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.plan import Request
 from neumann.embedded.options import NODE_ID, config_of
 from neumann.errors import NeumannError
 from neumann.format import command
 from neumann.format.names import Paths
-from neumann.restore.execute import execute_plan
-from neumann.restore.plan import Request
 from neumann.runtime import file_env
-from neumann.store.manifests import load_newest
-from neumann.store.table_reader import Table
+from neumann.storage.store.manifests import load_newest
+from neumann.storage.store.table_reader import Table
 from tests.campaigns.instances.blocking import pause
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 from tests.campaigns.sim.interfaces import SimEntropy

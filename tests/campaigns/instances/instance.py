@@ -9,9 +9,10 @@ from neumann.embedded import lifecycle
 from neumann.env import local
 from neumann.errors import NeumannError, Unavailable
 from neumann.format import command
-from neumann.node import operations, restoring
+from neumann.node import leader_operations
+from neumann.node.lifecycle import restoring
 from neumann.node.node import Node
-from neumann.protection import Protection, jobs
+from neumann.node.protection import Protection, helper_jobs
 from tests.campaigns.instances.blocking import PausingThread, in_worker
 from tests.campaigns.instances.bucket import DATA_DIR, ROWS, TOKENS, Link
 from tests.campaigns.sim.loop import ProcessDied
@@ -26,7 +27,9 @@ class Workers:
         self.close = others.close
 
     async def run(self, function, params, *, is_idle=False):
-        module = {jobs.__name__: jobs, restoring.__name__: restoring}.get(function.partition(":")[0])
+        module = {helper_jobs.__name__: helper_jobs, restoring.__name__: restoring}.get(
+            function.partition(":")[0]
+        )
         if module is None:
             return await self._others.run(function, params, is_idle=is_idle)
         instance = self._instance
@@ -133,7 +136,7 @@ class Instance:
             async with asyncio.timeout(timeout_s):
                 while reply["problem"]:
                     reply = await self.process.call(
-                        operations.wait_protected(self._node.replica, reply["index"])
+                        leader_operations.wait_protected(self._node.replica, reply["index"])
                     )
         except TimeoutError:
             return Unavailable(reply["problem"])

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from neumann.archive.targets import LATEST, Target, TargetKind
 from neumann.backends import s3
 from neumann.backup import verify
+from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.errors import RefusedByState, WrongHistory
 from tests.campaigns.instances.blocking import pause
 from tests.campaigns.instances.bucket import Bucket

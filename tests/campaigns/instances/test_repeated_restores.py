@@ -2,7 +2,7 @@
 
 from random import Random
 
-from neumann.archive.targets import Target, TargetKind
+from neumann.backup.archive.targets import Target, TargetKind
 from tests.campaigns.instances.bucket import ROWS
 from tests.campaigns.instances.world import World
 from tests.campaigns.sim.loop import SimLoop

@@ -15,7 +15,7 @@ class Bug(NamedTuple):
     test: str
 
 
-POLICY, EXPIRE, COPY = "backup/policy.py", "backup/expire.py", "backup/copy.py"
+POLICY, EXPIRE, COPY = "retention/policy.py", "backup/expire.py", "backup/copy.py"
 LEADERSHIP, PROBE = "protection/leadership.py", "protection/probe.py"
 STREAM, WATCH = "protection/stream.py", "protection/monitor.py"
 EDGES, SIMULATED = "backup/test_edges.py::", "protection/test_simulated.py::"
@@ -79,14 +79,14 @@ BUGS = (
     ),
     Bug(
         "the oldest check of a backup counts instead of the newest",
-        "backup/check_records.py",
+        "files/check_records.py",
         "not check.error for check in reversed(checks)}",
         "not check.error for check in checks}",
         "backup/test_corrupt_records.py::test_a_corrupt_check_has_failed_until_a_later_one_passes",
     ),
     Bug(
         "a segment is taken to end one entry early",
-        "backup/inventory.py",
+        "retention/inventory.py",
         "ends = [index - 1 for other",
         "ends = [index - 2 for other",
         EDGES + "test_a_segment_ends_just_before_the_next_one",
@@ -121,7 +121,7 @@ BUGS = (
     ),
     Bug(
         "deleting a backup removes its manifest but not its record",
-        "backup/repository.py",
+        "files/repository.py",
         "self.remove_record(BACKUP, backup.id)",
         "self.remove_record(PIN, backup.id)",
         "backup/test_repository.py::test_a_published_snapshot_is_a_backup_wherever_its_tables_lie[directory]",

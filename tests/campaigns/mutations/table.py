@@ -10,7 +10,7 @@ ELECTING = "neumann.raft.election"
 FOLLOWER = "neumann.raft.follower"
 LEADING = "neumann.raft.replication"
 STATE = "neumann.raft.state"
-LOCKS = "neumann.client.locks"
+LOCKS = "neumann.client.locks.lock"
 LOCK_TESTS = "client/test_locks_simulated.py::"
 
 MUTATIONS = (
@@ -205,7 +205,7 @@ MUTATIONS = (
     ),
     Mutation(
         "a repeated command is a new one",
-        "neumann.machine.sessions",
+        "neumann.storage.machine.sessions",
         "Sessions.recall",
         "if response is not None:",
         "if False:",
@@ -276,7 +276,7 @@ MUTATIONS = (
     ),
     Mutation(
         "a lease counts from the response to a renewal",
-        "neumann.client.lease",
+        "neumann.client.locks.lease",
         "Lease._renew",
         "self._extend(sent_s)",
         "self._extend(self._loop.time())",
@@ -284,7 +284,7 @@ MUTATIONS = (
     ),
     Mutation(
         "a waiter watches from now, not from before it read the lock",
-        "neumann.client.lock_queue",
+        "neumann.client.locks.lock_queue",
         "Contender._is_deleted",
         "        try:\n",
         "        self._since = await newest_index(self._transport)\n        try:\n",

@@ -22,12 +22,12 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from neumann.archive.sources import Source
-from neumann.archive.targets import Target, TargetKind, parse_target
+from neumann.backup.archive.sources import Source
+from neumann.backup.archive.targets import Target, TargetKind, parse_target
+from neumann.backup.restore.path import survey
+from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError
-from neumann.restore.path import survey
-from neumann.restore.plan import Request, plan_restore
 from tests.restore.branches import BEYOND, Branch, Branches
 from tests.restore.wrong_clocks import KINDS, WrongResult, run_clocks
 from tests.support.histories import make_env, rows_in

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive import timelines
-from neumann.archive.targets import Target
-from neumann.archive.timelines import Position, Stretch
-from neumann.restore import path
-from neumann.restore.path import Stop
+from neumann.backup.archive import timelines
+from neumann.backup.archive.targets import Target
+from neumann.backup.archive.timelines import Position, Stretch
+from neumann.backup.restore import path
+from neumann.backup.restore.path import Stop
 from tests.campaigns.pitr.campaign import WrongResult, run_seed
 
 

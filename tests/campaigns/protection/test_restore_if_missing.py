@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
+from neumann.backup.restore import swap
 from neumann.format import names
-from neumann.node import readiness
-from neumann.node.startup import Action, DiskState, PeerReport, decide
-from neumann.restore import swap
+from neumann.node.discovery.decision import Action, DiskState, PeerReport, decide
+from neumann.node.lifecycle import readiness
 from tests.campaigns.protection.world import TABLE, Host, World
 from tests.campaigns.sim.loop import SimLoop
 

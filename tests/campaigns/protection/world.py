@@ -5,9 +5,11 @@ from collections import Counter
 from dataclasses import replace
 from random import Random
 
-from neumann.archive.targets import LATEST
 from neumann.backends.router import Backends
-from neumann.backup.repository import RepositoryFiles
+from neumann.backup.archive.targets import LATEST
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.plan import Request, plan_restore
 from neumann.config import (
     BackupConfig,
     Config,
@@ -21,13 +23,11 @@ from neumann.config import (
 from neumann.errors import NeumannError
 from neumann.format import command
 from neumann.format.names import Paths
-from neumann.node import restoring
-from neumann.protection import Protection, jobs
-from neumann.restore.execute import execute_plan
-from neumann.restore.plan import Request, plan_restore
+from neumann.node.lifecycle import restoring
+from neumann.node.protection import Protection, helper_jobs
 from neumann.runtime import file_env
-from neumann.store.manifests import load_newest
-from neumann.store.table_reader import Table
+from neumann.storage.store.manifests import load_newest
+from neumann.storage.store.table_reader import Table
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.interfaces import SimClock, SimEntropy, SimIoThread
 from tests.campaigns.sim.loop import ProcessDied
@@ -67,7 +67,9 @@ class Workers:
         self.close = others.close
 
     async def run(self, function, params, *, is_idle=False):
-        module = {jobs.__name__: jobs, restoring.__name__: restoring}.get(function.partition(":")[0])
+        module = {helper_jobs.__name__: helper_jobs, restoring.__name__: restoring}.get(
+            function.partition(":")[0]
+        )
         if module is None:
             return await self._others.run(function, params, is_idle=is_idle)
         await asyncio.sleep(self._random.uniform(0.05, 1.5))

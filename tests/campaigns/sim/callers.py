@@ -20,8 +20,8 @@ from neumann.format.command import split_row_key
 from neumann.node.direct import DirectWrites, read_now
 from neumann.node.forwarding import REQUEST_TIMEOUT_S
 from neumann.node.node import Node
-from neumann.replica.responses import FutureSink
-from neumann.store.store import COLD
+from neumann.node.replica.responses import FutureSink
+from neumann.storage.store.store import COLD
 
 SHORT_PATHS = (
     "direct writes",

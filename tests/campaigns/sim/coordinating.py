@@ -18,7 +18,7 @@ from neumann.client.lifetime import Lifetime
 from neumann.client.transport import Scanned, Transport
 from neumann.errors import Compacted, ConditionFailed, LockLost
 from neumann.format import command
-from neumann.machine.outcome import index_of
+from neumann.storage.machine.outcome import index_of
 from tests.campaigns.sim.cancelling import cancel_at
 from tests.campaigns.sim.checkers.committed import Committed
 from tests.campaigns.sim.checkers.expiry import GUARDED

@@ -13,13 +13,13 @@ import asyncio
 from dataclasses import replace
 from random import Random
 
-from neumann.archive.targets import Target, parse_target
+from neumann.backup.archive.targets import Target, parse_target
+from neumann.backup.restore import swap
+from neumann.backup.restore.execute import RestoreReport
+from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.interfaces import Env
 from neumann.errors import NotFound, Unavailable
-from neumann.restore import swap
-from neumann.restore.execute import RestoreReport
-from neumann.restore.plan import Request, plan_restore
-from neumann.store.manifests import load_newest
+from neumann.storage.store.manifests import load_newest
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.disk import SimCrash
 from tests.campaigns.sim.machine import Machine

@@ -14,7 +14,7 @@ import posixpath
 
 from neumann.errors import Corrupt, RefusedByState
 from neumann.format import names
-from neumann.replica.replica import Replica
+from neumann.node.replica.replica import Replica
 from tests.campaigns.sim.machine import Machine
 
 MAY_REFUSE = frozenset({"segment", "manifest"})

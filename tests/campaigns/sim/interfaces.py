@@ -20,8 +20,8 @@ from typing import Any
 
 import msgpack
 
-from neumann.archive.push import push
 from neumann.backends.directory import DirectoryBackend
+from neumann.backup.archive.push import push
 from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import CommandEnd, Disk, DoneCallback, FileStat, ReadableFile
 from neumann.errors import Corrupt, NeumannError, StorageFailed

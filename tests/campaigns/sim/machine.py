@@ -19,7 +19,7 @@ from neumann.format import rpc
 from neumann.format.command import row_key
 from neumann.format.names import Paths
 from neumann.node.node import Node
-from neumann.replica.responses import FutureSink
+from neumann.node.replica.responses import FutureSink
 from neumann.server.rpc import _hello
 from tests.campaigns.sim.callers import Callers
 from tests.campaigns.sim.checkers.violation import require

@@ -14,7 +14,7 @@ from typing import Any
 from neumann.errors import DiskFull, NeumannError, RefusedByState, StorageFailed
 from neumann.format import names
 from neumann.node.node import Node
-from neumann.snapshot import publish
+from neumann.storage.snapshot import publish
 from tests.campaigns.sim.checkers.layout import Layout
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.loop import Process, ProcessDied

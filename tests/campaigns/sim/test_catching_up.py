@@ -12,7 +12,7 @@ from neumann.config import Config
 from neumann.errors import OutcomeUnknown
 from neumann.format.command import encode_put, pack_value
 from neumann.node.node import Node
-from neumann.replica.responses import FutureSink
+from neumann.node.replica.responses import FutureSink
 from tests.campaigns.sim.interfaces import Pace
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.machine import Machine

@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
+from neumann.backup.restore.execute import RestoreReport
+from neumann.backup.restore.plan import Plan
 from neumann.env.interfaces import Env
 from neumann.errors import Unavailable
 from neumann.format.command import encode_put, pack_value
-from neumann.node import fencing
-from neumann.restore.execute import RestoreReport
-from neumann.restore.plan import Plan
+from neumann.node.discovery import fencing
 from tests.campaigns.sim import disaster
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.disaster import rejoin, strike

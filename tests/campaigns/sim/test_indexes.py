@@ -10,8 +10,8 @@ import pytest
 from neumann.errors import BadInput, TooLarge
 from neumann.format.command import PUT, encode_batch, pack_value
 from neumann.format.find import make_query
-from neumann.node.finding import Freshness, NotReady
-from neumann.replica import indexes
+from neumann.node.reads.finding import Freshness, NotReady
+from neumann.node.replica import indexes
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.settings import make_config
 from tests.campaigns.sim.world import World

@@ -3,10 +3,10 @@
 import asyncio
 
 from neumann.format.command import PUT, encode_batch, encode_delete, pack_value
-from neumann.format.jobs import DUE, timer_key
+from neumann.format.job_rows import DUE, timer_key
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key
-from neumann.node.job_counter import EXPORTED_QUEUES_MAX
+from neumann.node.reads.job_counter import EXPORTED_QUEUES_MAX
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
 

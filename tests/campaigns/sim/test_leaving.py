@@ -1,4 +1,4 @@
-"""What may happen after a node asked whether its state can go, and before it is gone (node/rejoin.py)."""
+"""What may happen after a node asked whether its state can go, and before it is gone in a rejoin."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from neumann.errors import NeumannError, RefusedByState
 from neumann.format.command import encode_put, pack_value
-from neumann.node import rejoin
+from neumann.node.lifecycle import rejoin
 from neumann.node.node import Node
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.machine import Machine

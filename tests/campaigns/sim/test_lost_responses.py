@@ -10,7 +10,7 @@ import pytest
 from neumann.errors import NeumannError, OutcomeUnknown
 from neumann.format import command
 from neumann.format.command import row_key
-from neumann.machine.sessions import Sessions
+from neumann.storage.machine.sessions import Sessions
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
 

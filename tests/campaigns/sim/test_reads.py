@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from neumann.replica.reader import Reader
+from neumann.node.replica.reader import Reader
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.test_teeth import found
 

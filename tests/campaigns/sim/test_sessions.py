@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from neumann.machine.sessions import Sessions
-from neumann.store import checkpoint
-from neumann.store.compaction import next_manifest
+from neumann.storage.machine.sessions import Sessions
+from neumann.storage.store import checkpoint
+from neumann.storage.store.compaction import next_manifest
 from tests.campaigns.sim.checkers.sessions import Sessions as Checker
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.scenario import run

@@ -4,9 +4,9 @@ import pytest
 
 from neumann.errors import BadInput
 from neumann.format.change_page import ChangePage
-from neumann.replica.context import Context
-from neumann.replica.expiry import Expiry
-from neumann.replica.replica import Replica
+from neumann.node.replica.context import Context
+from neumann.node.replica.expiry import Expiry
+from neumann.node.replica.replica import Replica
 from tests.campaigns.sim import scenario
 from tests.campaigns.sim.callers import SHORT_PATHS
 from tests.campaigns.sim.checkers.violation import Violation

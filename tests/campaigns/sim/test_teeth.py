@@ -16,12 +16,12 @@ from neumann.errors import OutcomeUnknown, Unavailable
 from neumann.format.message import Message
 from neumann.node.forwarding import ForwardedWrites
 from neumann.node.node import Node
+from neumann.node.replica import proposer
+from neumann.node.replica.ages import EntryAges
 from neumann.raft.follower import Follower
 from neumann.raft.state import State
-from neumann.replica import proposer
-from neumann.replica.ages import EntryAges
-from neumann.store import jobs
-from neumann.wal import recover
+from neumann.storage.store import helper_jobs
+from neumann.storage.wal import recover
 from tests.campaigns.sim import scenario
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.disk import SimFile
@@ -121,7 +121,7 @@ def test_an_old_append_that_cuts_the_log(monkeypatch: pytest.MonkeyPatch) -> Non
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_a_snapshot_that_is_not_of_its_marker(monkeypatch: pytest.MonkeyPatch) -> None:
-    flush, calls = jobs.flush, itertools.count(1)
+    flush, calls = helper_jobs.flush, itertools.count(1)
 
     def flush_badly(disk: Any, params: Any) -> Any:
         if next(calls) % 7 == 0:
@@ -129,5 +129,5 @@ def test_a_snapshot_that_is_not_of_its_marker(monkeypatch: pytest.MonkeyPatch) -
             params = {**params, "skipped": [*params["skipped"], *forgotten]}
         return flush(disk, params)
 
-    monkeypatch.setattr(jobs, "flush", flush_badly)
+    monkeypatch.setattr(helper_jobs, "flush", flush_badly)
     found("partition")

@@ -16,13 +16,13 @@ from functools import partial
 from random import Random
 from typing import NamedTuple, Self
 
+from neumann.backup.restore import swap
 from neumann.config import Config
 from neumann.errors import Corrupt, NeumannError, NotFound
 from neumann.format import message
 from neumann.format.frame import Frame
 from neumann.format.ids import LogPoint
-from neumann.replica.replica import Replica
-from neumann.restore import swap
+from neumann.node.replica.replica import Replica
 from tests.campaigns.sim.checkers.archive import Archive
 from tests.campaigns.sim.checkers.clients import Clients
 from tests.campaigns.sim.checkers.committed import Committed

@@ -6,15 +6,16 @@ from random import Random
 
 import pytest
 
-from neumann.archive.targets import LATEST
 from neumann.backends.router import Backends
-from neumann.backup import access, verify
+from neumann.backup import verify
+from neumann.backup.archive.targets import LATEST
 from neumann.backup.copy import copy as copy_repository
-from neumann.backup.policy import DAY_NS
-from neumann.backup.repository import RepositoryFiles
-from neumann.backup.restoring import planned
-from neumann.restore.execute import execute_plan
-from neumann.restore.plan import Request
+from neumann.backup.files import access
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.planning import planned
+from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.plan import Request
+from neumann.backup.retention.policy import DAY_NS
 from tests.campaigns.protection.scenario import new_key_file
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.interfaces import SimEntropy

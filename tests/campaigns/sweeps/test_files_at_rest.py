@@ -14,11 +14,11 @@ from random import Random
 
 import pytest
 
+from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.env.files import read_file, write_new
 from neumann.errors import NeumannError
 from neumann.format.names import Paths
-from neumann.restore.init_cluster import InitRequest, init_cluster
-from neumann.tools.verify_directory import verify_directory
+from neumann.offline.tools.verify_directory import verify_directory
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.loop import SimLoop
 from tests.campaigns.sim.machine import Machine

@@ -8,18 +8,20 @@ from random import Random
 
 import pytest
 
-from neumann.archive.targets import LATEST, parse_target
 from neumann.backends.router import Backends
-from neumann.backup import expire, inventory, losses, manage, verify
-from neumann.backup.check_records import READ, Check, read_checks, write_check
+from neumann.backup import expire, manage, verify
+from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.copy import copy as copy_repository
-from neumann.backup.policy import DAY_NS, Keep
-from neumann.backup.repository import BACKUP, RepositoryFiles
+from neumann.backup.files import losses
+from neumann.backup.files.check_records import READ, Check, read_checks, write_check
+from neumann.backup.files.repository import BACKUP, RepositoryFiles
+from neumann.backup.retention import inventory
+from neumann.backup.retention.policy import DAY_NS, Keep
 from neumann.env.files import read_file, write_new
 from neumann.errors import NeumannError
 from neumann.format import names
-from neumann.snapshot.publish import table_path
-from neumann.wal.segment_file import intact_frames
+from neumann.storage.snapshot.publish import table_path
+from neumann.storage.wal.segment_file import intact_frames
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sweeps.failing import sweep
 from tests.campaigns.sweeps.site import LATER, NOW, Site, restore

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from neumann.errors import OutcomeUnknown, Unavailable
-from neumann.format.jobs import DueKey
+from neumann.format.job_rows import DueKey
 from neumann.format.times import NS_PER_S
 from tests.campaigns.sim.cancelling import cancel_at
 from tests.campaigns.sim.checkers.violation import require

@@ -9,7 +9,7 @@ from contextlib import suppress
 from neumann import Transaction
 from neumann.errors import LockLost, QueueTimeout
 from neumann.format.command import unpack_value
-from neumann.format.jobs import DUE, FAILED, LEASES, TAKEN
+from neumann.format.job_rows import DUE, FAILED, LEASES, TAKEN
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.world import World
 from tests.campaigns.transactions.checker import COMMITS

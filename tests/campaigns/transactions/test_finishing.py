@@ -7,7 +7,7 @@ import pytest
 
 from neumann import Put
 from neumann.errors import BadInput, LockLost, Unavailable
-from neumann.node.views import IDLE_S, VIEWS_MAX
+from neumann.node.reads.views import IDLE_S, VIEWS_MAX
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
 from tests.campaigns.transactions import scenario

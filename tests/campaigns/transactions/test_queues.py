@@ -5,8 +5,8 @@ from functools import partialmethod
 
 import pytest
 
-from neumann.client.delivery import Delivery
-from neumann.client.offers import DueRows
+from neumann.client.queues.delivery import Delivery
+from neumann.client.queues.offers import DueRows
 from neumann.client.rows import Put
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.transactions import queue_scenario
@@ -38,7 +38,7 @@ def overwrite_a_unique_key(patch):
     def unconditional(table, key, value, if_absent, expires_in):
         return Put(table, key, value, expires_in=expires_in)
 
-    patch.setattr("neumann.client.unique_jobs.Put", unconditional)
+    patch.setattr("neumann.client.queues.unique_jobs.Put", unconditional)
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from neumann import Delete, Put
-from neumann.client.attempt import Found
+from neumann.client.transactions.attempt import Found
 from neumann.errors import ConditionFailed, OutcomeUnknown, TooLarge, Unavailable
-from neumann.replica.ranges import Ranges
-from neumann.replica.replica import Replica
-from neumann.replica.written import AppliedWrites, ProposedWrites
+from neumann.node.replica.ranges import Ranges
+from neumann.node.replica.replica import Replica
+from neumann.node.replica.written import AppliedWrites, ProposedWrites
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
@@ -55,7 +55,7 @@ def check_too_early(patch):
 
 
 def shorten_an_enclosing_range(patch):
-    patch.setattr("neumann.replica.ranges.max", lambda outer_end, inner_end: inner_end, raising=False)
+    patch.setattr("neumann.node.replica.ranges.max", lambda outer_end, inner_end: inner_end, raising=False)
 
 
 def trust_missing_history(patch):

@@ -8,10 +8,10 @@ from contextlib import suppress
 from functools import partial
 
 from neumann import Job, Transaction
-from neumann.client.delivery import Delivery
+from neumann.client.queues.delivery import Delivery
 from neumann.errors import LockLost, QueueTimeout
 from neumann.format.command import unpack_value
-from neumann.format.jobs import DUE, FAILED, LEASES, TAKEN, UNIQUE, DueKey, is_timer
+from neumann.format.job_rows import DUE, FAILED, LEASES, TAKEN, UNIQUE, DueKey, is_timer
 from neumann.format.tuple_keys import split_key
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.world import World

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from neumann.format.command import row_key
-from neumann.store.view import View
+from neumann.storage.store.view import View
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.model import Model
 

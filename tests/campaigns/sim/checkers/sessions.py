@@ -10,7 +10,7 @@ from __future__ import annotations
 import msgpack
 
 from neumann.format import command as command_format
-from neumann.machine.sessions import Sessions as Table
+from neumann.storage.machine.sessions import Sessions as Table
 from tests.campaigns.sim.checkers.committed import Committed
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.model import SERIAL_FORGOTTEN, SESSION_EXPIRED

@@ -1,0 +1,112 @@
+"""The claim, which decides who owns a repository that has no history file yet.
+
+    records/claim/owner    created before any other upload, so only one of several first starts gets further
+    records/claim/used     created after the first upload of log, and before that log counts as protected
+
+Neither file is ever replaced. A claim without `used` shows that no write was protected here, so the next
+start may continue the owner's cluster from its empty state. It does not take the claim over, because the
+owner may still be running: as two timelines of one cluster, they notice each other.
+
+Once there are history files, they identify the owner (ownership.py), as they do for releases that know no
+claim. A claim that is corrupt or in cold storage therefore hinders neither uploads nor restores.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from neumann.backends.base import Backend, concurrent_writer
+from neumann.env.files import read_file
+from neumann.env.interfaces import Files
+from neumann.errors import Corrupt
+from neumann.format import claim as claim_format
+from neumann.format import names
+from neumann.format.claim import Claim
+from neumann.format.history import History
+from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.storage.wal.segment_file import intact_frames
+
+_OWNER = f"{names.CLAIM}/{names.CLAIM_OWNER}"
+_USED = f"{names.CLAIM}/{names.CLAIM_USED}"
+_TRACES_OF_BACKUPS = (names.SNAPSHOTS, names.TABLES, "records/backup")
+"""A backup that an operator takes or copies does not create `used`."""
+
+
+def read(backend: Backend) -> Claim | None:
+    """The claim of a repository, or None if it has none."""
+    try:
+        stored = backend.read(_OWNER)
+        return claim_format.decode(stored.data, backend.path(_OWNER)) if stored is not None else None
+    except Corrupt as error:
+        error.remedy = "delete that file; the cluster that owns the repository creates it again"
+        raise
+
+
+def owners(backend: Backend) -> set[bytes]:
+    """The id of the cluster that has claimed a repository, if any, for `ownership.require_own`."""
+    claim = read(backend)
+    return {claim.history.cluster_id} if claim is not None else set()
+
+
+def acquire(backend: Backend, history: History, *, is_new: bool) -> Claim:
+    """Try to claim a repository, and return the claim that won. A timeline `is_new` if it has never uploaded
+    anything there."""
+    began_empty = len(history.records) == 1 and history.base.index == 0
+    own = Claim(_first_timeline(history), is_first_start=is_new and began_empty)
+    try:
+        backend.create(_OWNER, claim_format.encode(own))
+    except FileExistsError as error:
+        if (winner := read(backend)) is None:
+            raise concurrent_writer(backend.path(_OWNER)) from error
+        return winner
+    return own
+
+
+def record_use(backend: Backend, history: History) -> None:
+    """Record that the repository has had log, and recreate a missing claim. The caller has found its own
+    history file there. This takes one request if nothing is missing."""
+    listed = backend.list(names.CLAIM)
+    if names.CLAIM_USED not in listed:
+        with contextlib.suppress(FileExistsError):
+            backend.create(_USED, b"This repository has had log.\n")
+    if names.CLAIM_OWNER not in listed:
+        with contextlib.suppress(FileExistsError):
+            backend.create(_OWNER, claim_format.encode(Claim(_first_timeline(history), is_first_start=False)))
+
+
+def is_used(backend: Backend) -> bool:
+    """Whether `record_use` has run."""
+    return backend.exists(_USED)
+
+
+def unused_history(files: Files, repo: str) -> History | None:
+    """The history of a first start that claimed the repository, if its cluster never got as far as a log or a
+    backup. None for any other repository, also for one that has lost its files."""
+    listed = files.list(f"{repo}/{names.CLAIM}")
+    if names.CLAIM_USED in listed or names.CLAIM_OWNER not in listed:
+        return None
+    if any(files.list(f"{repo}/{folder}") for folder in _TRACES_OF_BACKUPS) or _has_log(files, repo):
+        return None
+    path = f"{repo}/{_OWNER}"
+    claim = claim_format.decode(read_file(files, path), path)
+    return claim.history if claim.is_first_start else None
+
+
+def _has_log(files: Files, repo: str) -> bool:
+    listed = files.list(f"{repo}/{names.WAL}")
+    if any(map(names.parse_segment, listed)):
+        return True
+    return not all(_is_torn(files, f"{repo}/{names.WAL}/{name}") for name in listed if names.parse_part(name))
+
+
+def _is_torn(files: Files, part: str) -> bool:
+    """Whether the writer of a part was killed before its first frame was complete."""
+    try:
+        data = read_file(files, part)
+        return len(data) <= SEGMENT_HEADER_BYTES or intact_frames(data, part).bytes <= SEGMENT_HEADER_BYTES
+    except (Corrupt, FileNotFoundError):  # it may have held log, so an ordinary restore must decide
+        return False
+
+
+def _first_timeline(history: History) -> History:
+    return History(history.cluster_id, history.records[:1])

@@ -1,0 +1,43 @@
+"""Detects a backup that the archived log contradicts.
+
+A copy of a data directory that runs as a second cluster has the same cluster id and timeline as the original,
+but a different log. If it stores a backup in the original's repository, that backup must not be restored. A
+missing log is not a contradiction: the log of old backups has expired.
+"""
+
+from __future__ import annotations
+
+from neumann.backup.archive.catalog import Catalog
+from neumann.errors import WrongHistory
+from neumann.format.manifest import Manifest
+from neumann.remedy import admin_command
+from neumann.storage.wal.segment_file import End
+
+
+def contradiction(catalog: Catalog, manifest: Manifest) -> WrongHistory | None:
+    """The error if the log cannot lead to this backup's state. Reads at most one segment."""
+    if not _is_contradicted(catalog, manifest):
+        return None
+    return WrongHistory(
+        f"backup {manifest.snapshot_id} contradicts the log of timeline {manifest.history.timeline}: "
+        "they come from two copies of one cluster",
+        remedy="give each copy its own repository; " + admin_command("backup-delete", manifest.snapshot_id),
+    )
+
+
+def _is_contradicted(catalog: Catalog, manifest: Manifest) -> bool:
+    point, history = manifest.point, manifest.history
+    segment = catalog.last_to_begin(history.timeline, point.index + 1)
+    if point == history.base or segment is None or catalog.is_tail(segment):
+        return False
+    if segment.first_index == point.index + 1:
+        return segment.previous != point
+    scan = catalog.scan(segment, bodies=False)
+    if scan.end is End.OPEN and not catalog.is_partial(segment):  # its entries may be uncommitted
+        return False
+    if scan.last.index > point.index:
+        return all(header.end != point for header in catalog.headers(segment))
+    if scan.last.index == point.index:
+        return scan.last != point
+    # The log ends before the backup. Terms and times never decrease along one log.
+    return scan.last.term > point.term or scan.last_time_ns > manifest.time_ns

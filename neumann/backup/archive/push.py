@@ -1,0 +1,243 @@
+"""`wal-push`: safely copies one segment or history file into an archive.
+
+Every byte is verified before the copy. The file gets its name only when it is complete and durable, and never
+replaces a different file (backends/base.py). If the archive has the same bytes, the push succeeds and syncs
+them again. A prefix of them, as a killed `cp` leaves it, is replaced. Other bytes are refused and left alone.
+So a killed push can be repeated, and two concurrent pushes do no harm.
+
+An archive accepts a segment only if it has the history file of the segment's timeline (ownership.py).
+
+The model is PostgreSQL's basic_archive.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from bisect import bisect_left
+from typing import NamedTuple
+
+from neumann.backends.base import Backend
+from neumann.backends.router import Backends
+from neumann.backup.archive import backups_only, ownership
+from neumann.env.files import FULL, read_file
+from neumann.env.interfaces import Files
+from neumann.errors import (
+    BadInput,
+    Corrupt,
+    DiskFull,
+    FormatTooNew,
+    NeumannError,
+    NotFound,
+    RefusedByState,
+    Unavailable,
+)
+from neumann.format import history as history_format
+from neumann.format import names
+from neumann.format.history import History
+from neumann.format.ids import Timeline
+from neumann.remedy import admin_command
+from neumann.storage.wal.segment_file import End, intact_frames, scan_segment
+
+
+class PushResult(NamedTuple):
+    """`did`: "copied"; "there" if the archive had the same bytes; "replaced" if it had a part of them."""
+
+    name: str
+    bytes: int
+    did: str
+
+
+class _File(NamedTuple):
+    """A checked file that is to be archived. `history` is None for a segment. `history_path` is the path of
+    the history file of its timeline on this node, or "" if there is none."""
+
+    path: str
+    name: str
+    data: bytes
+    cluster_id: bytes
+    timeline: Timeline
+    history: History | None
+    history_path: str = ""
+
+
+def push(source: Files, path: str, target: Backend, *, create: bool = False) -> PushResult:
+    """Archive the file at `path`, which is absolute. When this returns, `target` has the file, durably.
+
+    `create` allows the file to start an archive. BadInput, Corrupt or RefusedByState if the file cannot be
+    archived. RefusedByState if the target is not an archive or has other bytes under that name. WrongHistory
+    if it belongs to another cluster. Unavailable if the copy failed and may be retried.
+    """
+    return _archive(_read(source, path), target, create)
+
+
+def push_to(
+    backends: Backends, path: str, location: str, key_file: str = "", *, create: bool, begin: bool
+) -> PushResult:
+    """`push` to a location. With `begin` or `create`, a missing directory is created if the file may start an
+    archive."""
+    is_history = names.parse_history(posixpath.basename(path)) is not None
+    target = backends.archive(location, key_file, is_new=is_history)
+    if (begin or create) and target.capabilities.directories and not target.exists(""):
+        file = _read(backends.disk, path)
+        if file.history is None or not (create or ownership.may_add(file.history, ())):
+            raise _missing_history(location, file)
+        target.make_directory()
+    target.probe(repair=True)
+    if key_file:  # the repository exists, and only neumann creates directories in it
+        target.make_directory()
+    return push(backends.disk, path, target, create=create)
+
+
+def push_bytes(name: str, data: bytes, target: Backend) -> PushResult:
+    """The same for bytes that are not in a local file."""
+    return _archive(_examine(name, data, name), target, False)
+
+
+def _archive(file: _File, target: Backend, create: bool) -> PushResult:
+    if create and file.history is None:
+        raise BadInput(
+            f"{file.name} cannot start an archive",
+            remedy="--create goes with a .history file",
+            detail={"option": "--create"},
+        )
+    try:
+        _check_archive(target, file, create)
+        did = _put(target, file)
+        if file.history is not None:
+            backups_only.end(target)
+    except OSError as error:
+        raise _failed(f"{target.location}/{file.name}", error) from error
+    return PushResult(file.name, len(file.data), did)
+
+
+def _read(disk: Files, path: str) -> _File:
+    name = posixpath.basename(path)
+    if not (names.parse_segment(name) or names.parse_history(name) or names.is_tail_name(name)):
+        raise BadInput(
+            f"{path}: {name!r} is not the name of a segment or a history file", detail={"reason": "name"}
+        )
+    try:
+        data = read_file(disk, path)
+    except FileNotFoundError as error:
+        raise NotFound(f"{path} does not exist") from error
+    file = _examine(name, data, path)
+    return file._replace(history_path=_find_history(disk, file))
+
+
+def _find_history(disk: Files, file: _File) -> str:
+    """The path of the history file: a leader writes it to raft/; segments are in raft/wal/ or scratch/."""
+    if file.history is not None:
+        return file.path
+    beside = posixpath.dirname(file.path)
+    above = posixpath.dirname(beside)
+    history_name = names.history_name(file.timeline)
+    candidates = (f"{directory}/{history_name}" for directory in (beside, above, f"{above}/{names.RAFT}"))
+    return next((path for path in candidates if disk.exists(path)), "")
+
+
+def _examine(name: str, data: bytes, path: str) -> _File:
+    """Check every byte of a file that is to be archived under this name."""
+    segment, timeline = names.parse_segment(name), names.parse_history(name)
+    if timeline is not None:
+        history = history_format.decode(data, path)
+        if history.timeline != timeline or history_format.encode(history) != data:
+            raise Corrupt(f"{path}: is the history of {history.timeline}, or has trailing bytes")
+        return _File(path, name, data, history.cluster_id, timeline, history)
+    if names.is_tail_name(name):
+        intact = intact_frames(data, path)
+        header = intact.header
+        if intact.bytes != len(data) or name != names.tail_name(
+            header.timeline, header.first_index, intact.last.index
+        ):
+            raise Corrupt(f"{path}: does not hold exactly the entries that its name says")
+        return _File(path, name, data, header.cluster_id, header.timeline, None)
+    read = scan_segment(data, path, bodies=True)
+    if read.end is End.OPEN:
+        raise RefusedByState(
+            f"{read.corruption}; its entries may not be committed",
+            remedy="push only sealed segments",
+            detail={"reason": "open"},
+        )
+    if read.end is End.BROKEN:
+        raise Corrupt(read.corruption, remedy="neumann-admin verify-checksums on that node")
+    if (read.header.timeline, read.header.first_index) != segment:
+        raise Corrupt(f"{path}: is a segment of another name", detail={"reason": "name"})
+    return _File(path, name, data, read.header.cluster_id, read.header.timeline, None)
+
+
+def _check_archive(target: Backend, file: _File, create: bool) -> None:
+    """Check that the target is this cluster's archive, or that the file may start one there."""
+    name = names.history_name(file.timeline)
+    held = target.read(name) if file.history is None else None
+    if held is not None and history_format.decode(held.data, target.path(name)).cluster_id == file.cluster_id:
+        return  # the usual case needs no listing
+    owners = set(ownership.read_owners(target, skip=FormatTooNew))  # that stops only its own timeline
+    ownership.require_own(target.location, owners, file.cluster_id)
+    if file.history is None or not (create or ownership.may_add(file.history, owners)):
+        raise _missing_history(target.location, file)
+
+
+def _missing_history(directory: str, file: _File) -> RefusedByState:
+    path = file.history_path or f"DATA_DIR/raft/{names.history_name(file.timeline)}"
+    hint = "" if file.history_path else ", with the data directory of the node that leads"
+    command = admin_command("wal-push", "--create", path, directory)
+    return ownership.not_mounted(directory, file.timeline, command + hint)
+
+
+# --- the copy ------------------------------------------------------------------------------------
+
+
+def _put(target: Backend, file: _File) -> str:
+    """Store the file, and return what was done."""
+    old = target.read(file.name)
+    if old is not None and old.data == file.data and target.sync(file.name):
+        return "there"
+    if old is not None and not file.data.startswith(old.data):
+        raise _other_bytes(f"{target.location}/{file.name}", file, old.data)
+    try:
+        if old is not None:
+            target.replace(file.name, file.data, old)
+            return "replaced"
+        target.create(file.name, file.data)
+    except FileExistsError:  # another push of the same file was faster
+        return _put(target, file)
+    return "copied"
+
+
+# --- refusals ------------------------------------------------------------------------------------
+
+
+def _other_bytes(path: str, file: _File, old: bytes) -> NeumannError:
+    """The reason why the existing file with that name is not replaced. Raises if it is another cluster's."""
+    what = f"{path} is there with other bytes ({len(old)}, and {len(file.data)} are to be archived)"
+    if file.history is None:
+        try:
+            read = scan_segment(old, path, bodies=True)
+        except (Corrupt, FormatTooNew) as error:
+            return _corrupt_file(what, error.message)
+        ownership.require_own(path, [read.header.cluster_id], file.cluster_id)
+        if read.end is not End.SEALED:
+            return _corrupt_file(what, read.corruption)
+    return RefusedByState(
+        f"{what}; they differ from byte {_first_difference(old, file.data)} on, and both are intact: "
+        "two logs of one timeline",
+        remedy="verify-checksums on each node tells which one is right; nothing is overwritten",
+        detail={"reason": "two_logs"},
+    )
+
+
+def _corrupt_file(what: str, corruption: str) -> RefusedByState:
+    remedy = "move it away, and the next attempt archives the file"
+    return RefusedByState(f"{what}; it is corrupt: {corruption}", remedy=remedy, detail={"reason": "corrupt"})
+
+
+def _first_difference(one: bytes, other: bytes) -> int:
+    """The number of equal bytes at the beginning."""
+    return bisect_left(range(min(len(one), len(other))), True, key=lambda n: one[: n + 1] != other[: n + 1])
+
+
+def _failed(path: str, error: OSError) -> NeumannError:
+    text = f"{path} could not be archived: {error.strerror or error}"
+    if error.errno in FULL:
+        return DiskFull(text, remedy="free some space there; the copy is retried")
+    return Unavailable(text, remedy="the copy is retried")

@@ -1,0 +1,324 @@
+"""`wal-receive`: writes frames into an archive as soon as they are committed, for an RPO under a second.
+
+It polls a node for the frames after the end of the archive (`log.read`), and appends them durably to
+`<segment>.wal.part` before it requests more. The part has the same bytes as every node's log (R4), and only
+committed frames (R6). At the frame that seals the segment, the file is verified and stored under its final
+name, as by wal-push, and the part is removed. That runs in a thread while the next segment is received. After
+a kill, the receiver resumes after the intact frames of the part.
+
+An object cannot grow, so in a bucket a segment has many parts. Each has the name and the header of a segment
+that begins there, and is written once.
+
+Two receivers may write to one destination, because they have the same bytes to write. After a conflict, a
+receiver reads the destination again and continues at its end.
+
+It may run beside archive_command. The nodes keep no log for it, so after a long absence it may report a gap.
+`[backup] protect` does not use it: the leader streams its own log (protection/stream.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from neumann.backends.base import Backend
+from neumann.backup.archive.push import push_bytes
+from neumann.env.interfaces import IoThread
+from neumann.errors import ArchiveGap, Corrupt, FormatTooNew, NeumannError, OutcomeUnknown, Unavailable
+from neumann.format import history as history_format
+from neumann.format import names
+from neumann.format import segment as segment_format
+from neumann.format.frame import Frame, decode_run
+from neumann.format.history import History
+from neumann.format.ids import LogPoint
+from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
+from neumann.storage.wal.segment import is_seal
+from neumann.storage.wal.segment_file import intact_frames
+
+READ_BYTES_MAX = 4 * 1024 * 1024
+_WAIT_S = 1.0
+_CALL_TIMEOUT_S = 10.0
+_AGAIN_S = 0.3
+_PATIENCE = 50
+_CLOSING_MAX = 4
+
+Rpc = Callable[[str, str, list[object], float], Awaitable[Any]]
+"""An RPC: (address, method, params, time limit in seconds)."""
+
+
+class ReceiverLag(NamedTuple):
+    """Where the archive ends, and how far that is behind the commit index of the source node."""
+
+    last_index: int
+    entries: int
+    seconds: float
+    part: str
+    part_bytes: int
+
+
+class LogDescription(NamedTuple):
+    """A node's description of its log: `log.describe`."""
+
+    history: History
+    base: LogPoint
+
+
+class CompleteSegment(NamedTuple):
+    """A segment that was received up to `last`, and the parts that have it until it has its name."""
+
+    last: LogPoint
+    name: str
+    data: bytes
+    parts: tuple[str, ...]
+
+    def close(self, target: Backend) -> None:
+        """Give it its name, and remove its parts, the first one first. So those that are left after a kill
+        have all entries up to the segment's end."""
+        push_bytes(self.name, self.data, target)
+        for part in self.parts:
+            target.remove(part)
+
+
+class Closer:
+    """Closes segments in an I/O thread. `target` is the same destination, with connections of its own.
+
+    After `delay_s`, archive_command has mostly copied the segment to the same destination. Then only the
+    parts are removed, and the two do not hinder each other.
+    """
+
+    def __init__(self, target: Backend, io_thread: IoThread, delay_s: float = 0.0) -> None:
+        self._target = target
+        self._io_thread = io_thread
+        self._delay_s = delay_s
+        self._closing: dict[asyncio.Task[None], CompleteSegment] = {}
+        self._error: Exception | None = None
+
+    @property
+    def waiting(self) -> list[CompleteSegment]:
+        """Those that are not closed yet, the oldest first."""
+        return list(self._closing.values())
+
+    def close(self, segment: CompleteSegment) -> None:
+        """Begin to close it."""
+        task = asyncio.get_running_loop().create_task(self._close(segment))
+        self._closing[task] = segment
+        task.add_done_callback(self._closing.pop)
+
+    async def _close(self, segment: CompleteSegment) -> None:
+        for is_last in (False, False, True):
+            await asyncio.sleep(self._delay_s)
+            try:
+                await self._io_thread.run(partial(segment.close, self._target))
+                return
+            except (NeumannError, OSError) as error:
+                if is_last or not isinstance(error, Unavailable):
+                    self._error = error
+                    return
+
+    async def wait(self, waiting_max: int) -> None:
+        """Wait until no more segments than that are open. Raises the error of one that could not be closed:
+        its parts are still there."""
+        while len(self._closing) > waiting_max:
+            await asyncio.wait(self._closing, return_when=asyncio.FIRST_COMPLETED)
+        if (error := self._error) is not None:
+            self._error = None
+            raise error
+
+
+class Parts:
+    """The state of the destination: where the next frame goes, and the parts of its segment.
+
+    `name` is that of the segment, "" between two, and `_held` has its bytes so far. The last of `_parts` has
+    `_part_bytes`.
+    """
+
+    def __init__(self, target: Backend, log: LogDescription, closer: Closer | None = None) -> None:
+        self._closer = closer
+        self.last = log.base
+        self.name = ""
+        self._target = target
+        self._cluster_id = log.history.cluster_id
+        self._timeline = log.history.timeline
+        self._held = bytearray()
+        self._parts: list[str] = []
+        self._part_bytes = 0
+
+    @property
+    def part_bytes(self) -> int:
+        return len(self._held)
+
+    def resume(self) -> None:
+        """Find the end of what is there: after the newest sealed segment, or in a part. ArchiveGap if the
+        log does not reach back to it."""
+        base, segments, parts = self.last, [], []
+        for name in self._target.list():
+            if (parsed := names.parse_segment(name)) is not None and parsed[0] == self._timeline:
+                segments.append((parsed[1], name))
+            if names.is_tail_name(name):
+                continue  # a stopping node gave it to archive_command, and it never changes
+            if (parsed := names.parse_part(name)) is not None and parsed[0] == self._timeline:
+                parts.append((parsed[1], name))
+        end = next(filter(None, (self._end_of(name) for _, name in sorted(segments, reverse=True))), None)
+        self.last = end or base
+        waiting = self._closer.waiting if self._closer is not None else []
+        closing = [one for one in waiting if one.last.index > self.last.index]
+        if closing:
+            self.last = closing[-1].last
+        has_end, is_intact = bool(end or closing), True
+        kept = {part for one in closing for part in one.parts}
+        for first, name in sorted(parts):
+            if name in kept:
+                continue
+            if (has_end and first <= self.last.index) or not is_intact:
+                self._target.remove(name)
+            elif not (has_end or self._parts) or first == self.last.index + 1:
+                is_intact = self._take_up(name)
+        if self.last.index < base.index:
+            raise ArchiveGap(
+                f"{self._target.location} ends at index {self.last.index}, and the log of the cluster "
+                f"starts at {base.index + 1} now",
+                remedy="entries between them are in no log any more; start a new archive, with a snapshot",
+            )
+
+    def accept(self, frames: Sequence[Frame]) -> None:
+        """Write these frames, which continue the log at `last`. When this returns, they are all durable."""
+        data, before = bytearray(), self.last
+        for frame in frames:
+            if frame.header.parent != self.last.chain or frame.header.first_index != self.last.index + 1:
+                raise Corrupt(f"the node sent entry {frame.header.first_index} after {self.last.index}")
+            data += frame.data
+            self.last = frame.header.end
+            if is_seal(frame):
+                self._append(data, before)
+                self._finish()
+                data, before = bytearray(), self.last
+        if data:
+            self._append(data, before)
+
+    def _append(self, data: bytearray, before: LogPoint) -> None:
+        """Write frames that begin after `before`, to the last part or to a new one."""
+        header = b""
+        if not self._parts or not self._target.capabilities.append:
+            header = segment_format.encode_header(
+                SegmentHeader(self._cluster_id, self._timeline, before.index + 1, before.term, before.chain)
+            )
+            self._parts.append(names.segment_name(self._timeline, before.index + 1) + names.PART)
+            self._part_bytes = 0
+        if not self.name:
+            self.name = self._parts[0].removesuffix(names.PART)
+            self._held += header
+        self._target.append(self._parts[-1], header + data, self._part_bytes)
+        self._part_bytes += len(header) + len(data)
+        self._held += data
+
+    def _finish(self) -> None:
+        """The segment is complete."""
+        segment = CompleteSegment(self.last, self.name, bytes(self._held), tuple(self._parts))
+        if self._closer is not None:
+            self._closer.close(segment)
+        else:
+            segment.close(self._target)
+        self.name = ""
+        self._held.clear()
+        self._parts.clear()
+
+    def _end_of(self, name: str) -> LogPoint | None:
+        """Where to resume after this segment. If it is not sealed, archive_command may still be copying it,
+        so it is received from its start. None if not even its header is there yet."""
+        held = self._target.read(name)
+        assert held is not None, f"{name} was listed"
+        if len(held.data) < SEGMENT_HEADER_BYTES:
+            return None
+        intact = intact_frames(held.data, f"{self._target.location}/{name}")
+        return intact.last if intact.sealed else intact.header.previous
+
+    def _take_up(self, name: str) -> bool:
+        """Continue a part: keep its intact frames, and request the rest again. What is kept is written again,
+        because the last run's fsync may have failed, and another fsync alone would not repair that. False if
+        it has lost its end."""
+        held = self._target.read(name)
+        try:
+            intact = intact_frames(held.data if held else b"", f"{self._target.location}/{name}")
+        except (Corrupt, FormatTooNew):
+            self._target.remove(name)
+            return False
+        assert held is not None
+        if intact.bytes == SEGMENT_HEADER_BYTES:  # the next part needs this name
+            self._target.remove(name)
+            return False
+        if self._target.capabilities.append or intact.bytes < len(held.data):
+            self._target.replace(name, held.data[: intact.bytes], held)
+        self.name = self.name or name.removesuffix(names.PART)
+        self._held += held.data[SEGMENT_HEADER_BYTES if self._parts else 0 : intact.bytes]
+        self._parts.append(name)
+        self._part_bytes = intact.bytes
+        self.last = intact.last
+        if intact.sealed:
+            self._finish()
+        return intact.bytes == len(held.data)
+
+
+async def receive(
+    call: Rpc,
+    addresses: Sequence[str],
+    target: Backend,
+    report: Callable[[ReceiverLag], None],
+    *,
+    closer: Closer | None = None,
+    once: bool = False,
+) -> None:
+    """Receive until cancelled, or with `once` until everything committed is received. Calls `report` after
+    each response. NeumannError if waiting does not help. If a node does not respond, the next of `addresses`
+    is tried. Without a `closer`, nothing is received while a segment is closed."""
+    turn = 0
+    parts: Parts | None = None
+    failures = 0
+    while True:
+        address = addresses[turn % len(addresses)]
+        try:
+            if parts is None:
+                log = await _describe(call, address)
+                push_bytes(
+                    names.history_name(log.history.timeline), history_format.encode(log.history), target
+                )
+                parts = Parts(target, log, closer)
+                parts.resume()
+                identity: list[object] = [log.history.cluster_id, str(log.history.timeline)]
+            last = parts.last
+            params = [*identity, last.index, last.chain, READ_BYTES_MAX, _WAIT_S]
+            commit, now_ns, data = await call(address, "log.read", params, _CALL_TIMEOUT_S)
+            frames = decode_run(data) if data else ()
+            parts.accept(frames)
+            if closer is not None:
+                await closer.wait(0 if once and commit == parts.last.index else _CLOSING_MAX)
+            failures = 0
+        except (Unavailable, OutcomeUnknown, FileNotFoundError, FileExistsError):
+            # The destination may have taken a part of the data, or another program has changed it. So look
+            # again at what is there.
+            failures += 1
+            turn += 1
+            parts = None
+            if failures >= _PATIENCE * len(addresses):
+                raise
+            await asyncio.sleep(_AGAIN_S)
+            continue
+        except OSError as error:
+            raise Unavailable(
+                f"{target.location} could not be written: {error}", remedy="run it again"
+            ) from error
+        behind = commit - parts.last.index
+        seconds = max(0, now_ns - frames[-1].header.time_ns) / 1e9 if behind and frames else 0.0
+        report(ReceiverLag(parts.last.index, behind, seconds, parts.name, parts.part_bytes))
+        if once and not behind:
+            return
+        if frames and target.append_interval_s:
+            await asyncio.sleep(target.append_interval_s)
+
+
+async def _describe(call: Rpc, address: str) -> LogDescription:
+    match await call(address, "log.describe", [], _CALL_TIMEOUT_S):
+        case (bytes() as history, (int() as index, int() as term, int() as chain)):
+            return LogDescription(history_format.decode(history, address), LogPoint(index, term, chain))
+    raise NeumannError(f"{address} does not know log.describe", remedy="is it of an older release?")

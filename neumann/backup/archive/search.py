@@ -1,0 +1,141 @@
+"""Finds archived entries that wrote to a row (wal-search).
+
+An entry in the archive was committed. Whether a conditional one changed something, only a replay can tell, so
+it is marked. What can't be read is reported, so an incomplete search never looks complete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from neumann.backup.archive.catalog import NO_END, Catalog, SegmentFile, gap
+from neumann.errors import ColdObject, Corrupt, NeumannError
+from neumann.format.command import BATCH, DELETE, PUT, Command, decode_body, is_expiry
+from neumann.format.frame import Frame, FrameHeader, Kind
+from neumann.format.ids import LogPoint, Timeline
+from neumann.format.segment import SEGMENT_HEADER_BYTES
+
+OPERATIONS = {"put": PUT, "delete": DELETE}
+_NAMES = {number: name for name, number in OPERATIONS.items()}
+
+
+class Query(NamedTuple):
+    """What to look for. None, or 0 for a time, matches everything. Both times are inclusive."""
+
+    table: str | None = None
+    key: str | None = None
+    op: str | None = None
+    from_ns: int = 0
+    to_ns: int = 0
+
+
+class Entry(NamedTuple):
+    """An entry that was found. `op`, `table` and `key` are those of its first matching row, `matches` counts
+    the matching rows, and `rows` all its rows. `conditional`: it may have changed nothing."""
+
+    timeline: Timeline
+    index: int  # type: ignore[assignment]  # shadows tuple.index
+    time_ns: int
+    op: str
+    table: str
+    key: str
+    matches: int
+    rows: int
+    conditional: bool
+
+
+def search(catalog: Catalog, query: Query, problems: list[NeumannError]) -> Iterator[Entry]:
+    """The matching entries, oldest first in each timeline. Adds to `problems` what could not be read."""
+    assert query.op is None or query.op in OPERATIONS
+    for timeline in catalog.timelines:
+        yield from _in_timeline(catalog, timeline, query, problems)
+    problems += [problem.error for problem in catalog.problems if problem.error not in problems]
+
+
+def _in_timeline(
+    catalog: Catalog, timeline: Timeline, query: Query, problems: list[NeumannError]
+) -> Iterator[Entry]:
+    first = catalog.index_at(timeline, query.from_ns)
+    end = catalog.index_after(timeline, query.to_ns) if query.to_ns else NO_END
+    try:
+        catalog.require_warm(catalog.keys(timeline, first, end - 1))
+    except ColdObject as error:
+        problems.append(error)
+    last: LogPoint | None = None
+    for segment in catalog.walk(timeline, first, end - 1, bodies=True):
+        problems += [problem.error for problem in catalog.problems if problem.error not in problems]
+        if 0 < query.to_ns < segment.first_time_ns:
+            return
+        read = catalog.scan(segment, bodies=True)
+        if last is not None and last != segment.previous and (timeline, last.index + 1) not in catalog.cold():
+            problems.append(gap(timeline, last.index + 1, segment.first_index - 1))
+        if catalog.is_corrupt(segment, read):
+            problems.append(Corrupt(read.corruption))
+        last = read.last
+        yield from _in_segment(catalog, segment, read.last.index, query)
+
+
+def _in_segment(catalog: Catalog, segment: SegmentFile, last_index: int, query: Query) -> Iterator[Entry]:
+    needles = [text.encode() for text in (query.table, query.key) if text is not None]
+    for frame in _frames(catalog, segment):
+        header = frame.header
+        if header.last_index > last_index or 0 < query.to_ns < header.time_ns:
+            return
+        if header.kind is Kind.DATA and header.time_ns >= query.from_ns:
+            body = frame.body
+            if all(needle in body for needle in needles):
+                yield from _in_frame(segment.timeline, header, decode_body(body) or (), query)
+
+
+def client_writes(catalog: Catalog, segment: SegmentFile) -> Iterator[FrameHeader]:
+    """The frames with a client's command, newest first. Any timeline repeats the deletions of expired rows by
+    itself, so those are left out."""
+    for frame in reversed(list(_frames(catalog, segment))):
+        if frame.header.kind is Kind.DATA:
+            commands = decode_body(frame.body)
+            if not commands or not all(map(is_expiry, commands)):
+                yield frame.header
+
+
+def _frames(catalog: Catalog, segment: SegmentFile) -> Iterator[Frame]:
+    data = catalog.read(segment)
+    offset = SEGMENT_HEADER_BYTES
+    for header in catalog.headers(segment):
+        yield Frame(header, data[offset : offset + header.frame_bytes])
+        offset += header.frame_bytes
+
+
+def _in_frame(
+    timeline: Timeline, header: FrameHeader, commands: list[Command] | tuple[Command, ...], query: Query
+) -> Iterator[Entry]:
+    for index, command in enumerate(commands, header.first_index):
+        try:
+            rows = _rows(command)
+            matching = [row for row in rows if _matches(row, query)]
+        except (ValueError, TypeError, IndexError):
+            continue  # it can't be decoded, so it changed nothing (R3)
+        if matching:
+            op, table, key, _ = matching[0]
+            conditional = any(condition is not None for _, _, _, condition in rows)
+            yield Entry(
+                timeline, index, header.time_ns, _NAMES[op], table, key, len(matching), len(rows), conditional
+            )
+
+
+def _rows(command: Any) -> list[tuple[int, str, str, object]]:
+    """(operation, table, key, condition) of each row in a command, also of those that a batch only checks."""
+    op, table, key, condition, _, _, value = command
+    if op == BATCH:
+        return [(op, table, key, condition) for op, table, key, condition, *_ in value]
+    return [(op, table, key, condition)]
+
+
+def _matches(row: tuple[int, str, str, object], query: Query) -> bool:
+    op, table, key, _ = row
+    return (
+        op in _NAMES
+        and query.table in (None, table)
+        and query.key in (None, key)
+        and (query.op is None or OPERATIONS[query.op] == op)
+    )

@@ -1,0 +1,161 @@
+"""Recovery targets, times and durations as people write them. PURE.
+
+A time needs a zone: `Z`, `UTC` or an offset, or it is in seconds since 1970. Seconds may have nine decimals.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta
+from enum import Enum
+from typing import NamedTuple
+
+from neumann.errors import BadInput
+from neumann.format.times import NS_PER_S, time_text
+
+_TIME = re.compile(
+    r"(\d{4})-?(\d\d)-?(\d\d)(?:[Tt]| +)(\d\d):?(\d\d)(?::?(\d\d)(?:[.,](\d{1,9}))?)?"
+    r" *(?:([Zz]|UTC|GMT)|([+-]\d\d):?(\d\d)?(?: [A-Z]+)?|([A-Za-z][\w/+-]*))?"
+)
+_EPOCH = re.compile(r"@?(\d{9,10})(?:[.,](\d{1,9}))?")
+_MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+_MONTH = rf"(?ai:({'|'.join(_MONTHS)})[a-z]*)"
+_WITH_WEEKDAY = re.compile(
+    rf"[A-Z][a-z][a-z],? (?:(\d\d?)[ -]{_MONTH}|{_MONTH} (\d\d?)),?(?:[ -](\d\d|\d\d\d\d),?)?"
+    r" (\d\d?)(:\d\d(?::\d\d)?)(?: ([AP]M))?(?: (\d{4}))?"
+    r" (?:UTC|GMT|(?:UTC|GMT)?([+-]\d\d:?\d\d)(?: [A-Z]{3,5})?)(?: (\d{4}))?(?: \(.*\))?"
+)
+"""As `date -u`, `date -R`, `git log` and JavaScript print it. The year has one of three positions."""
+_AGO = re.compile(
+    r"([0-9]{1,9}) *(s|secs?|seconds?|m|mins?|minutes?|h|hours?|d|days?|w|weeks?) +ago", re.IGNORECASE
+)
+_UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
+_LATEST = "latest"
+_LIKE = "write it like 2024-01-15T10:30:00Z"
+
+
+class TargetKind(Enum):
+    """What a target names."""
+
+    TIME = "time"
+    INDEX = "index"
+    NAME = "name"
+    LATEST = "latest"
+    BACKUP = "backup"
+    """By name or id. backup/planning.py turns it into an index before a plan is made."""
+
+
+class Target(NamedTuple):
+    """Where to recover to. `text` is what the operator wrote. The kind says which of the other fields counts.
+
+    A time includes the frame of exactly this time. `exclusive` stops just before the frame, entry or restore
+    point.
+    """
+
+    kind: TargetKind
+    text: str
+    time_ns: int = 0
+    index: int = 0  # type: ignore[assignment]  # shadows tuple.index
+    name: str = ""
+    exclusive: bool = False
+
+
+LATEST = Target(TargetKind.LATEST, _LATEST)
+"""The end of the log."""
+
+
+def parse_target(
+    until: str | None = None,
+    until_index: int | None = None,
+    until_name: str | None = None,
+    exclusive: bool = False,
+    *,
+    backup: str | None = None,
+    now_ns: int = 0,
+) -> Target:
+    """BadInput unless exactly one target is given. With `now_ns`, `until` may be like "10 minutes ago"."""
+    if [until, until_index, until_name, backup].count(None) != 3:
+        raise BadInput(
+            "name one recovery target",
+            remedy="--until 2024-01-15T10:30:00Z, --until latest, --until-index N or --until-name NAME",
+        )
+    if backup is not None:
+        return Target(TargetKind.BACKUP, f"backup {backup!r}", name=backup, exclusive=exclusive)
+    if until_index is not None:
+        if until_index < 0:
+            raise BadInput(f"--until-index {until_index}: an index is 0 or more")
+        return Target(TargetKind.INDEX, f"index {until_index}", index=until_index, exclusive=exclusive)
+    if until_name is not None:
+        return Target(TargetKind.NAME, f"restore point {until_name!r}", name=until_name, exclusive=exclusive)
+    assert until is not None
+    if until == _LATEST:
+        if exclusive:
+            raise BadInput("--exclusive needs a target that is a specific point; latest is not")
+        return LATEST
+    time_ns = parse_time(until, now_ns)
+    text = f"{time_text(time_ns)} ({until})" if _AGO.fullmatch(until.strip()) else until
+    return Target(TargetKind.TIME, text, time_ns=time_ns, exclusive=exclusive)
+
+
+def parse_time(text: str, now_ns: int = 0) -> int:
+    """Nanoseconds since 1970 in UTC, from a time with its zone or, given `now_ns`, like "10 minutes ago"."""
+    text = text.strip()
+    if now_ns and (ago := _AGO.fullmatch(text)) is not None:
+        return max(0, now_ns - int(ago[1]) * _UNIT_S[ago[2][0].lower()] * NS_PER_S)
+    if (epoch := _EPOCH.fullmatch(text)) is not None:
+        return int(epoch[1]) * NS_PER_S + _fraction_ns(epoch[2])
+    match = _TIME.fullmatch(_as_iso(text) or text)
+    if match is None:
+        raise BadInput(f"invalid time {text!r}", remedy=_LIKE)
+    year, month, day, hour, minute, second, fraction, utc, offset_h, offset_min, zone = match.groups()
+    written = f"{year}-{month}-{day}T{hour}:{minute}:{second or '00'}"
+    if utc is None and offset_h is None:
+        exact = written + (f".{fraction}" if fraction else "")
+        why = f"the zone {zone} has no fixed offset" if zone else "it has no time zone"
+        raise BadInput(
+            f"ambiguous time {text!r}: {why}",
+            remedy=f"write {exact}Z if that is UTC, or {exact}+01:00 with the offset of your zone",
+        )
+    try:
+        parsed = datetime.fromisoformat(f"{written}{offset_h or '+00'}:{offset_min or '00'}")
+    except ValueError as error:
+        raise BadInput(f"invalid time {text!r}: {error}", remedy=_LIKE) from error
+    seconds = int(parsed.timestamp())
+    if seconds < 0:
+        raise BadInput(f"{text!r} is before 1970", remedy=_LIKE)
+    return seconds * NS_PER_S + _fraction_ns(fraction)
+
+
+def is_time(text: str) -> bool:
+    """Whether the text has the form of a time. `parse_time` may still refuse it, as for a missing zone."""
+    text = text.strip()
+    return any(form.fullmatch(_as_iso(text) or text) for form in (_AGO, _EPOCH, _TIME))
+
+
+def datetime_text(time: object) -> str:
+    """The text of an aware datetime; BadInput for anything else."""
+    if not isinstance(time, datetime) or time.utcoffset() is None:
+        raise BadInput(f"{time!r} is not an aware datetime", remedy="use datetime.now(UTC), or add a tzinfo")
+    microseconds = (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
+    return time_text(max(0, microseconds) * 1000)
+
+
+def _as_iso(text: str) -> str:
+    """A time that starts with a weekday, rewritten as ISO 8601; "" for any other text."""
+    if (match := _WITH_WEEKDAY.fullmatch(" ".join(text.split()))) is None:
+        return ""
+    day, month, month_first, day_second, year, hour, rest, half, year_second, offset, year_last = (
+        match.groups()
+    )
+    years, hours = [one for one in (year, year_second, year_last) if one], int(hour)
+    if len(years) != 1 or (half and not 1 <= hours <= 12):
+        return ""
+    if half:
+        hours = hours % 12 + (12 if half == "PM" else 0)
+    year = years[0] if len(years[0]) == 4 else f"20{years[0]}"
+    month_number = _MONTHS.index((month or month_first).lower()) + 1
+    return f"{year}-{month_number:02}-{int(day or day_second):02}T{hours:02}{rest}{offset or 'Z'}"
+
+
+def _fraction_ns(digits: str | None) -> int:
+    return int((digits or "0").ljust(9, "0"))

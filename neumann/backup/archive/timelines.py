@@ -1,0 +1,459 @@
+"""Timelines and their forks: decides which timeline a recovery target means.
+
+A restore starts a new timeline, which shares its parent's entries up to the fork and numbers its own from a
+higher index. A `Lineage` is a timeline with its ancestors, or a list of stretches from fork to fork. A
+position is (number of the stretch, index). Indexes and times never decrease along a lineage.
+
+Every restore numbers its timeline above all that it can see, so the highest timeline is the newest.
+`lineage_of` applies one rule:
+
+- `latest`, an index and a name mean the highest timeline that has neither ended nor been retired.
+- A time T means the highest timeline that existed at T and had not ended: the one that the cluster was on.
+  This reaches what a later restore has undone. A retired timeline counts only as the ancestor of another.
+
+A target is refused if another timeline conflicts with the one that it means. The operator then has to choose
+one or retire the other. A running cluster always means its own timeline or an ancestor. A timeline that is
+neither fenced nor retired conflicts in these cases:
+
+- It is the parent at a marked fork of the lineage (format/history.py), and has a write beyond that fork.
+- It is a branch with a write, and the last restore that chose a point or a timeline cannot have seen it. So
+  nobody has decided to discard it. This happens when two instances restore at once.
+- Any other timeline was left on purpose, or by an earlier release. It conflicts if it has a write from after
+  the chosen timeline was created. Only this case depends on clocks.
+
+If the highest timeline only restored `latest` and took no write, it yields to a branch that has all writes.
+
+An entry has the time of its leader, and a timeline the time of its restore, which is never before the log
+that the restore saw. Markers are not writes. Deletions of expired rows count only in the last case.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from neumann.backends.router import key_file_of
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.search import Query, client_writes, search
+from neumann.backup.archive.targets import Target, TargetKind
+from neumann.errors import BadInput, ColdObject, Corrupt, WrongHistory
+from neumann.format import names
+from neumann.format.frame import Kind
+from neumann.format.history import History, HistoryRecord
+from neumann.format.ids import LogPoint, Timeline
+from neumann.format.times import time_text
+from neumann.remedy import diff_commands, repository_options
+
+NO_FORK = 1 << 64
+_FOREVER_NS = 1 << 64
+Position = tuple[int, int]
+"""(number of the stretch, index)."""
+
+
+class Stretch(NamedTuple):
+    """One timeline's part of the lineage: the entries base.index+1 .. fork_index. The last one has
+    NO_FORK."""
+
+    history: History
+    base: LogPoint
+    fork_index: int
+
+    @property
+    def timeline(self) -> Timeline:
+        """The timeline of these entries."""
+        return self.history.timeline
+
+
+def stretches(history: History) -> list[Stretch]:
+    """The lineage that ends with this history, oldest stretch first."""
+    parts = [History(history.cluster_id, history.records[: n + 1]) for n in range(len(history.records))]
+    forks = [*(record.fork_index for record in history.records[1:]), NO_FORK]
+    return [Stretch(part, part.base, fork) for part, fork in zip(parts, forks, strict=True)]
+
+
+def position_of_index(lineage: list[Stretch], index: int) -> Position:
+    """The stretch of an index. BadInput for an index between a fork and the next base: no entry has it."""
+    for number, stretch in enumerate(lineage):
+        if index == stretch.base.index or stretch.base.index < index <= stretch.fork_index:
+            return number, index
+    before = [stretch for stretch in lineage if stretch.base.index < index]
+    if not before:
+        return 0, index
+    after = lineage[len(before)]
+    raise BadInput(
+        f"no entry has index {index}: timeline {before[-1].timeline} was left at {before[-1].fork_index}, "
+        f"and {after.timeline} starts after {after.base.index}",
+        remedy=f"{before[-1].fork_index} and {after.base.index} name the same rows",
+    )
+
+
+class Lineage(NamedTuple):
+    """A timeline with its ancestors. `ended_ns` is when another one fenced it, None if none has."""
+
+    history: History
+    ended_ns: int | None
+
+    @property
+    def timeline(self) -> Timeline:
+        """The newest timeline of the lineage."""
+        return self.history.timeline
+
+    @property
+    def made_ns(self) -> int:
+        """When the timeline was created. The first one is older than any time."""
+        return _made_ns(self.history.records[-1])
+
+
+def _made_ns(record: HistoryRecord) -> int:
+    return record.time_ns if record.parent is not None else 0
+
+
+def lineages_in(catalog: Catalog) -> list[Lineage]:
+    """Every timeline that the archive knows, the highest one last."""
+    return [_lineage(catalog, timeline) for timeline in _records_in(catalog)]
+
+
+def _lineage(catalog: Catalog, timeline: Timeline) -> Lineage:
+    return Lineage(catalog.histories[timeline], ended_ns(catalog, timeline))
+
+
+def _records_in(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
+    """How each timeline began, the highest one last.
+
+    Level 1 counted from the parent on, so a later restore may have the same number, or a lower one. That is
+    why the time counts first below the first marked fork. From there on the number does, and among equal
+    numbers an operator's choice ranks above a restore of `latest`.
+    """
+    records: dict[Timeline, HistoryRecord] = {}
+    for timeline in sorted(catalog.histories, reverse=True):
+        if timeline in records:
+            continue
+        for record in reversed(catalog.histories[timeline].records):
+            if record.timeline in records:
+                break
+            records[record.timeline] = record
+    first_marked = min((one.timeline.counter for one in records.values() if one.is_marked), default=NO_FORK)
+
+    def rank(record: HistoryRecord) -> tuple[int, int, Timeline]:
+        number = record.timeline.counter if record.timeline.counter >= first_marked else 0
+        return number, 0 if record.follows_latest else _made_ns(record), record.timeline
+
+    return {record.timeline: record for record in sorted(records.values(), key=rank)}
+
+
+def ended_ns(catalog: Catalog, timeline: Timeline) -> int | None:
+    """When another timeline fenced this one, None if none has. Clients write nothing after that."""
+    for segment in catalog.newest_first(timeline):
+        scan = catalog.scan(segment, bodies=False)
+        if scan.ended_ns is not None or scan.entries:
+            return scan.ended_ns
+    return None
+
+
+def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
+    """The lineage that the target means. WrongHistory if only an operator can decide.
+
+    `running` is the timeline of a cluster that runs: the target means that one or its ancestors.
+    """
+    records = _records_in(catalog)
+    is_time = target.kind is TargetKind.TIME
+    until_ns = target.time_ns - target.exclusive if is_time else _FOREVER_NS
+    own = next((one for one in records if str(one) == running and ended_ns(catalog, one) is None), None)
+    kept = {own} if own else records.keys() - catalog.retired
+    if own or is_time:
+        kept = _with_ancestors(records, kept)
+    eligible = [timeline for timeline in records if timeline in kept] or list(records)
+    candidates = (one for one in reversed(eligible) if _existed_at(catalog, records[one], until_ns))
+    highest = next(candidates, None)
+    if highest is None:
+        what = f"every timeline of the archive has ended before {target.text}"
+        raise _choice(catalog, what, eligible, 0, until_ns)
+    history = catalog.histories[highest]
+    if own or not (others := conflicts(catalog, history, until_ns)):
+        return _lineage(catalog, highest)
+    if (branch := _yields_to(catalog, history, candidates, until_ns)) is not None:
+        return _lineage(catalog, branch)
+    raise _ambiguity(catalog, target, history, list(others), until_ns)
+
+
+def _with_ancestors(records: Mapping[Timeline, HistoryRecord], timelines: set[Timeline]) -> set[Timeline]:
+    found = set(timelines)
+    for timeline in sorted(records, reverse=True):
+        if timeline in found and (parent := records[timeline].parent) is not None:
+            found.add(parent)
+    return found
+
+
+def _existed_at(catalog: Catalog, record: HistoryRecord, time_ns: int) -> bool:
+    if _made_ns(record) > time_ns:
+        return False
+    ended = ended_ns(catalog, record.timeline)
+    return ended is None or ended >= time_ns
+
+
+def _yields_to(
+    catalog: Catalog, highest: History, lower: Iterable[Timeline], until_ns: int
+) -> Timeline | None:
+    """The branch that has all writes, if only idle runs rank above it. The history of a run that was killed
+    at its start may arrive after the next run has begun, and must not block that one."""
+    ancestors = {record.timeline for record in highest.records}
+    above = highest
+    for timeline in lower:
+        if not _is_idle_run(catalog, above.records[-1]):
+            break
+        above = catalog.histories[timeline]
+        is_equivalent = timeline not in ancestors and has_all_writes(catalog, above, highest)
+        if is_equivalent and not conflicts(catalog, above, until_ns):
+            return timeline
+    return None
+
+
+def _is_idle_run(catalog: Catalog, record: HistoryRecord) -> bool:
+    """Whether the archived log shows that the timeline has added nothing to a restore of `latest`."""
+    if not record.follows_latest or names.history_name(record.timeline) not in catalog.names:
+        return False
+    starts = catalog.first_indexes(record.timeline)
+    has_expired = bool(starts) and starts[0] > record.base_index + 1
+    return not has_expired and not _may_have_writes(catalog, record.timeline, record.base_index, _FOREVER_NS)
+
+
+def _last_choice(history: History) -> HistoryRecord:
+    """The last fork at which an operator may have discarded writes, or else the first timeline."""
+    return next((one for one in reversed(history.records) if not one.follows_latest), history.records[0])
+
+
+def conflicts(catalog: Catalog, history: History, until_ns: int = _FOREVER_NS) -> dict[Timeline, int]:
+    """The timelines that conflict with this lineage, each with the index after which the lineage lacks its
+    entries. The module has the rule. Only writes up to `until_ns` count."""
+    forks = {record.parent: record for record in history.records}
+    choice = _last_choice(history)
+    made_ns = _made_ns(history.records[-1])
+    found: dict[Timeline, int] = {}
+    is_above_choice = False
+    for timeline, record in _records_in(catalog).items():
+        is_above_choice |= timeline == choice.timeline
+        if timeline == history.timeline or timeline in catalog.retired:
+            continue
+        if (fork := forks.get(timeline)) is not None:
+            after_index = fork.fork_index
+            must_be_kept = fork.is_marked
+        else:
+            after_index = record.base_index
+            is_unseen = is_above_choice or (record.is_marked and timeline.counter == choice.timeline.counter)
+            must_be_kept = is_unseen and _made_ns(record) <= until_ns
+        if must_be_kept:
+            is_written = _may_have_writes(catalog, timeline, after_index, until_ns)
+        else:
+            is_written = has_writes(catalog, timeline, after_ns=made_ns, until_ns=until_ns)
+        if is_written and ended_ns(catalog, timeline) is None:
+            found[timeline] = after_index
+    return found
+
+
+def _may_have_writes(catalog: Catalog, timeline: Timeline, after_index: int, until_ns: int) -> bool:
+    """Like `has_client_writes`, but for the end of the log, a file that cannot be read counts as a write."""
+    if has_client_writes(catalog, timeline, after_index=after_index, until_ns=until_ns):
+        return True
+    if until_ns < _FOREVER_NS:
+        return False
+    starts = catalog.first_indexes(timeline)
+    for first_index in starts[bisect_right(starts, after_index) :]:
+        segment = catalog.last_to_begin(timeline, first_index)
+        if segment is None or segment.first_index != first_index:
+            return True
+        if catalog.is_corrupt(segment, catalog.scan(segment, bodies=False)):
+            return True
+    return False
+
+
+def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
+    """The timelines to retire so that `latest` means this one: those that conflict with it, and higher ones
+    that do not yield to it."""
+    ranked = [one for one in _records_in(catalog) if one not in catalog.retired]
+    if timeline not in ranked:
+        return []
+    higher = [one for one in ranked[ranked.index(timeline) + 1 :] if ended_ns(catalog, one) is None]
+    if higher:
+        *between, highest = higher
+        history = catalog.histories[highest]
+        lower = [*reversed(between), timeline]
+        if conflicts(catalog, history) and _yields_to(catalog, history, lower, _FOREVER_NS) == timeline:
+            return []
+    others = {*conflicts(catalog, catalog.histories[timeline]), *higher}
+    return [one for one in ranked if one in others]
+
+
+def has_all_writes(catalog: Catalog, latest: History, other: History) -> bool:
+    """Whether `latest` has every archived write of the `other` lineage, and only restores of `latest` lie
+    between the two."""
+    if _last_choice(latest) != _last_choice(other):
+        return False
+    kept_through = {record.parent: record.fork_index for record in latest.records}
+    kept_through[latest.timeline] = NO_FORK
+    last_index = NO_FORK
+    for record in reversed(other.records):
+        if (kept := kept_through.get(record.timeline)) is not None:
+            starts = catalog.first_indexes(record.timeline)
+            if last_index > kept and not (starts and starts[0] <= kept + 1):
+                return False  # the log that would tell has expired
+            return not has_client_writes(catalog, record.timeline, after_index=kept, until_index=last_index)
+        has_expired = record.base_index < last_index < NO_FORK and not catalog.first_indexes(record.timeline)
+        if has_expired or not _is_idle_run(catalog, record):
+            return False
+        last_index = record.fork_index
+    return False
+
+
+def left_out_since(catalog: Catalog, latest: History, lineage: Lineage) -> int | None:
+    """The time from which on `latest` lacks what clients wrote on this lineage. None if it lacks nothing."""
+    if lineage.history == latest:
+        return None
+    after_index, since_ns = lineage.history.base.index, lineage.made_ns
+    for record in latest.records:
+        if record.parent == lineage.timeline:
+            after_index, since_ns = record.fork_index, record.fork_time_ns
+    return since_ns if has_writes(catalog, lineage.timeline, after_index=after_index) else None
+
+
+def fork_indexes(histories: Iterable[History]) -> dict[str, int]:
+    """For each side of a conflict, the index after which another side lacks its entries."""
+    sides = list(histories)
+    return {str(side.timeline): min(map(side.shared_index, sides)) for side in sides}
+
+
+def _ambiguity(
+    catalog: Catalog, target: Target, highest: History, others: list[Timeline], until_ns: int
+) -> WrongHistory:
+    """The refusal for a conflict. `detail["retire"]` has, for each side, what to retire to keep that side.
+    `detail["forks"]` has their `fork_indexes`."""
+    forks = {record.parent: record for record in highest.records}
+    partings = [forks.get(one) or catalog.histories[one].records[-1] for one in others]
+    since_ns = min([_made_ns(highest.records[-1]), *(one.fork_time_ns for one in partings if one.is_marked)])
+    sides = [*others, highest.timeline]
+    cause = (
+        f"{target.text} may mean either of {len(sides)} timelines: clients kept writing to an older one, "
+        "and the newest lacks those writes"
+    )
+    error = _choice(catalog, cause, sides, since_ns, until_ns)
+    retire = {str(side): [str(one) for one in competitors(catalog, side)] for side in sides}
+    indexes = fork_indexes(catalog.histories[side] for side in sides)
+    error.detail["retire"] = retire
+    error.detail["forks"] = indexes
+    location, _, folder = catalog.directory.rpartition("/")
+    options = repository_options(location, key_file_of(catalog.disk, location))
+    error.remedy = "; ".join(
+        [
+            diff_commands(indexes, options if folder == names.WAL else ()),
+            "choose one: " + "; ".join(f"--timeline {side}" for side in sides),
+            "with --to DIR --as-new-cluster, that gives a copy from which to take the rows of one side",
+            *(
+                f"to continue with {side}, run timeline-retire {' '.join(rest)}"
+                for side, rest in retire.items()
+                if rest
+            ),
+        ]
+    )
+    return error
+
+
+def _choice(
+    catalog: Catalog, cause: str, timelines: list[Timeline], after_ns: int, until_ns: int
+) -> WrongHistory:
+    """The refusal that lists these timelines, with what clients wrote on each in that time."""
+    lineages = [_lineage(catalog, timeline) for timeline in timelines]
+    rows: Counter[Timeline] = Counter()
+    last_ns: dict[Timeline, int] = {}
+    for entry in search(catalog, Query(from_ns=after_ns + 1, to_ns=until_ns), []):
+        rows[entry.timeline] += entry.rows
+        last_ns[entry.timeline] = entry.time_ns
+    since = f"since {time_text(after_ns)}" if after_ns else "in all"
+    summaries = [
+        f"{lineage.timeline}, created {time_text(lineage.history.records[-1].time_ns)}, "
+        + (f"{rows[lineage.timeline]} rows {since}, the last {time_text(last)}" if last else "no rows")
+        for lineage in lineages
+        for last in [last_ns.get(lineage.timeline, 0)]
+    ]
+    choices = "; ".join(f"--timeline {lineage.timeline}" for lineage in lineages)
+    return WrongHistory(
+        f"{cause}: {'; '.join(summaries)}",
+        remedy=f"choose one: {choices}; or run timeline-retire for the others",
+        detail={"timelines": [str(lineage.timeline) for lineage in lineages]},
+    )
+
+
+def find_timeline(histories: Mapping[Timeline, History], text: str) -> History:
+    """The history of the timeline that an operator named, in full or by a prefix such as `3-51d0`."""
+    matches = [h for timeline, h in histories.items() if str(timeline).startswith(text)]
+    if text and len(matches) == 1:
+        return matches[0]
+    known = ", ".join(map(str, sorted(histories)))
+    raise WrongHistory(
+        f"{text!r} names {'no' if not matches else 'more than one'} timeline", remedy=f"there are: {known}"
+    )
+
+
+def has_writes(
+    catalog: Catalog,
+    timeline: Timeline,
+    *,
+    after_index: int = 0,
+    until_index: int = NO_FORK,
+    after_ns: int = 0,
+    until_ns: int = _FOREVER_NS,
+) -> bool:
+    """Whether rows were written or expired on this timeline within these bounds. The lower ones are
+    exclusive. Only what the archive has, and can be read, counts."""
+    last = until_index
+    if until_ns < _FOREVER_NS:
+        last = min(last, catalog.index_after(timeline, until_ns) - 1)
+    for segment in catalog.newest_first(timeline, last):
+        scan = catalog.scan(segment, bodies=False)
+        if scan.last_time_ns and (scan.last.index <= after_index or scan.last_time_ns <= after_ns):
+            return False
+        is_within = after_index < segment.first_index and scan.last.index <= until_index
+        if scan.entries and is_within and after_ns < scan.first_time_ns <= scan.last_time_ns <= until_ns:
+            return True  # without a read, which a segment in cold storage would refuse
+        if scan.entries and any(
+            header.kind is Kind.DATA
+            and header.last_index > after_index
+            and header.first_index <= until_index
+            and after_ns < header.time_ns <= until_ns
+            for header in catalog.headers(segment)
+        ):
+            return True
+    return False
+
+
+def has_client_writes(
+    catalog: Catalog,
+    timeline: Timeline,
+    *,
+    after_index: int,
+    until_index: int = NO_FORK,
+    until_ns: int = _FOREVER_NS,
+) -> bool:
+    """Like `has_writes`, but reads the entries to leave out the deletions of expired rows."""
+    if not has_writes(catalog, timeline, after_index=after_index, until_index=until_index, until_ns=until_ns):
+        return False
+    last = until_index
+    if until_ns < _FOREVER_NS:
+        last = min(last, catalog.index_after(timeline, until_ns) - 1)
+    try:
+        for segment in catalog.newest_first(timeline, last):
+            scan = catalog.scan(segment, bodies=False)
+            if scan.last.index <= after_index:
+                break
+            if not scan.entries:
+                continue
+            if catalog.is_corrupt(segment, catalog.scan(segment, bodies=True)):
+                return True
+            if any(
+                one.last_index > after_index and one.first_index <= until_index and one.time_ns <= until_ns
+                for one in client_writes(catalog, segment)
+            ):
+                return True
+    except (ColdObject, Corrupt):  # entries that cannot be read may be a client's
+        return True
+    return False

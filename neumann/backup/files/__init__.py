@@ -1,0 +1,11 @@
+"""The files of a repository.
+
+repository.py     its layout; access.py opens one
+header_cache.py   caches the headers of log files
+check_records.py  the records of verifications and drills
+copy_records.py   the records of copies to other repositories
+extent.py         the first and last segment of each timeline
+losses.py         known losses
+expired.py        what `expire` has deleted in a copy
+retire.py         retires a timeline
+"""

@@ -1,0 +1,101 @@
+"""The history of verifications and drills: one record in the repository for each check of a backup.
+
+`backup-verify` and `drill` write the records, `backup-list` shows the latest ones, and `expire` measures ages
+from the newest verified backup. After a failed check, a backup is unverified until a later check succeeds. A
+corrupt record counts as a failed check.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from neumann.backup.archive.targets import parse_time
+from neumann.backup.files.repository import CHECK, RepositoryFiles
+from neumann.errors import BadInput, Corrupt
+from neumann.format.times import time_text
+
+READ, RESTORE, DRILL = "read", "restore", "drill"
+"""READ: every byte was read. RESTORE: the backup was also restored and compared. DRILL: so was the log."""
+
+_NAME = re.compile(r"(.+Z)-(\d+-\d+)")
+_NAME_PRECISION_NS = 1_000_000
+
+
+class Check(NamedTuple):
+    """One check of the backup with the id `backup`. `error` is one line, or "" if the check passed.
+
+    `timeline`, `index` and `time_ns` identify the state that was read or restored. `rto_s` is the duration of
+    the restore and `rpo_s` the age of the restored state, in seconds, or None if they were not measured.
+    Older releases reject a record with any other field.
+    """
+
+    backup: str
+    kind: str
+    ended_ns: int
+    error: str
+    timeline: str
+    index: int  # type: ignore[assignment]  # shadows tuple.index
+    time_ns: int
+    rto_s: float | None = None
+    rpo_s: float | None = None
+
+
+def write_check(repository: RepositoryFiles, check: Check) -> None:
+    repository.write_record(CHECK, f"{time_text(check.ended_ns, 3)}-{check.backup}", check._asdict())
+
+
+def time_of_next_check(repository: RepositoryFiles, backup_id: str, now_ns: int) -> int:
+    """`now_ns`, or just after the backup's last check. One by a fast clock must not hide all later ones."""
+    last = next((name for name, backup in check_names(repository) if backup == backup_id), None)
+    return now_ns if last is None else max(now_ns, _latest_time_of(last) + 1)
+
+
+def read_checks(repository: RepositoryFiles) -> list[Check]:
+    """All checks, newest first."""
+    good, corrupt = repository.records(CHECK)
+    checks = [Check(**{key: one[key] for key in Check._fields if key in one}) for one in good.values()]
+    checks += [_failed(name, error.message) for name, error in corrupt.items()]
+    return sorted(checks, key=lambda check: check.ended_ns, reverse=True)
+
+
+def check_names(repository: RepositoryFiles) -> list[tuple[str, str]]:
+    """(record name, backup id) of all checks, newest first. Reads none of them."""
+    parsed = map(_NAME.fullmatch, reversed(repository.record_names(CHECK)))
+    return [(one[0], one[2]) for one in parsed if one]
+
+
+def read_check(repository: RepositoryFiles, name: str) -> Check | None:
+    """The check with this record name; None if it was deleted."""
+    try:
+        one = repository.read_record(CHECK, name)
+    except Corrupt as error:
+        return _failed(name, error.message)
+    return Check(**{key: one[key] for key in Check._fields if key in one}) if one else None
+
+
+def remove_checks(repository: RepositoryFiles, backup_ids: set[str]) -> None:
+    """Remove the records of backups that were deleted."""
+    for name in repository.record_names(CHECK):
+        if (parsed := _NAME.fullmatch(name)) and parsed[2] in backup_ids:
+            repository.remove_record(CHECK, name)
+
+
+def verified(checks: list[Check]) -> dict[str, bool]:
+    """Whether the last check of each backup passed, by id. A backup that was never checked is absent."""
+    return {check.backup: not check.error for check in reversed(checks)}
+
+
+def _failed(name: str, error: str) -> Check:
+    """The check that a corrupt record stands for. Its name still gives the backup and the time."""
+    parsed = _NAME.fullmatch(name)
+    return Check(parsed[2] if parsed else "", READ, _latest_time_of(name), error, "", 0, 0)
+
+
+def _latest_time_of(name: str) -> int:
+    """The last time at which a record gets this name, or 0 for an invalid one."""
+    parsed = _NAME.fullmatch(name)
+    try:
+        return parse_time(parsed[1]) + _NAME_PRECISION_NS - 1 if parsed else 0
+    except BadInput:
+        return 0

@@ -1,0 +1,56 @@
+"""The records of copies to other repositories: one for each target, in `records/copy/` at the source.
+
+A record describes the last run, as in earlier releases. Its field `success` describes the last run without a
+problem. A copy writes nothing else at the source.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from neumann.backup.archive.targets import parse_time
+from neumann.backup.files.repository import COPY, RepositoryFiles
+from neumann.format.checksum import digest
+from neumann.format.times import time_text
+
+
+class CopyRun(NamedTuple):
+    """A copy that ended at `time_ns`. `backup` is the newest one that both repositories then had.
+    `data_time_ns` is the time of the newest data at the target, or 0 if that is unknown."""
+
+    target: str
+    time_ns: int
+    backup: str
+    data_time_ns: int
+
+
+def record_copy(source: RepositoryFiles, run: CopyRun, problems: int) -> None:
+    """Store the result of a run. One with problems keeps the last success."""
+    name = digest(run.target.encode()).hex()[:16]
+    success = _success_in(source.read_unless_corrupt(COPY, name)) if problems else run
+    record = {
+        "place": run.target,
+        "time": time_text(run.time_ns, 3),
+        "backup": run.backup,
+        "wrong": problems,
+        "success": success._asdict() if success is not None else None,
+    }
+    source.write_record(COPY, name, record)
+
+
+def successful_copies(source: RepositoryFiles) -> list[CopyRun]:
+    """The last success for each target. Raises Corrupt if there is none, and a record may hide one."""
+    good, corrupt = source.records(COPY)
+    successes = list(filter(None, map(_success_in, good.values())))
+    if corrupt and not successes:
+        raise next(iter(corrupt.values()))
+    return successes
+
+
+def _success_in(record: Mapping[str, Any]) -> CopyRun | None:
+    if success := record.get("success"):
+        return CopyRun(*(success[field] for field in CopyRun._fields))
+    if record and not record["wrong"]:  # written by 0.4.0 or earlier
+        return CopyRun(record["place"], parse_time(record["time"]), record["backup"], 0)
+    return None

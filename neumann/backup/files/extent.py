@@ -1,0 +1,90 @@
+"""Records the first and last segment of each timeline, so that a check notices when they are lost.
+
+A missing file between two others leaves a visible gap, but one at either end of a log does not. The record is
+rewritten after log files were added or deleted on purpose, and after a check that found them all intact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+
+from neumann.backup.files.repository import LOG, RepositoryFiles
+from neumann.errors import ArchiveGap, Corrupt
+from neumann.format import names
+from neumann.format.ids import Timeline
+
+EXTENT = "extent"
+_Extents = dict[str, list[str]]
+_REMEDY = "copy it back from a node or another repository; `wal-list` shows what can be restored without it"
+
+
+def note_log(repository: RepositoryFiles, *, is_checked: bool = False) -> None:
+    """Remember the log that is there now. An end that was lost stays recorded until a check has reported it,
+    and the log `is_checked`."""
+    ends = _extents(repository.files.list(f"{repository.location}/{names.WAL}"))
+    try:
+        known: _Extents = {} if is_checked else repository.read_unless_corrupt(LOG, EXTENT)
+    except Corrupt:  # it may name a lost end, so it stays. Checks and copies report it, and backups go on.
+        return
+    for timeline, recorded in known.items():
+        both = [*recorded, *ends.get(timeline, ())]
+        ends[timeline] = [min(both), max(both)]
+    repository.write_record(LOG, EXTENT, ends)
+
+
+def had_log(repository: RepositoryFiles, timeline: Timeline) -> bool:
+    """Whether the repository is known to have had log of this timeline."""
+    return str(timeline) in repository.read_unless_corrupt(LOG, EXTENT)
+
+
+def forget_log(repository: RepositoryFiles, listed: Sequence[str], going: Collection[str]) -> None:
+    """These segments are about to be deleted on purpose, and a check must not miss them. One that was gone
+    before is still missing."""
+    known: _Extents = repository.read_unless_corrupt(LOG, EXTENT)
+    left, ends = _extents(listed, going), {}
+    for timeline, (first, last) in known.items():
+        if timeline in left:
+            new_first, new_last = left[timeline]
+            ends[timeline] = [new_first if first in going else first, new_last if last in going else last]
+        elif first not in going:
+            ends[timeline] = [first, last]
+    if ends != known:
+        repository.write_record(LOG, EXTENT, ends)
+
+
+def missing_log(repository: RepositoryFiles, listed: Sequence[str]) -> list[ArchiveGap | Corrupt]:
+    """An error for each end of a log that was lost since `note_log`, or one for an unreadable record.
+    `listed` has the names in wal/."""
+    try:
+        recorded = repository.read_unless_corrupt(LOG, EXTENT)
+    except Corrupt as error:
+        return [error]
+    where = f"{repository.location}/{names.WAL}"
+    if not any(_lost_ends(where, recorded, _extents(listed))):
+        return []
+    listed = repository.files.list(where)  # the record may be newer than the caller's listing
+    return list(_lost_ends(where, recorded, _extents(listed)))
+
+
+def _lost_ends(where: str, recorded: _Extents, present: _Extents) -> Iterator[ArchiveGap]:
+    for timeline, (first, last) in recorded.items():
+        there, own = present.get(timeline), dict[str, object](timeline=timeline)
+        end = own | {"end_of": timeline}
+        if there is None:
+            yield ArchiveGap(f"{where}: the log of timeline {timeline} is gone", remedy=_REMEDY, detail=end)
+        if there is not None and there[0] > first:
+            text = f"{where}: {timeline} began with {first}, and that file is gone"
+            yield ArchiveGap(text, remedy=_REMEDY, detail=own | {"path": f"{where}/{first}"})
+        if there is not None and there[1] < last:
+            text = f"{where}: {timeline} had {last}, and that file is gone"
+            yield ArchiveGap(text, remedy=_REMEDY, detail=end | {"path": f"{where}/{last}"})
+
+
+def _extents(listed: Sequence[str], without: Collection[str] = ()) -> _Extents:
+    """The names of the first and the last segment of each timeline in a sorted listing."""
+    extents: _Extents = {}
+    for name in listed:
+        if name not in without and (parsed := names.parse_segment(name)) is not None:
+            timeline = str(parsed[0])
+            extents[timeline] = [extents.get(timeline, [name])[0], name]
+    return extents

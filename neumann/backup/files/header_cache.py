@@ -1,0 +1,110 @@
+"""A cache of what the headers of log files say, so that commands read only the newer files.
+
+A sealed segment never changes and a part only grows, so an entry counts as long as the listing shows the same
+size. A file that was uploaded late is therefore always read. An automatic restore adds what it has read,
+and `expire` adds all segments. If the record is missing or corrupt, commands are slower and have the same
+result. A restore reads the files that it replays, and a full verification reads all.
+
+A month of log has 43,200 segments, so the record is packed: msgpack, then base64.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterable
+from typing import Any
+
+import msgpack
+
+from neumann.backup.archive.catalog import Catalog, KnownSegment
+from neumann.backup.files.repository import LOG, Backup, RepositoryFiles
+from neumann.format import names
+from neumann.format.ids import LogPoint, Timeline
+from neumann.format.segment import SegmentHeader
+from neumann.storage.wal.segment_file import End, RestorePoint, Seal, SegmentScan
+
+_NAME = "headers"
+_PACKED_BYTES_MAX = 23 * 1024 * 1024
+"""A record may have 32 MiB, with base64. That is enough for the newest 200,000 segments."""
+
+
+def known_files(repository: RepositoryFiles) -> dict[str, KnownSegment]:
+    """The content of the cache, by file name. The caller compares each size with a listing."""
+    record = repository.read_cache(LOG, _NAME)
+    known = {}
+    for row in _unpack(record.get("segments", "")):
+        segment = _known(row)
+        header = segment.scan.header
+        known[names.segment_name(header.timeline, header.first_index)] = segment
+    for name, last_ns, row in _unpack(record.get("parts", "")):
+        known[name] = _known(row, last_ns)
+    return known
+
+
+def open_log(repository: RepositoryFiles) -> Catalog:
+    """The log of the repository, with what the cache knows about it."""
+    return Catalog(repository.files, f"{repository.location}/{names.WAL}", known=known_files(repository))
+
+
+def with_histories(catalog: Catalog, backups: Iterable[Backup]) -> Catalog:
+    """Add the timelines that these backups name to the catalog, and return it."""
+    for backup in backups:
+        if backup.manifest is not None:
+            catalog.add_history(backup.manifest.history)
+    return catalog
+
+
+def remember_log(repository: RepositoryFiles, catalog: Catalog | None = None) -> None:
+    """Read the headers that are not known yet, and write all of them down."""
+    catalog = catalog or open_log(repository)
+    for segment in catalog.files:
+        catalog.scan(segment, bodies=False)
+    remember_read(repository, catalog)
+
+
+def remember_read(repository: RepositoryFiles, catalog: Catalog) -> None:
+    """Write down what the catalog knows by now. Parts have their own field, which earlier releases ignore."""
+    segments = bytearray()
+    parts = bytearray()
+    packer = msgpack.Packer()
+    for name, known in reversed(catalog.known_files().items()):
+        if name.endswith(names.PART):
+            parts += packer.pack((name, known.scan.last_time_ns, _row(known)))
+        else:
+            segments += packer.pack(_row(known))
+        if len(segments) + len(parts) > _PACKED_BYTES_MAX:
+            break
+    record = {"segments": base64.b64encode(segments).decode(), "parts": base64.b64encode(parts).decode()}
+    repository.write_record(LOG, _NAME, record)
+
+
+def _unpack(text: str) -> Iterable[tuple[Any, ...]]:
+    rows = msgpack.Unpacker(use_list=False)
+    rows.feed(base64.b64decode(text))
+    yield from rows
+
+
+def _row(known: KnownSegment) -> tuple[Any, ...]:
+    size, scan = known
+    return (
+        size,
+        scan.header,
+        scan.last,
+        scan.first_time_ns,
+        scan.entries,
+        scan.points,
+        scan.ended_ns,
+        scan.seal,
+    )
+
+
+def _known(row: tuple[Any, ...], last_ns: int = 0) -> KnownSegment:
+    """`last_ns` is the time of the last frame in a file that has no seal."""
+    size, (cluster_id, timeline, *begin), last, first_ns, entries, points, ended_ns, sealed = row
+    header = SegmentHeader(cluster_id, Timeline(*timeline), *begin)
+    seal = Seal(*sealed) if sealed else None
+    end = End.SEALED if seal else End.OPEN
+    last_ns = seal.time_ns if seal else last_ns
+    named = tuple(RestorePoint(*point) for point in points)
+    scan = SegmentScan(header, LogPoint(*last), first_ns, last_ns, entries, end, "", named, ended_ns, seal)
+    return KnownSegment(size, scan)

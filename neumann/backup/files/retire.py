@@ -1,0 +1,123 @@
+"""Retires a timeline that a second cluster wrote into the repository, such as a staging copy.
+
+The marker is the file `wal/<timeline>.retired`, so it reaches every reader of the log, and every copy. A
+retired timeline is restored only if `--timeline` names it. It no longer makes a target ambiguous or suspends
+retention, and its backups and log expire by age. Retiring deletes nothing and can be undone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+
+from neumann.backup.archive import timelines
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.files.header_cache import open_log, with_histories
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.errors import Corrupt, RefusedByState, WrongHistory
+from neumann.format import manifest as manifest_format
+from neumann.format import names
+from neumann.format.history import History
+from neumann.format.ids import Timeline
+from neumann.format.times import time_text
+from neumann.remedy import admin_command, diff_commands, repository_options
+
+
+def retire(repository: RepositoryFiles, wanted: str, now_ns: int, running: str = "") -> Timeline:
+    """Retire the timeline with this id or prefix. Refuses the `running` one, and the last one left."""
+    catalog = _catalog(repository)
+    timeline = timelines.find_timeline(catalog.histories, wanted).timeline
+    if str(timeline) == running:
+        raise RefusedByState(
+            f"the running cluster is on timeline {timeline}", remedy="retire the other one, or stop it first"
+        )
+    if not catalog.histories.keys() - catalog.retired - {timeline}:
+        raise RefusedByState(f"{timeline} is the only timeline in {repository.location} that is not retired")
+    if timeline not in catalog.retired:
+        repository.write(_marker(timeline), f"retired at {time_text(now_ns, 0)}\n".encode())
+    return timeline
+
+
+def reinstate(repository: RepositoryFiles, wanted: str) -> Timeline:
+    """Undo `retire`."""
+    timeline = timelines.find_timeline(_catalog(repository).histories, wanted).timeline
+    repository.remove(_marker(timeline))
+    return timeline
+
+
+def latest_conflict(
+    repository: RepositoryFiles, timeline: Timeline, listed: Iterable[str] | None = None
+) -> WrongHistory | None:
+    """Why `latest` in the repository alone does not mean this timeline, or None if it does.
+
+    `listed` has the names in wal/, if the caller knows them; those of history files and markers are enough.
+    With a single timeline, this lists the backups and reads one manifest.
+    """
+    listed = list(repository.files.list(f"{repository.location}/{names.WAL}") if listed is None else listed)
+    retired = set(filter(None, map(names.parse_retired, listed)))
+    if timeline in retired:
+        return retired_error(repository, timeline)
+    highest = _highest_history(repository)
+    known = {*filter(None, map(names.parse_history, listed)), *(one.timeline for one in highest)}
+    if not known - retired - {timeline}:
+        return None
+    catalog = open_timelines(repository)
+    others = timelines.competitors(catalog, timeline)
+    return conflict_error(repository, catalog, timeline, others) if others else None
+
+
+def open_timelines(repository: RepositoryFiles) -> Catalog:
+    """The log of the repository, and the timeline of its highest backup."""
+    catalog = open_log(repository)
+    for history in _highest_history(repository):
+        catalog.add_history(history)
+    return catalog
+
+
+def retired_error(repository: RepositoryFiles, timeline: Timeline) -> WrongHistory:
+    """The error for a cluster that runs on a retired timeline."""
+    undo = admin_command("timeline-retire", "--repo", repository.location, "--undo", timeline)
+    return WrongHistory(
+        f"timeline {timeline} is retired in {repository.location}",
+        remedy=f"give this cluster its own repository, or undo that: {undo}",
+    )
+
+
+def diffs_of(repository: RepositoryFiles, catalog: Catalog, sides: list[Timeline]) -> str:
+    """The commands that list what each side of a conflict wrote."""
+    forks = timelines.fork_indexes(catalog.histories[side] for side in sides)
+    return diff_commands(forks, repository_options(repository.location, repository.key_file))
+
+
+def conflict_error(
+    repository: RepositoryFiles, catalog: Catalog, timeline: Timeline, others: list[Timeline]
+) -> WrongHistory:
+    """The error for a cluster whose timeline competes with these others."""
+    options = repository_options(repository.location, repository.key_file)
+    command = admin_command("timeline-retire", *options, *others)
+    return WrongHistory(
+        f"`latest` in {repository.location} does not mean this cluster's timeline {timeline}: another "
+        f"cluster has written timeline {' and '.join(map(str, others))} there",
+        remedy="stop that cluster or give it its own repository; its rows stay readable with --timeline; "
+        f"{diffs_of(repository, catalog, [timeline, *others])}; then run: {command}",
+    )
+
+
+def _highest_history(repository: RepositoryFiles) -> list[History]:
+    """The history of the backup with the highest index, if it is readable. A restored cluster continues above
+    all indexes in the repository, so this finds one that stores backups there but no log."""
+    ids = filter(None, map(names.parse_snapshot, repository.files.list(repository.snapshots)))
+    for highest in sorted(ids, reverse=True):
+        path = f"{names.SNAPSHOTS}/{names.snapshot_name(*highest)}/{names.MANIFEST}"
+        with contextlib.suppress(Corrupt):  # restores skip it too
+            if (data := repository.read(path)) is not None:
+                return [manifest_format.decode(data, path).history]
+    return []
+
+
+def _catalog(repository: RepositoryFiles) -> Catalog:
+    return with_histories(open_log(repository), repository.backups(with_records=False))
+
+
+def _marker(timeline: Timeline) -> str:
+    return f"{names.WAL}/{names.retired_name(timeline)}"

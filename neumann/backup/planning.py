@@ -1,0 +1,140 @@
+"""Plans a restore from a repository: backups as recovery targets, and the comparison with the cluster.
+
+`restore/` does the restore. It reads only the log and the snapshots, and knows nothing of a repository's
+records, where the names of backups are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import islice
+from typing import Any
+
+from neumann.backup.archive import backups_only
+from neumann.backup.archive.catalog import restore_points
+from neumann.backup.archive.targets import Target, TargetKind
+from neumann.backup.files.header_cache import known_files, open_log, remember_read
+from neumann.backup.files.repository import BACKUP, Backup, RepositoryFiles
+from neumann.backup.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
+from neumann.backup.restore.plan import Plan, Request, check_repository_alone, plan_restore
+from neumann.config import Config, NodeConfig
+from neumann.env.interfaces import Env
+from neumann.env.owner import absolute_path
+from neumann.env.scratch import scratch_directory
+from neumann.errors import BadInput, Corrupt, NeumannError
+from neumann.format import names
+
+_log = logging.getLogger("neumann.restore")
+_END_FILES = 2
+"""A restore compares its clock with the markers in this many files at the end of each timeline."""
+
+
+@contextlib.contextmanager
+def planned(
+    env: Env,
+    request: Request,
+    repository: RepositoryFiles | None,
+    *,
+    cluster: ClusterView = NO_CLUSTER,
+    dry_run: bool = False,
+) -> Iterator[Plan]:
+    """Plan a restore, for use in a `with` block. Changes nothing. `repository` becomes `request.repo`.
+
+    A dry run must also work on a machine that has only the repository. A restore of `latest` next to a
+    running `cluster` must reach all that the cluster has archived. After an automatic restore, the end of the
+    block renews the repository's header cache.
+    """
+    requested = request.target
+    request = _resolve_backup(repository, replace(request, running=request.running or cluster.timeline))
+    if repository is not None:
+        request = replace(request, repo=repository.location, known=known_files(repository))
+    with plan_restore(env, request) as plan:
+        if request.target != requested and plan.path.rejected:
+            raise plan.path.rejected[0]  # the log has other rows at that backup's index
+        if dry_run:
+            check_repository_alone(env, plan)
+        has_log = not backups_only.is_on(plan.catalog.names)
+        if request.target.kind is TargetKind.LATEST and not request.timeline and has_log:
+            if cluster.refusal is not None:
+                raise cluster.refusal
+            if cluster.archived is not None and cluster.is_running:
+                _compare(plan, cluster.archived)
+        yield plan
+        if request.is_automatic and repository is not None and len(plan.catalog.timelines) > 1:
+            _renew_cache(repository, plan)
+
+
+def _renew_cache(repository: RepositoryFiles, plan: Plan) -> None:
+    """The restore has read the end of every timeline, as the node and the next restore will. A short run may
+    never get as far as the expiry that would record them."""
+    catalog = plan.catalog
+    try:
+        for timeline in catalog.timelines:
+            for segment in islice(catalog.newest_first(timeline), _END_FILES):
+                catalog.scan(segment, bodies=False)
+        remember_read(repository, catalog)
+    except (NeumannError, OSError) as error:
+        _log.warning("the next restore from %s will be slower: %s", repository.location, error)
+
+
+@contextlib.contextmanager
+def planned_in_scratch(
+    env: Env, target: Target, repository: RepositoryFiles | None, data_dir: str = "", **options: Any
+) -> Iterator[Plan]:
+    """Plan a restore as a new cluster in a temporary directory, which the end of the `with` block removes.
+    The snapshots in `data_dir` may serve as its base. `options` are fields of `Request`."""
+    with scratch_directory() as scratch:
+        root = absolute_path(f"{scratch}/restored")
+        config = Config(node=NodeConfig(id="scratch", data_dir=data_dir or root))
+        request = Request.of(target, config, to=root, as_new_cluster=True, **options)
+        with planned(env, request, repository) as plan:
+            yield plan
+
+
+def backup_target(backup: Backup) -> tuple[Target, str]:
+    """The recovery target and the timeline of the state that a backup holds."""
+    if backup.manifest is None:
+        raise Corrupt(
+            f"{backup.published.path}: {backup.published.corruption}", remedy="restore another backup"
+        )
+    target = Target(TargetKind.INDEX, f"backup {backup.id}", index=backup.manifest.point.index)
+    return target, str(backup.manifest.history.timeline)
+
+
+def _resolve_backup(repository: RepositoryFiles | None, request: Request) -> Request:
+    """Replace the name or id of a backup by its index and timeline."""
+    target = request.target
+    if target.kind is TargetKind.BACKUP and repository is None:
+        raise BadInput(f"{target.text} needs a repository", remedy="give --repo R")
+    if target.kind not in (TargetKind.BACKUP, TargetKind.NAME) or repository is None:
+        return request
+    if target.kind is TargetKind.NAME and not _means_backup(repository, target.name):
+        return request
+    if target.exclusive:
+        raise BadInput("--exclusive does not apply to a backup", remedy="use --until-index N --exclusive")
+    backups = repository.backups(with_records=names.parse_snapshot(target.name) is None)
+    resolved, timeline = backup_target(repository.find(target.name, backups))
+    return replace(request, target=resolved, timeline=request.timeline or timeline)
+
+
+def _means_backup(repository: RepositoryFiles, name: str) -> bool:
+    """A restore point of the same name has precedence, as it had before backups were targets."""
+    is_name = names.parse_snapshot(name) is None
+    is_known = any(name in (backup.id, backup.name) for backup in repository.backups(with_records=is_name))
+    if not name or not (is_known or (is_name and repository.records(BACKUP).unreadable)):
+        return False
+    catalog = open_log(repository)
+    return all(point != name for _, point, _, _ in restore_points(catalog, catalog.files))
+
+
+def _compare(plan: Plan, own: Archived) -> None:
+    """A restore along another timeline proves nothing about the running cluster's."""
+    request, cut = plan.request, plan.path.cut
+    others = {str(timeline) for timeline in plan.catalog.histories} - {str(cut.history.timeline)}
+    if own.cluster_id == cut.history.cluster_id and own.timeline not in others:
+        location = request.repo or request.wal_dir
+        check_end(location, own, str(cut.history.timeline), cut.index)
+        check_rows(location, plan.catalog, own)

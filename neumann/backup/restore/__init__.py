@@ -1,0 +1,21 @@
+"""Restores a state from snapshots and the archived log, which `archive/` reads.
+
+One engine serves point-in-time recovery, full restore and disaster recovery. It never starts a node.
+
+path.py           finds the snapshot and the log that lead to a target, and the restorable windows
+bases.py          preselects backups by their names
+newest_backup.py  `latest` in a backups-only copy
+clock_errors.py   unreliable timestamps
+entries.py        describes the entries around a target
+plan.py           the request, and what a restore will do
+execute.py        executes a plan
+replay.py         replays the log into table files
+trace.py          a replay that reports what each entry writes
+merging.py        finishes a backup's compaction during an automatic restore
+adopt.py          makes a directory a member, on a new timeline
+swap.py           replaces the old state, which goes to aside/
+init_cluster.py   bootstraps a cluster from one node
+consistency.py    checks that store/ and raft/ belong together
+coverage.py       compares an archive with the running cluster
+summary.py        a survey of an archive as JSON
+"""

@@ -1,0 +1,125 @@
+"""When log time was wrong, according to the markers at the ends of segments, and which targets that affects.
+
+A marker that finds log time ahead of the clocks reveals more: what was written before it, and has a later
+time than these clocks, has a wrong time too. So a clock that was ahead while its node ran alone is found,
+although all markers of that time agreed with it. But if the clocks step forward again, they were behind, and
+the time before was right.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.restore.path import RecoveryPath
+from neumann.errors import BeyondArchive
+from neumann.format.history import History
+from neumann.format.special import TIME_ERROR_MAX_NS
+from neumann.format.times import NS_PER_S, time_text
+
+
+class TimeMark(NamedTuple):
+    """A marker's index, the log time there, the median of the clocks, and the bound on the time's error.
+
+    `clock_ns` is 0 in a marker of feature level 1, which has no clock reading."""
+
+    index: int  # type: ignore[assignment]  # shadows tuple.index
+    time_ns: int
+    clock_ns: int
+    error_ns: int
+
+    @property
+    def is_skewed(self) -> bool:
+        """Whether the error exceeds the tolerance."""
+        return self.error_ns > TIME_ERROR_MAX_NS
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether log time is wrong because it is ahead of the clocks."""
+        return self.is_skewed and self.time_ns - self.clock_ns > TIME_ERROR_MAX_NS
+
+    def __str__(self) -> str:
+        clock = f", when the clocks showed {time_text(self.clock_ns, 3)}" if self.clock_ns else ""
+        return f"--until-index {self.index}{clock}"
+
+
+class ClockError(NamedTuple):
+    """A stretch of the log. Its first mark is the last one before it, its last the first one after it, unless
+    time is wrong to the end."""
+
+    marks: tuple[TimeMark, ...]
+
+    def has(self, time_ns: int) -> bool:
+        """Whether this log time is in it."""
+        last = self.marks[-1]
+        return self.marks[0].time_ns < time_ns and (last.is_skewed or time_ns < last.time_ns)
+
+    def around(self, time_ns: int) -> tuple[TimeMark, ...]:
+        """The marks next to the point at which the clocks showed this time."""
+        shown = [mark.clock_ns or mark.time_ns for mark in self.marks]
+        before = max((number for number, clock_ns in enumerate(shown) if clock_ns <= time_ns), default=0)
+        return self.marks[before : before + 2]
+
+    @property
+    def error_s(self) -> float:
+        """The largest clock skew."""
+        return max(mark.error_ns for mark in self.marks) / NS_PER_S
+
+
+def clock_errors(catalog: Catalog, history: History, index: int = 0) -> list[ClockError]:
+    """The stretches of wrong time that the newest timeline of this history has from `index` on."""
+    made = history.records[-1]
+    marks = [TimeMark(made.base_index, made.fork_time_ns, 0, 0)]
+    marks += [TimeMark(*seal) for seal in catalog.seals(history.timeline, index)]
+    return find_stretches(marks, made.time_ns)
+
+
+def find_stretches(marks: Iterable[TimeMark], begun_ns: int) -> list[ClockError]:
+    """The stretches of wrong time in a timeline that began at `begun_ns`. PURE. `marks` are in order, and the
+    first one is reliable."""
+    errors: list[ClockError] = []
+    reliable: list[TimeMark] = []
+    skewed: list[TimeMark] = []
+    for mark in marks:
+        if mark.is_skewed:
+            skewed.append(mark)
+            continue
+        if skewed:
+            _add(errors, reliable, [*skewed, mark], begun_ns)
+            skewed = []
+        reliable.append(mark)
+    if skewed:
+        _add(errors, reliable, skewed, begun_ns)
+    return errors
+
+
+def _add(errors: list[ClockError], reliable: list[TimeMark], marks: list[TimeMark], begun_ns: int) -> None:
+    """Add the stretch of these marks. It begins at the last reliable mark that they don't contradict."""
+    skewed = [mark for mark in marks if mark.is_skewed]
+    clocks = [mark.clock_ns for mark in skewed if mark.is_ahead and mark.clock_ns >= begun_ns]
+    since_ns = min(clocks, default=0) if skewed[-1].is_ahead else 0
+    while len(reliable) > 1 and 0 < since_ns < reliable[-1].time_ns:
+        marks.insert(0, reliable.pop())
+    marks.insert(0, reliable[-1])
+    while errors and errors[-1].marks[-1].index > marks[0].index:
+        before = errors.pop()
+        marks = sorted({*before.marks, *marks})
+    errors.append(ClockError(tuple(marks)))
+
+
+def refuse_unreliable_time(catalog: Catalog, path: RecoveryPath) -> None:
+    """BeyondArchive if the target, a time, is one at which log time was wrong. The exact time of a frame is
+    taken: it was read from the log, and names that frame."""
+    target, cut = path.target, path.cut
+    if target.time_ns == cut.time_ns or (cut.next_frame and target.time_ns == cut.next_frame[1].time_ns):
+        return
+    for stretch in clock_errors(catalog, cut.history, path.snapshot.manifest.point.index):
+        if stretch.has(target.time_ns):
+            first, last = stretch.marks[0].index, stretch.marks[-1].index
+            raise BeyondArchive(
+                f"cannot restore to {target.text}: timestamps of entries {first}..{last} are unreliable "
+                f"(clock skew of up to {stretch.error_s:.0f} s)",
+                remedy=f"choose by index: {'; or '.join(map(str, stretch.around(target.time_ns)))}",
+                detail={"reason": "clock_skew"},
+            )

@@ -1,0 +1,54 @@
+"""Checks that store/ and raft/ of a member belong together, at a start and in verify-checksums."""
+
+from __future__ import annotations
+
+from neumann.backup.restore.adopt import continue_alone
+from neumann.env import Disk
+from neumann.errors import RefusedByState
+from neumann.format import names
+from neumann.format.manifest import Manifest
+from neumann.format.names import Paths
+from neumann.format.node_files import Identity, SyncMark
+from neumann.remedy import admin_command
+from neumann.storage.snapshot import publish
+from neumann.storage.store import pair
+
+_BOOTSTRAP = "init-cluster", "--bootstrap"
+_PUT_THERE = (
+    f"to continue with what was put there: stop the node, move raft/ away, then {admin_command(*_BOOTSTRAP)}"
+    "; to continue as a member of the cluster: neumann-admin rejoin"
+)
+
+
+def is_own(manifest: Manifest, identity: Identity) -> bool:
+    """Whether the snapshot is of this member's cluster and timeline."""
+    history = manifest.history
+    return (history.cluster_id, history.timeline) == (identity.cluster_id, identity.timeline)
+
+
+def check_lineage(disk: Disk, identity: Identity, manifest: Manifest, mark: SyncMark, paths: Paths) -> None:
+    """RefusedByState unless the member can continue from `manifest`, the newest one in store/."""
+    history = manifest.history
+    if pair.is_copied(disk, paths):
+        newest = publish.latest(disk, paths.snapshots) or manifest.snapshot_id
+        keep = admin_command(*_BOOTSTRAP, "--new-timeline")
+        adopt = admin_command(*_BOOTSTRAP, "--new-timeline", "--snapshot", newest)
+        raise RefusedByState(
+            f"a backup with snapshot {newest} was copied over the state of this node",
+            remedy=f"stop the node, and choose: {adopt} takes the backup; {keep} takes "
+            "what was here before, with its newest writes; while others serve: neumann-admin rejoin",
+        )
+    if not is_own(manifest, identity):
+        raise RefusedByState(
+            f"{paths.store} is of cluster {history.cluster_id.hex()} timeline {history.timeline}, and this "
+            f"node is a member of {identity.cluster_id.hex()} timeline {identity.timeline}",
+            remedy=_PUT_THERE,
+        )
+    newer = names.manifest_name(mark.manifest_index, mark.manifest_term)
+    if manifest.point.index < mark.manifest_index and not disk.exists(f"{paths.store}/{newer}"):
+        raise RefusedByState(
+            f"the store was replaced by an older one: {paths.store} is at {manifest.point.index}, and this "
+            f"node had one at {mark.manifest_index} and a log up to {mark.index}",
+            remedy=f"{_PUT_THERE}; to keep every row, if no other node serves: "
+            + continue_alone(paths.root, identity.node_id),
+        )

@@ -1,0 +1,161 @@
+"""Compares an archive with the cluster that wrote it: could a new machine restore from the archive alone?
+
+The check uses the same functions as a restore. An archive cannot show on its own that its newest files
+are missing, or that a copy of the cluster wrote them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.ownership import require_own
+from neumann.backup.archive.sources import Source
+from neumann.backup.restore.path import Window, empty_snapshots, snapshots_in, windows
+from neumann.env.interfaces import Disk, Files
+from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
+from neumann.format.names import Paths
+from neumann.format.restored import Restored
+from neumann.remedy import admin_command
+from neumann.storage.store.manifests import load_newest
+
+
+class Archived(NamedTuple):
+    """A cluster's own account: its log is archived up to index `through` on this timeline, 0 if it archives
+    nothing. `known` is the index of a frame's end in its log, and the chain value there. Two logs with the
+    same value at the same index have the same entries up to there, and so the same rows."""
+
+    cluster_id: bytes
+    timeline: str
+    through: int
+    known: tuple[int, int] | None = None
+
+
+class ClusterView(NamedTuple):
+    """What could be learned about the cluster. `failure` is why its node did not report a status."""
+
+    archived: Archived | None
+    is_running: bool
+    failure: NeumannError | None = None
+    is_caught_up: bool = False
+    """Whether it has archived every write."""
+
+    def has_all(self, index: int) -> bool:
+        """Whether a restore up to this index lacks no write of the cluster."""
+        return self.is_caught_up and self.archived is not None and self.archived.through <= index
+
+    @property
+    def timeline(self) -> str:
+        """The timeline of a running cluster, else ""."""
+        return self.archived.timeline if self.archived is not None and self.is_running else ""
+
+    @property
+    def refusal(self) -> NeumannError | None:
+        """A failure other than a node that is down, such as a wrong token. It must fail a check."""
+        return None if isinstance(self.failure, Unavailable) else self.failure
+
+
+NO_CLUSTER = ClusterView(None, is_running=False)
+
+
+def archived_in(status: Mapping[str, Any]) -> Archived:
+    """From a response of `GET /admin/status`."""
+    archive, cluster_id = status["archive"], bytes.fromhex(status["cluster_id"])
+    through, chain = archive["through"] if archive["on"] else 0, archive.get("chain")
+    known = (through, chain) if through and chain is not None else None  # an older release names no chain
+    return Archived(cluster_id, status["timeline"], through, known)
+
+
+def archived_on_disk(disk: Disk, paths: Paths) -> Archived | None:
+    """From the newest snapshot of a stopped node. None if it has none that can be read."""
+    try:
+        manifest = load_newest(disk, paths.store)
+    except (NeumannError, OSError):
+        return None
+    if manifest is None:
+        return None
+    history, archiving = manifest.history, manifest.archiving
+    has_archived = archiving.on and archiving.through > history.base.index  # not so just after a restore
+    known = manifest.point.index, manifest.point.chain
+    return Archived(
+        history.cluster_id, str(history.timeline), archiving.through if has_archived else 0, known
+    )
+
+
+def recoverable(files: Files, source: Source, own: Archived, catalog: Catalog | None = None) -> list[Window]:
+    """What a new machine can restore of this cluster's timeline, oldest first. Reads headers only.
+
+    WrongHistory for the archive of another cluster, or of a copy of it. ArchiveGap if a restore would end
+    before `own.through`.
+    """
+    catalog = catalog or Catalog(files, source.wal_directory)
+    snapshots, _ = snapshots_in(files, source.snapshot_directory)
+    for snapshot in snapshots:
+        catalog.add_history(snapshot.manifest.history)
+    location = source.wal_directory or source.snapshot_directory
+    check_cluster(location, catalog, own)
+    history = next((h for t, h in catalog.histories.items() if str(t) == own.timeline), None)
+    restorable: list[Window] = []
+    if history is not None:
+        restorable = windows(catalog, snapshots + empty_snapshots(catalog, snapshots, 1), history)
+    end = (restorable[-1].timeline, restorable[-1].last_index) if restorable else ("", 0)
+    check_end(location, own, *end)
+    check_rows(location, catalog, own)
+    return restorable
+
+
+def check_cluster(location: str, catalog: Catalog, own: Archived) -> None:
+    """WrongHistory if the archive has files, and none of this cluster."""
+    if own.cluster_id not in (owners := catalog.cluster_ids()):
+        remedy = "name the archive of this cluster, or with --admin a node of that one"
+        require_own(location, owners, own.cluster_id, remedy, is_archiving=False)
+
+
+def check_rows(location: str, catalog: Catalog, own: Archived) -> None:
+    """WrongHistory if the archived log leads to other rows than the cluster's own."""
+    timeline = next((one for one in catalog.histories if str(one) == own.timeline), None)
+    if own.known is None or timeline is None:
+        return
+    index, chain = own.known
+    if (segment := catalog.last_to_begin(timeline, index)) is not None:
+        end = catalog.scan(segment, bodies=False).last
+        if end.index == index and end.chain != chain:
+            raise _other_rows(f"the log in {location} leads to other rows than the cluster's own", index)
+
+
+def compare_restored(
+    restored: Restored, cluster_id: str, timeline: str, status: Mapping[str, Any], stats: Mapping[str, Any]
+) -> bool:
+    """WrongHistory if a running node has other rows than a restore of this cluster and timeline. False if
+    they cannot be compared, because the node is on another timeline or has written since."""
+    if (status.get("cluster_id"), status.get("timeline")) != (cluster_id, timeline):
+        return False
+    archive, index = status["archive"], restored.reached_index
+    if archive["lag_entries"] or not archive["through"] == index <= stats["index"]:
+        return False
+    if stats["content_digest"] != restored.digest.hex():
+        what = f"{restored.rows:,} rows were restored, and they are not the {stats['total_entries']:,}"
+        raise _other_rows(f"{what} of the cluster", index)
+    return True
+
+
+def _other_rows(what: str, index: int) -> WrongHistory:
+    """The error for a state that differs from the cluster's at the same index of the same timeline."""
+    return WrongHistory(
+        f"{what} at index {index}",
+        remedy="a copied data directory ran as a separate cluster and archived there: give each of the two "
+        "its own archive",
+    )
+
+
+def check_end(location: str, own: Archived, timeline: str, last_index: int) -> None:
+    """ArchiveGap if a restore that ends there lacks something that the cluster has archived."""
+    if not own.through or (timeline == own.timeline and last_index >= own.through):
+        return
+    reached = f"ends at index {last_index} of timeline {timeline}" if timeline else "can't begin"
+    raise ArchiveGap(
+        f"a restore from {location} alone {reached}, and the cluster has archived its log up to index "
+        f"{own.through} of timeline {own.timeline}",
+        remedy=f"copy the missing files there, or take a new base backup: {admin_command('backup')}",
+    )

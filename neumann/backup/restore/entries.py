@@ -1,0 +1,74 @@
+"""Describes the log entries on both sides of a restore's target, so that an operator can check the choice."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from neumann.backup.archive.catalog import Catalog, SegmentFile
+from neumann.backup.restore.path import CutPoint
+from neumann.errors import Corrupt
+from neumann.format import frame as frame_format
+from neumann.format.command import BATCH, DELETE, OPEN, PUT, decode_body
+from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
+from neumann.format.segment import SEGMENT_HEADER_BYTES
+
+_OPERATIONS = {PUT: "put", DELETE: "delete"}
+_NO_EFFECT = "an entry that changes nothing"
+
+
+class EntrySummary(NamedTuple):
+    """`what` is like `put cities/berlin` or `batch of 3 rows, cities/*`."""
+
+    index: int  # type: ignore[assignment]  # shadows tuple.index
+    time_ns: int
+    what: str
+
+
+def entries_around(catalog: Catalog, cut: CutPoint) -> tuple[EntrySummary | None, EntrySummary | None]:
+    """The last entry that is restored, and the first that is not. None where the log has none."""
+    last = first = None
+    if cut.last_frame is not None:
+        last = _summary(catalog, *cut.last_frame, min(cut.index, cut.last_frame[1].last_index))
+    if cut.next_frame is not None:
+        first = _summary(catalog, *cut.next_frame, max(cut.index + 1, cut.next_frame[1].first_index))
+    return last, first
+
+
+def describe_command(command: object) -> str:
+    """What a decoded command does."""
+    match command:
+        case (op, str() as table, str() as key, _, _, _, _) if op in (PUT, DELETE):
+            return f"{_OPERATIONS[op]} {table}/{key}"
+        case (op, _, _, _, _, _, tuple() as rows) if op == BATCH and rows:
+            tables = sorted({str(row[1]) for row in rows if isinstance(row, tuple) and len(row) > 1})
+            return f"batch of {len(rows)} rows, {', '.join(f'{table}/*' for table in tables)}"
+        case (op, "", "", None, 0, 0, None) if op == OPEN:
+            return "a client session is opened"
+    return _NO_EFFECT
+
+
+def _summary(catalog: Catalog, segment: SegmentFile, header: FrameHeader, index: int) -> EntrySummary:
+    what = header.kind.name.lower()
+    if header.kind is Kind.DATA:
+        try:
+            commands, position = (
+                decode_body(_frame(catalog, segment, header).body),
+                index - header.first_index,
+            )
+            what = (
+                describe_command(commands[position]) if commands and position < len(commands) else _NO_EFFECT
+            )
+        except CorruptFrame as error:  # an entry after the target may be corrupt
+            what = f"unreadable: {error.message}"
+    return EntrySummary(index, header.time_ns, what)
+
+
+def _frame(catalog: Catalog, segment: SegmentFile, header: FrameHeader) -> Frame:
+    data = catalog.read(segment)
+    offset = SEGMENT_HEADER_BYTES
+    while offset < len(data):
+        candidate = frame_format.decode_header(data, offset)
+        if candidate.first_index == header.first_index:
+            return frame_format.decode(data, offset)
+        offset += candidate.frame_bytes
+    raise Corrupt(f"{segment.path}: entry {header.first_index} is gone since the plan was made")

@@ -1,0 +1,370 @@
+"""Executes the plan of a restore.
+
+The steps: lock the directory, finish an interrupted swap, check that no configured peer serves the
+cluster, replay in scratch/, read the result once more, and swap it in. The live state does not change before
+the last step, and the old state goes to aside/. If the same command runs again, it finds the record of the
+first run and changes nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from neumann.backup.archive.catalog import Catalog, log_end
+from neumann.backup.archive.targets import TargetKind
+from neumann.backup.restore import swap
+from neumann.backup.restore.adopt import (
+    Adopted,
+    Fork,
+    SoleVoter,
+    begin_timeline,
+    has_member_state,
+    read_identity,
+)
+from neumann.backup.restore.merging import finish_compaction
+from neumann.backup.restore.plan import Plan, Request, make_plan, reused_directories
+from neumann.backup.restore.replay import Replay, copy_tables
+from neumann.env.files import FULL, read_file
+from neumann.env.interfaces import Disk, Env, Net
+from neumann.errors import (
+    Corrupt,
+    DiskFull,
+    InUse,
+    NeumannError,
+    OutcomeUnknown,
+    RefusedByState,
+    Unavailable,
+    WrongHistory,
+)
+from neumann.format import history as history_format
+from neumann.format import names
+from neumann.format import restored as restored_format
+from neumann.format.history import Seen
+from neumann.format.ids import ID_BYTES
+from neumann.format.manifest import Manifest
+from neumann.format.names import Paths
+from neumann.format.restored import Restored
+from neumann.format.times import time_text
+from neumann.progress import Progress
+from neumann.remedy import admin_command
+from neumann.storage.store.manifests import load_newest
+
+_QUERY_TIMEOUT_S = 2.0
+_DEBRIS = frozenset({names.LOCK, names.SCRATCH, names.RESTORE_JOURNAL})
+
+
+class RestoreReport(NamedTuple):
+    """What was done. `adopted` is None if the directory held this result already. `end_index` is then the end
+    of its log. `silent`: the configured peers that did not respond."""
+
+    restored: Restored
+    adopted: Adopted | None
+    entries: int
+    seconds: float
+    copied_bytes: int = 0
+    end_index: int = 0
+    silent: tuple[str, ...] = ()
+
+    @property
+    def already(self) -> bool:
+        """Whether the directory held this very result."""
+        return self.adopted is None
+
+    @property
+    def has_advanced(self) -> bool:
+        """Whether the node has written since it was restored."""
+        return self.end_index > self.restored.base_index
+
+
+class PeerReplies(NamedTuple):
+    """What the configured peers report about a cluster: the highest timeline that they know, which of them
+    serve it, which did not respond, and which are running but did not report their state."""
+
+    seen: Seen
+    serving: tuple[str, ...] = ()
+    silent: tuple[str, ...] = ()
+    denying: tuple[str, ...] = ()
+
+    def refuse_if_serving(self, cluster_id: bytes) -> None:
+        """InUse if a peer serves the cluster, or may do so. One that did not respond does not block."""
+        if self.serving:
+            raise InUse(
+                f"cluster {cluster_id.hex()} is alive: {', '.join(self.serving)} serves it",
+                remedy="stop it on all nodes first, or restore to another directory with --to",
+            )
+        if self.denying:
+            raise access_denied(", ".join(self.denying))
+
+
+def access_denied(peer: str) -> InUse:
+    """The error for a peer that is running, and will not report its state."""
+    return InUse(
+        f"a peer is running and does not report its state, so it may be serving a cluster: {peer}",
+        remedy="stop it first, or give this node matching TLS settings and a certificate that it accepts; "
+        "if no node is at that address, remove it from `peers` for this command",
+    )
+
+
+_NO_PEERS = PeerReplies(Seen())
+
+
+def execute_plan(
+    env: Env, plan: Plan, progress: Progress | None = None, peers: PeerReplies = _NO_PEERS
+) -> RestoreReport:
+    """Execute a plan; needs no event loop. `progress` counts log entries.
+
+    InUse if the directory is locked or a peer serves the cluster: nothing has changed then.
+    """
+    request, disk = plan.request, env.disk
+    started_ns = env.clock.monotonic_ns()
+    paths = Paths(request.root)
+    with plan, contextlib.ExitStack() as cleanup:
+        if request.to:
+            _check_new(disk, paths, names.OURS)
+        else:
+            _refuse_foreign(disk, paths)
+        disk.make_dirs(paths.root)
+        cleanup.callback(disk.lock(paths.lock))
+        if swap.finish_or_undo(disk, paths.root):
+            plan = _plan_again(env, plan)
+        done = read_restored(env, paths)
+        again = request.again or request.is_automatic  # a start restores only what it must replace
+        if done is not None and done.fingerprint == plan.fingerprint and not again:
+            return RestoreReport(done, None, 0, 0.0, end_index=_log_end(disk, paths, done, bool(request.to)))
+        refuse_changed(disk, paths, request.if_log_end)
+        if request.to:
+            _check_new(disk, paths, _DEBRIS)
+        _check_own_cluster(env, paths, plan)
+        peers.refuse_if_serving(plan.path.cut.history.cluster_id)
+        try:
+            adopted, entries, copied = _restore_into(env, paths, plan, plan.path.seen | peers.seen, progress)
+        except (NeumannError, OSError) as error:
+            if disk.exists(paths.journal):
+                raise  # the swap has begun, and the next start or the same command finishes it
+            with contextlib.suppress(OSError):
+                disk.remove_tree(swap.staging(paths).root)
+            raise _explain(error, paths) from error
+    seconds = (env.clock.monotonic_ns() - started_ns) / 1e9
+    return RestoreReport(adopted.record, adopted, entries, seconds, copied, silent=peers.silent)
+
+
+def _explain(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSError:
+    """An error before the live state was touched, with a remedy."""
+    if isinstance(error, FileNotFoundError):
+        return Unavailable(
+            f"{error.filename} was there when this was planned, and is gone; {paths.root} is unchanged",
+            remedy="run it again: it computes a new plan",
+        )
+    if isinstance(error, OSError) and error.errno in FULL:
+        return DiskFull(
+            f"{paths.root}: {error.strerror}; what was there is unchanged", remedy="free disk space"
+        )
+    if isinstance(error, DiskFull):  # of a helper
+        return DiskFull(
+            f"{paths.root}: {error.message}; what was there is unchanged", remedy="free disk space"
+        )
+    return error
+
+
+def _check_new(disk: Disk, paths: Paths, allowed: frozenset[str]) -> None:
+    """RefusedByState if `--to` names a directory that holds anything else. `allowed` are the names that may
+    be there, such as the debris of a killed restore."""
+    if set(disk.list(paths.root)) - allowed - names.OF_FILE_SYSTEM:
+        raise RefusedByState(
+            f"--to {paths.root} is not empty", remedy="name a new directory", detail={"reason": "not_empty"}
+        )
+
+
+def _refuse_foreign(disk: Disk, paths: Paths) -> None:
+    """RefusedByState for a directory with unknown files and no sign that a node has ever used it."""
+    unknown = [name for name in disk.list(paths.root) if names.is_foreign(name)]
+    if not unknown or any(map(disk.exists, (paths.raft, paths.aside, paths.journal))):
+        return
+    if not any(map(names.parse_manifest, disk.list(paths.store))):
+        raise RefusedByState(
+            f"{paths.root} is not a data directory, and contains unknown files: {', '.join(unknown[:3])}",
+            remedy="name a data directory or an empty one, or move those files elsewhere",
+        )
+
+
+def _log_end(disk: Disk, paths: Paths, done: Restored, is_to: bool) -> int:
+    """Where the log of a restored directory ends now. RefusedByState if a part of its state is missing: the
+    rest may have new entries, and is not replaced without `--again`."""
+    catalog = Catalog(disk, paths.wal)
+    if what := _find_corruption(disk, paths, catalog, done):
+        remedy = (
+            "name a new directory" if is_to else "--again repeats the restore, and sets aside what is left"
+        )
+        made = time_text(done.made_ns, 3)
+        raise RefusedByState(
+            f"{paths.root} was restored to this point at {made}, and is not intact: {what}", remedy=remedy
+        )
+    return catalog.scan(catalog.segments(done.timeline)[-1], bodies=False).last.index
+
+
+def _find_corruption(disk: Disk, paths: Paths, catalog: Catalog, done: Restored) -> str:
+    """What is missing that a node needs for its start, "" for nothing."""
+    if not disk.exists(paths.vote):
+        return f"{paths.vote} is missing"
+    try:
+        manifest = load_newest(disk, paths.store)
+    except Corrupt as error:
+        return error.message
+    if manifest is None:
+        return f"{paths.store} holds no state"
+    if manifest.history.timeline != done.timeline:
+        return f"{paths.store} is of timeline {manifest.history.timeline}, and not of {done.timeline}"
+    log = catalog.segments(done.timeline)
+    if not log or log[0].previous.index > manifest.point.index:
+        return f"{paths.wal} does not hold the log after index {manifest.point.index}"
+    return ""
+
+
+async def refuse_living_cluster(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> Seen:
+    """InUse if one of these peers serves this cluster. Returns the highest timeline that they know."""
+    replies = await query_peers(net, peers, cluster_id)
+    replies.refuse_if_serving(cluster_id)
+    return replies.seen
+
+
+async def query_peer(net: Net, address: str) -> Mapping[str, Any] | None:
+    """The peer's report of its state, or None if nothing at the address reacts. Any other outcome, such as a
+    failed TLS handshake, is a NeumannError: it is not evidence that the peer is down."""
+    try:
+        report = await net.call(address, "who", [], _QUERY_TIMEOUT_S)
+    except NeumannError as error:
+        if type(error) in (Unavailable, OutcomeUnknown) and not error.detail.get("reached"):
+            return None
+        raise
+    match report:
+        case {"cluster_id": bytes(), "serves": bool()}:
+            return dict(report)
+    raise Unavailable("its response is not that of a neumann node")
+
+
+async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> PeerReplies:
+    """Query all peers about this cluster, in parallel."""
+    if not peers:
+        return _NO_PEERS
+    import asyncio  # loading it takes as long as a small restore
+
+    seen, alive, silent, denying = Seen(), list[str](), list[str](), list[str]()
+
+    async def query(node_id: str, address: str) -> None:
+        nonlocal seen
+        try:
+            report = await query_peer(net, address)
+        except NeumannError as error:
+            denying.append(f"{node_id} at {address} ({error.message})")
+            return
+        if report is None:
+            silent.append(node_id)
+        elif report["cluster_id"] == cluster_id:
+            if report["serves"]:
+                alive.append(f"{node_id} at {address}")
+            if report.get("history"):
+                seen |= Seen.of(history_format.decode(report["history"], f"the response of {node_id}"))
+
+    await asyncio.gather(*(query(*peer) for peer in sorted(peers.items())))
+    return PeerReplies(seen, tuple(sorted(alive)), tuple(sorted(silent)), tuple(sorted(denying)))
+
+
+def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
+    """RefusedByState if this command comes from advice that is out of date: the member's log here does not
+    end at `index` any more. 0 means that there was none, and None skips the check."""
+    now = log_end(disk, paths)[1] if has_member_state(disk, paths) else 0
+    if index not in (None, now):
+        raise RefusedByState(
+            f"the log in {paths.root} ends at {now}, and ended at {index} when this was advised",
+            remedy="start the node, and check its current status",
+            detail={"log_end": now, "expected": index},
+        )
+
+
+def read_restored(env: Env, paths: Paths) -> Restored | None:
+    """The record of what this directory was restored from. None if there is none, or if it is corrupt."""
+    path = paths.restored
+    try:
+        return restored_format.decode(read_file(env.disk, path), path)
+    except (FileNotFoundError, Corrupt):
+        return None
+
+
+def _plan_again(env: Env, plan: Plan) -> Plan:
+    """Plan again, because snapshots of the data directory may be elsewhere after a finished swap."""
+    again = make_plan(env, plan.request, plan.prefetcher)
+    if again.fingerprint != plan.fingerprint:
+        raise Unavailable("a swap that had been interrupted was finished first", remedy="run it again")
+    return again
+
+
+def _restore_into(
+    env: Env, paths: Paths, plan: Plan, seen: Seen, progress: Progress | None
+) -> tuple[Adopted, int, int]:
+    """Replace the old state. Returns also how many entries were replayed, and how many bytes copied."""
+    request = plan.request
+    store = swap.staging(paths).store
+    reached, entries, copied = replay_into(env, plan, store, progress)
+    if request.is_automatic:
+        backup = plan.path.snapshot.manifest
+        reached = finish_compaction(env.disk, store, backup, reached, request.segment_bytes)
+    fork = Fork(
+        _reason(request),
+        seen,
+        request.index_jump,
+        env.entropy.token(ID_BYTES) if request.as_new_cluster else None,
+        request.start_paused,
+    )
+    voter = SoleVoter(request.node_id, request.address, request.segment_bytes)
+    adopted = begin_timeline(
+        env, paths, reached, voter, fork, purpose="restore", fingerprint=plan.fingerprint
+    )
+    return adopted, entries, copied
+
+
+def _reason(request: Request) -> str:
+    """The reason in the new timeline's history. It tells later restores what this one meant to keep."""
+    if request.target.kind is not TargetKind.LATEST or request.as_new_cluster:
+        return f"restored to {request.target.text}"
+    if request.timeline or request.running:
+        return history_format.LATEST_OF_TIMELINE
+    return history_format.LATEST_IF_MISSING if request.is_automatic else history_format.LATEST_BY_OPERATOR
+
+
+def replay_into(env: Env, plan: Plan, directory: str, progress: Progress | None) -> tuple[Manifest, int, int]:
+    """Write the table files of the state at the plan's target into `directory`. Returns their manifest, the
+    number of entries replayed, and the number of bytes copied."""
+    request, path, disk = plan.request, plan.path, env.disk
+    manifest, copied = path.snapshot.manifest, 0
+    disk.make_dirs(directory)
+    if path.snapshot.directory:
+        reuse = reused_directories(disk, request)
+        copied = copy_tables(
+            disk, path.snapshot.directory, directory, manifest.tables, request.root, env.backends, reuse
+        )
+    replay = Replay(disk, directory, manifest, path.stretches)
+    reached = replay.run(plan.catalog, path.parts, path.cut.history, progress)
+    if reached.point.index != path.cut.index:
+        raise Corrupt(f"the replay ended at {reached.point.index} where {path.cut.index} was planned")
+    return reached, replay.entries, copied
+
+
+def _check_own_cluster(env: Env, paths: Paths, plan: Plan) -> None:
+    """Refuse to replace a member of another cluster: the operator has named the wrong directory or
+    archive."""
+    if not has_member_state(env.disk, paths) or not env.disk.exists(paths.identity):
+        return
+    try:
+        own = read_identity(env.disk, paths)
+    except Corrupt:  # a restore is the way out of that
+        return
+    cluster_id = plan.path.cut.history.cluster_id
+    if own.cluster_id != cluster_id and not plan.request.as_new_cluster:
+        rejoin = admin_command("rejoin", "--data-dir", paths.root)
+        raise WrongHistory(
+            f"{paths.root} is a member of cluster {own.cluster_id.hex()}, and the archive is of "
+            f"{cluster_id.hex()}",
+            remedy=f"{rejoin} sets its state aside; or use --to DIR",
+        )

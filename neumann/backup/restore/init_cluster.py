@@ -1,0 +1,340 @@
+"""`neumann-admin init-cluster --bootstrap`: starts a cluster from this node.
+
+in the data directory            what happens
+a vote, and this node alone      nothing: it was done before, and the command may be repeated
+another vote                     refused. With --new-timeline the node continues alone with all of its log,
+                                 as a new timeline: the recovery from a lost quorum
+no vote, and a log that goes     refused: the vote is lost. --new-timeline continues with all of the log,
+beyond the newest snapshot       --snapshot ID without it
+other data without a vote        adopted as a new timeline
+a log alone                      refused: an empty cluster would delete it
+nothing, and a peer has a vote   refused: the new cluster would compete with the peer's
+nothing, and a peer has data     refused: the peer would join the empty cluster and set its data aside
+nothing                          a NEW, EMPTY cluster
+unknown files                    refused. The message names a backup that was unpacked one level too deep
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Any, NamedTuple
+
+from neumann.backup.archive import timelines
+from neumann.backup.archive.catalog import Catalog, LogPart
+from neumann.backup.restore import swap
+from neumann.backup.restore.adopt import (
+    Adopted,
+    Fork,
+    LocalSnapshot,
+    SoleVoter,
+    adopt,
+    begin_timeline,
+    continue_alone,
+    empty_base,
+    find_data,
+    has_log,
+    has_member_state,
+    leftover_log_error,
+    newest_data,
+    write_member,
+)
+from neumann.backup.restore.execute import access_denied, query_peer, refuse_changed, refuse_living_cluster
+from neumann.backup.restore.replay import Replay, check_tables, copy_tables
+from neumann.env.interfaces import Disk, Env
+from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
+from neumann.format import names, node_files
+from neumann.format.history import HistoryRecord, Seen
+from neumann.format.ids import ID_BYTES, LogPoint
+from neumann.format.manifest import Manifest
+from neumann.format.names import Paths
+from neumann.format.times import time_text
+from neumann.remedy import admin_command
+from neumann.storage.store.manifests import load_newest
+from neumann.storage.wal.segment_file import End
+from neumann.storage.wal.slots import TwoSlotFile
+
+_NESTED = "var/lib/neumann"
+_RESTORE = f"restore from the archive: {admin_command('restore')}"
+CHECK = f"{__name__}:check_state"
+
+
+class InitOutcome(Enum):
+    """What init-cluster did."""
+
+    CREATED = "created"
+    ADOPTED = "adopted"
+    ALREADY = "already"
+
+
+@dataclass(frozen=True, slots=True)
+class InitRequest:
+    """The options of init-cluster. `peers` are the other configured nodes. `aside` is a directory
+    with a member's state that a restore has left: continue from there. `if_log_end`: see `refuse_changed`."""
+
+    data_dir: str
+    node_id: str
+    address: str
+    peers: Mapping[str, str] = field(default_factory=dict)
+    block_bytes: int = 32 * 1024
+    segment_bytes: int = 64 * 1024 * 1024
+    snapshot_id: str = ""
+    new_timeline: bool = False
+    aside: str = ""
+    if_log_end: int | None = None
+
+    @property
+    def voter(self) -> SoleVoter:
+        """The node that the cluster begins with."""
+        return SoleVoter(self.node_id, self.address, self.segment_bytes)
+
+
+class InitReport(NamedTuple):
+    """`base` is the manifest that the node starts from, `text` a summary for the operator."""
+
+    outcome: InitOutcome
+    text: str
+    base: Manifest
+    adopted: Adopted | None = None
+
+
+async def init_cluster(env: Env, request: InitRequest) -> InitReport:
+    """Begin a cluster, under the directory's lock. A refusal changes nothing."""
+    disk, paths = env.disk, Paths(request.data_dir)
+    _refuse_unknown(disk, paths)
+    disk.make_dirs(paths.root)
+    release = disk.lock(paths.lock)
+    try:
+        swap.finish_or_undo(disk, paths.root)
+        refuse_changed(disk, paths, request.if_log_end)
+        if request.aside:
+            return await _new_timeline(env, paths, Paths(request.aside), request, "aside-return")
+        if disk.exists(paths.vote) and not request.new_timeline:
+            return _already(disk, paths, request.node_id)
+        if has_member_state(disk, paths):
+            if request.snapshot_id:
+                return await _adopt(env, paths, request)
+            if not request.new_timeline:
+                raise RefusedByState(
+                    f"{paths.vote} is missing, and the log here continues past the newest snapshot",
+                    remedy="if its cluster has a leader, start the node; otherwise, to keep every row: "
+                    + continue_alone(paths.root, request.node_id),
+                )
+            return await _new_timeline(env, paths, paths, request, "init-cluster --new-timeline")
+        if request.new_timeline:
+            raise RefusedByState(f"{paths.root} is not a member of a cluster", remedy="omit --new-timeline")
+        if request.snapshot_id or newest_data(disk, paths) is not None:
+            return await _adopt(env, paths, request)
+        return await _create(env, paths, request)
+    finally:
+        release()
+
+
+def _refuse_unknown(disk: Disk, paths: Paths) -> None:
+    unknown = [name for name in disk.list(paths.root) if names.is_foreign(name)]
+    if not unknown:
+        return
+    nested = f"{paths.root}/{_NESTED}"
+    if disk.exists(f"{nested}/{names.RAFT}") or disk.exists(f"{nested}/{names.STORE}"):
+        raise RefusedByState(
+            f"there is a backup at {nested}: it was unpacked below the data directory",
+            remedy=f"move {nested}/* to {paths.root}/, and what else is there away: {', '.join(unknown)}",
+            detail={"reason": "nested_backup"},
+        )
+    raise RefusedByState(
+        f"{paths.root} contains unknown files: {', '.join(unknown)}", remedy="move it elsewhere first"
+    )
+
+
+def _already(disk: Disk, paths: Paths, node_id: str) -> InitReport:
+    manifest = load_newest(disk, paths.store)
+    if manifest is None or manifest.configuration.voters != (node_id,):
+        raise RefusedByState(
+            f"{paths.root} is the state of a member, which init-cluster does not replace",
+            remedy="start the node; if its cluster has permanently lost quorum, use --new-timeline",
+        )
+    history = manifest.history
+    text = (
+        f"already initialised: cluster {history.cluster_id.hex()}, timeline {history.timeline}; "
+        "nothing was changed, start the node"
+    )
+    return InitReport(InitOutcome.ALREADY, text, manifest)
+
+
+async def _adopt(env: Env, paths: Paths, request: InitRequest) -> InitReport:
+    snapshots = find_data(env.disk, paths)
+    if not snapshots:
+        raise NotFound(f"{paths.root} holds no snapshot {request.snapshot_id}")
+    seen = await refuse_living_cluster(env.net, request.peers, snapshots[0].manifest.history.cluster_id)
+    adopted = adopt(env, paths, request.voter, Fork("init-cluster", seen), request.snapshot_id)
+    return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted)
+
+
+async def _refuse_another_cluster(env: Env, request: InitRequest) -> None:
+    """Refuse if a configured peer belongs to a cluster, with or without a leader, or has data to begin one
+    with. A peer that does not respond does not block: on the first machine of a new cluster, the others have
+    not started yet."""
+    voting, holding = [], []
+    for node_id, address in sorted(request.peers.items()):
+        try:
+            report = await query_peer(env.net, address)
+        except NeumannError as error:
+            raise access_denied(f"{node_id} at {address} ({error.message})") from error
+        if report is None:
+            continue
+        if report["serves"]:
+            raise InUse(
+                f"{node_id} at {address} serves cluster {bytes(report['cluster_id']).hex()}",
+                remedy="start this node without init-cluster: it joins that cluster",
+            )
+        if report["vote"]:
+            voting.append(node_id)
+        elif report["data"] or report.get("log_alone"):
+            holding.append(node_id)
+    if voting:
+        raise RefusedByState(
+            f"{', '.join(voting)} votes in a cluster without quorum; an empty one would replace it",
+            remedy="start this node as it is: it joins once there is a leader; /health shows what to do",
+            detail={"voting": voting},
+        )
+    if holding:
+        raise RefusedByState(
+            f"{', '.join(holding)} has data, which an empty cluster would replace",
+            remedy="bootstrap the cluster there, and start this node as it is; or move those data away first",
+            detail={"holding_data": holding},
+        )
+
+
+async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
+    if has_log(env.disk, paths):
+        raise leftover_log_error(paths.root)
+    await _refuse_another_cluster(env, request)
+    storage_id = env.entropy.token(ID_BYTES)
+    base = empty_base(
+        request.node_id,
+        request.address,
+        storage_id,
+        env.clock.wall_ns(),
+        env.entropy.token(ID_BYTES),
+        int.from_bytes(env.entropy.token(8), "big"),
+        request.block_bytes,
+    )
+    write_member(env.disk, paths, base, request.node_id, storage_id, request.segment_bytes, 0)
+    text = f"created a NEW, EMPTY cluster {base.history.cluster_id.hex()}; there were no data to adopt"
+    return InitReport(InitOutcome.CREATED, text, base)
+
+
+def left_by(disk: Disk, paths: Paths, old: Paths) -> HistoryRecord | None:
+    """The restore that has left the member's state in `old`. None if the node has not advanced since then, or
+    continues from that very state: it can be put back as it is."""
+    try:
+        now, then = load_newest(disk, paths.store), load_newest(disk, old.store)
+    except Corrupt:
+        return None
+    if now is None or then is None or not disk.exists(old.vote):
+        return None
+    later = [record for record in now.history.records if then.history.record_of(record.timeline) is None]
+    if not later or now.history.cluster_id != then.history.cluster_id:
+        return None
+    catalog = Catalog(disk, paths.wal)
+    log = catalog.segments(now.history.timeline)
+    has_advanced = bool(log) and catalog.scan(log[-1], bodies=False).last.index > now.history.base.index
+    return later[0] if has_advanced else None
+
+
+async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest, reason: str) -> InitReport:
+    """Continue alone with the member's state in `old`, up to the end of its own log."""
+    disk = env.disk
+    catalog = Catalog(disk, old.wal)
+    (manifest, directory), parts = _own_state(disk, old, catalog)
+    seen = await refuse_living_cluster(env.net, request.peers, manifest.history.cluster_id)
+    with contextlib.suppress(Corrupt):  # no other node counts on this vote any more
+        _, vote = TwoSlotFile(disk, old.vote, node_files.encode_vote_slot, node_files.decode_vote).read()
+        seen |= Seen(term=vote.term)
+    fresh = swap.staging(paths)
+    disk.remove_tree(fresh.root)
+    copy_tables(disk, directory, fresh.store, manifest.tables, paths.root)
+    replay = Replay(disk, fresh.store, manifest, timelines.stretches(manifest.history))
+    reached = replay.run(catalog, parts, manifest.history)
+    fork = Fork(reason, seen)
+    adopted = begin_timeline(env, paths, reached, request.voter, fork)
+    text = (
+        f"adopted this member's state up to {reached.point.index}, {adopted.content.rows} rows, last write "
+        f"{time_text(reached.time_ns)}. What may be lost: writes after that point which the other members "
+        f"acknowledged. What may be new: writes of the last {replay.entries} entries that were never "
+        "acknowledged"
+    )
+    return InitReport(InitOutcome.ADOPTED, text, adopted.base, adopted)
+
+
+def check_state(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+    """A job for env/worker.py: Corrupt if --new-timeline can't continue with the state in `data_dir`."""
+    old = Paths(params["data_dir"])
+    _own_state(disk, old, Catalog(disk, old.wal))
+    return {}
+
+
+def _own_state(disk: Disk, old: Paths, catalog: Catalog) -> tuple[LocalSnapshot, list[LogPart]]:
+    """The newest intact snapshot of the member in `old`, and its own log after it."""
+    data, corruption = _newest_intact(disk, old)
+    try:
+        return data, _own_tail(disk, old, catalog, data.manifest)
+    except Corrupt as error:  # the log does not reach back to an older snapshot
+        raise Corrupt(corruption or error.message, remedy=error.remedy) from error
+
+
+def _newest_intact(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
+    """The newest snapshot of the member in `old` whose tables are all good, in store/ or published. The log
+    may lead on from an older one too. Also returns the corruption of the newest, if any."""
+    corruption = ""
+    try:
+        snapshots = find_data(disk, old)
+    except WrongHistory:  # a copy of another snapshot is there too
+        stored = load_newest(disk, old.store)
+        snapshots = [LocalSnapshot(stored, old.store)] if stored is not None else []
+    for data in snapshots:
+        try:
+            check_tables(disk, data.directory, data.manifest)
+            return data, corruption
+        except (Corrupt, FileNotFoundError) as error:
+            corruption = corruption or f"{error}"
+    raise Corrupt(corruption or f"{old.store} has no manifest", remedy=_RESTORE)
+
+
+def _own_tail(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) -> list[LogPart]:
+    """The node's own log after the manifest, as far as it is good. Corrupt if less is good than was
+    synced. Without a sync mark, the log must be intact up to its open segment."""
+    cursor: LogPoint = manifest.point
+    parts = []
+    corruption, is_complete, timeline = "", False, manifest.history.timeline
+    for segment in catalog.segments(timeline):
+        scan = catalog.scan(segment, bodies=True)
+        is_last = segment.first_index == catalog.first_indexes(timeline)[-1]
+        is_complete = is_last and scan.end is End.OPEN and segment.first_index <= cursor.index + 1
+        if scan.last.index <= cursor.index:
+            continue
+        if segment.first_index > cursor.index + 1:
+            corruption = f"{segment.path} does not continue the log at {cursor.index}"
+            break
+        parts.append(LogPart(segment, len(manifest.history.records) - 1, cursor.index, scan.last.index))
+        cursor = scan.last
+        if scan.end is not End.SEALED:
+            corruption = scan.corruption
+            break
+    mark_file = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark)
+    try:
+        _, mark = mark_file.read()
+    except Corrupt as error:
+        if is_complete:
+            return parts
+        text = f"{error.message}, and the log may have continued after entry {cursor.index}"
+        raise Corrupt(text, remedy=_RESTORE) from error
+    if cursor.index < mark.index:
+        raise Corrupt(
+            f"the log of this node is good up to {cursor.index} and was synced up to {mark.index}: "
+            f"{corruption}",
+            remedy=_RESTORE,
+        )
+    return parts

@@ -1,0 +1,41 @@
+"""Finishes the compaction that was in progress in the backup of an automatic restore.
+
+An application without a volume takes one backup in each run, and may stop before another marker installs the
+compaction that this backup has chosen. Each run would then add a table file to all later restores. A new
+timeline has one member, from which all others get their table files, so a restore may choose its layout (R5).
+"""
+
+from __future__ import annotations
+
+from neumann.backup.restore.replay import check_tables
+from neumann.env.interfaces import Disk
+from neumann.format import names
+from neumann.format.manifest import Manifest
+from neumann.storage.store import compaction, helper_jobs
+
+
+def finish_compaction(
+    disk: Disk, directory: str, backup: Manifest, reached: Manifest, spare: int
+) -> Manifest:
+    """`reached` with the compaction of `backup` installed. `directory` has its table files.
+
+    A restore must not fail for the sake of a merge, so nothing changes unless `spare` bytes would stay free.
+    """
+    inputs = compaction.inputs_of(backup)
+    # A long replay may have merged some of the inputs already.
+    if backup.compaction is None or not set(inputs) <= set(reached.tables):
+        return reached
+    if disk.free_bytes(directory) < spare + 2 * sum(table.raw_bytes for table in inputs):
+        return reached
+    params = {
+        "directory": directory,
+        "block_bytes": backup.block_bytes,
+        "inputs": [table.digest.hex() for table in inputs],
+        "drop_tombstones": compaction.drops_tombstones(backup),
+    }
+    # The merged file gets a digest of its own, which must not vouch for a corrupt copy of an input.
+    check_tables(disk, directory, backup._replace(tables=tuple(inputs)))
+    tables = compaction.install(reached.tables, backup.compaction, helper_jobs.merge(disk, params)["table"])
+    for table in sorted(set(inputs) - set(tables)):
+        disk.unlink(f"{directory}/{names.table_name(table.digest)}")
+    return reached._replace(tables=tables)

@@ -1,0 +1,781 @@
+"""Finds the path from an archive to a target: a snapshot, and the log from there to the cut. Changes nothing.
+
+`find_path` chooses the newest snapshot that is not after the target, or the empty state if the archive has
+the log from index 1. It follows the log to the cut, across forks, and checks every byte of it. `plan.py`
+checks the snapshot's tables. If the target can't be reached, an error reports what can be. A restore never
+stops short of its target.
+
+    BeyondArchive   the target is before the first snapshot, or after the archive's end
+    ArchiveGap      something between the snapshot and the target is missing, or the timeline's history
+    Corrupt         a needed file is corrupt, empty or short before the target
+    WrongHistory    files of two clusters, or two timelines that took writes at one time (timelines.py)
+
+`survey` finds what an archive can restore, with the same functions. So it promises exactly what a restore
+accepts (R14).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import neumann.upgrade_guard_0_5  # noqa: F401
+from neumann.backup.archive import backups_only, timelines
+from neumann.backup.archive.catalog import (
+    Catalog,
+    LogPart,
+    SegmentFile,
+    describe_gap,
+    describe_lost_log,
+    restore_points,
+)
+from neumann.backup.archive.contradiction import contradiction
+from neumann.backup.archive.log_check import LogCheck, check_log
+from neumann.backup.archive.sources import Source
+from neumann.backup.archive.targets import LATEST, Target, TargetKind
+from neumann.backup.archive.timelines import Lineage, Position, Stretch
+from neumann.env.interfaces import Files
+from neumann.errors import (
+    ArchiveGap,
+    BadInput,
+    BeyondArchive,
+    ColdObject,
+    Corrupt,
+    NeumannError,
+    NotFound,
+    Unavailable,
+    WrongHistory,
+)
+from neumann.format.frame import FrameHeader
+from neumann.format.history import History, Seen
+from neumann.format.ids import Configuration, LogPoint, Timeline
+from neumann.format.limits import FEATURE_LEVEL
+from neumann.format.manifest import Archiving, Manifest
+from neumann.format.times import time_text
+from neumann.progress import Progress
+from neumann.storage.snapshot.publish import list_published, table_path
+from neumann.storage.wal.segment_file import End, SegmentScan
+
+
+class Snapshot(NamedTuple):
+    """A snapshot to begin with. `directory` has its tables, `kind` is for messages."""
+
+    manifest: Manifest
+    directory: str
+    kind: str
+    position: Position = (0, 0)
+
+
+class Stop(NamedTuple):
+    """Where to stop: after a position, after the last frame up to a time, or at the end of the log."""
+
+    position: Position | None = None
+    time_ns: int | None = None
+
+
+class CutPoint(NamedTuple):
+    """Where the restored state ends: after `index` on the last timeline of `history`.
+
+    `last_frame` is the last one with entries before the cut, None if the cut is the snapshot itself.
+    `next_frame` is the first one with entries after it, None if the archive has none. Both are the same if
+    the cut is inside a frame.
+    """
+
+    history: History
+    index: int  # type: ignore[assignment]  # shadows tuple.index
+    time_ns: int
+    last_frame: tuple[SegmentFile, FrameHeader] | None
+    next_frame: tuple[SegmentFile, FrameHeader] | None
+
+
+class RecoveryPath(NamedTuple):
+    """From a snapshot through the log to a cut. `stretches` end with the cut's timeline or a descendant.
+
+    `seen` has the highest number, index, term and time of the archive and the snapshots.
+    """
+
+    target: Target
+    snapshot: Snapshot
+    stretches: tuple[Stretch, ...]
+    parts: tuple[LogPart, ...]
+    cut: CutPoint
+    seen: Seen
+    rejected: tuple[WrongHistory, ...] = ()
+    """The newer snapshots that the log contradicts."""
+
+    @property
+    def origin(self) -> tuple[Timeline, int]:
+        """Where the rows at the cut were written. The base of a timeline has the rows of the fork."""
+        records = self.cut.history.records
+        number, index = len(records) - 1, self.cut.index
+        while number and index == records[number].base_index:
+            index = records[number].fork_index
+            number -= 1
+        return records[number].timeline, index
+
+    @property
+    def entries(self) -> int:
+        """How many log entries are replayed, those of clients and others."""
+        return sum(part.through_index - part.after_index for part in self.parts)
+
+    @property
+    def log_bytes(self) -> int:
+        """The size of the segment files that are read."""
+        return sum(part.segment.bytes for part in self.parts)
+
+
+@dataclass(slots=True)
+class Reach:
+    """How far the log leads towards a stop. If it is neither `complete` nor has an `error`, the archive ends
+    before.
+
+    `error` is what is missing or corrupt there, `note` a remark for the operator.
+    """
+
+    number: int
+    cursor: LogPoint
+    time_ns: int
+    complete: bool = False
+    error: NeumannError | None = None
+    note: str = ""
+    parts: list[LogPart] = field(default_factory=list)
+    last_frame: tuple[SegmentFile, FrameHeader] | None = None
+    next_frame: tuple[SegmentFile, FrameHeader] | None = None
+
+
+class Window(NamedTuple):
+    """States that can be restored: every entry from first to last, any time between the two times.
+
+    Times are printed to the nanosecond: after a clock was set back, many writes share a millisecond.
+    """
+
+    timeline: str
+    first_index: int
+    last_index: int
+    first_time_ns: int
+    last_time_ns: int
+
+    def __str__(self) -> str:
+        begin = time_text(self.first_time_ns) if self.first_time_ns else "the beginning"
+        end = time_text(self.last_time_ns)
+        return f"{begin} .. {end} (index {self.first_index} .. {self.last_index}, timeline {self.timeline})"
+
+
+class Survey(NamedTuple):
+    """What an archive can restore.
+
+    lineages       the lineage of each timeline, the highest one last
+    latest         the history that `latest` means, None if only an operator can decide
+    recoverable    the windows that can be restored, by timeline. One that has neither a log nor snapshots has
+                   an entry only if it is the latest
+    unreachable    why a restore to `latest` would be refused, unless `check` reports it already. It is an
+                   error only if the survey saw all snapshots
+    notes          snapshots that can't be used, and why
+    """
+
+    catalog: Catalog
+    check: LogCheck
+    lineages: list[Lineage]
+    latest: History | None
+    recoverable: dict[str, list[Window]]
+    unreachable: list[NeumannError]
+    notes: list[str]
+
+
+def find_path(
+    catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, timeline: str = "", running: str = ""
+) -> RecoveryPath:
+    """The path to `target`. The module lists the errors. `snapshots` are the usable ones. `timeline` is the
+    operator's choice, and `running` that of a running cluster."""
+    for snapshot in snapshots:
+        catalog.add_history(snapshot.manifest.history)
+    _check_one_cluster(catalog)
+    stretches = timelines.stretches(_history(catalog, target, timeline, running))
+    try:
+        return _path_on(catalog, snapshots, target, stretches)
+    except (BadInput, BeyondArchive) as refusal:
+        if not timeline and target.kind in (TargetKind.INDEX, TargetKind.NAME):
+            _name_other_timeline(catalog, snapshots, target, refusal)
+        raise
+
+
+def latest_history(catalog: Catalog) -> History:
+    """The timeline that `latest` means. Raises the error with which a restore would refuse to choose."""
+    _check_one_cluster(catalog)
+    return _history(catalog, LATEST, "", "")
+
+
+def _check_one_cluster(catalog: Catalog) -> None:
+    clusters = sorted(catalog.cluster_ids())
+    if len(clusters) > 1:
+        every = " and ".join(cluster.hex() for cluster in clusters)
+        newest = {lineage.history.cluster_id: lineage.timeline for lineage in timelines.lineages_in(catalog)}
+        choices = "; ".join(f"--timeline {newest[c]} of {c.hex()}" for c in clusters if c in newest)
+        raise WrongHistory(
+            f"the source holds files of {len(clusters)} clusters: {every}",
+            remedy=f"name a directory that holds one cluster's files only, or which one is meant: {choices}",
+            detail={"clusters": [cluster.hex() for cluster in clusters]},
+        )
+
+
+def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> History:
+    """The timeline that the target is on: the one that the operator named, or that the rule gives."""
+    if timeline:
+        return timelines.find_timeline(catalog.histories, timeline)
+    orphans = {
+        t
+        for t in {*catalog.timelines} - catalog.histories.keys() - catalog.retired
+        if catalog.last_to_begin(t)
+    }
+    if orphans:
+        corrupt = [p for p in catalog.problems if p.timeline in orphans and not p.first_index]
+        if corrupt:
+            raise corrupt[0].error
+        raise ArchiveGap(
+            f"the parent of timeline {min(orphans)} is unknown: its history file is missing",
+            remedy="copy the .history files too, or name a --timeline that is known",
+            detail={"file_kind": "history"},
+        )
+    if not catalog.histories:
+        raise BeyondArchive("the source holds neither a log nor a snapshot", remedy="check its path")
+    return timelines.lineage_of(catalog, target, running).history
+
+
+def _path_on(
+    catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, stretches: list[Stretch]
+) -> RecoveryPath:
+    own = _on_lineage(snapshots, stretches)
+    stop = _stop(catalog, stretches, target)
+    usable = [snapshot for snapshot in own if _is_usable(snapshot, stop)]
+    snapshot, rejected = _newest_uncontradicted(catalog, usable)
+    if snapshot is None:
+        raise next(iter(rejected), None) or _outside(
+            catalog, snapshots, stretches, f"{target.text} is before the first snapshot"
+        )
+    try:
+        reach = follow_log(catalog, stretches, snapshot, stop, bodies=True)
+        if not reach.complete:
+            raise _refusal(catalog, snapshots, stretches, target, reach)
+    except ColdObject:  # a thaw takes hours, so one command must cover the log and the snapshot
+        refs = snapshot.manifest.tables if snapshot.directory else ()
+        tables = [table_path(catalog.disk, snapshot.directory, ref.digest) for ref in refs]
+        catalog.require_warm(_likely_segments(catalog, stretches, snapshot, stop), tables)
+        raise
+    history = stretches[reach.number].history
+    last_frame = reach.last_frame or (_last_frame(catalog, reach.parts[-1]) if reach.parts else None)
+    cut = CutPoint(history, reach.cursor.index, reach.time_ns, last_frame, reach.next_frame)
+    seen = _highest_seen(catalog, snapshots)
+    return RecoveryPath(target, snapshot, tuple(stretches), tuple(reach.parts), cut, seen, tuple(rejected))
+
+
+def _newest_uncontradicted(
+    catalog: Catalog, snapshots: Sequence[Snapshot]
+) -> tuple[Snapshot | None, list[WrongHistory]]:
+    """The newest snapshot that the log does not contradict, and an error for each newer one."""
+    rejected: list[WrongHistory] = []
+    for snapshot in sorted(snapshots, key=lambda one: one.position, reverse=True):
+        if (error := contradiction(catalog, snapshot.manifest)) is None:
+            return snapshot, rejected
+        rejected.append(error)
+    return None, rejected
+
+
+def _on_lineage(snapshots: Sequence[Snapshot], stretches: list[Stretch]) -> list[Snapshot]:
+    """The snapshots on this lineage, each with its position."""
+    own = []
+    for snapshot in snapshots:
+        history = snapshot.manifest.history
+        number = len(history.records) - 1
+        index = snapshot.manifest.point.index
+        if (
+            number < len(stretches)
+            and stretches[number].history == history
+            and stretches[number].base.index <= index <= stretches[number].fork_index
+        ):
+            own.append(snapshot._replace(position=(number, index)))
+    return own
+
+
+def _is_usable(snapshot: Snapshot, stop: Stop) -> bool:
+    if stop.position is not None:
+        return snapshot.position <= stop.position
+    began_ns = snapshot.manifest.time_ns or snapshot.manifest.history.records[0].time_ns
+    return stop.time_ns is None or began_ns <= stop.time_ns
+
+
+def _stop(catalog: Catalog, stretches: list[Stretch], target: Target) -> Stop:
+    """Where to stop. Times are integer nanoseconds, so `before T` is `up to T - 1 ns`."""
+    match target.kind:
+        case TargetKind.LATEST:
+            return Stop()
+        case TargetKind.TIME:
+            return Stop(time_ns=target.time_ns - target.exclusive)
+        case TargetKind.INDEX:
+            number, index = timelines.position_of_index(stretches, target.index)
+            return Stop(position=(number, index - target.exclusive))
+    number, index = _named(catalog, stretches, target.name)
+    return Stop(position=(number, index - target.exclusive))
+
+
+def _named(catalog: Catalog, stretches: list[Stretch], name: str) -> Position:
+    positions: list[Position] = []
+    names: set[str] = set()
+    for number, stretch in enumerate(stretches):
+        segments = catalog.walk(stretch.timeline, last=stretch.fork_index)
+        for _, point, index, _ in restore_points(catalog, segments):
+            if index <= stretch.fork_index:
+                names.add(point)
+                if point == name:
+                    positions.append((number, index))
+    if not positions:
+        catalog.require_warm(catalog.cold())
+        known = ", ".join(sorted(names)) or "none"
+        what = f"the archive has no restore point {name!r}"
+        if gaps := [str(error) for error in check_log(catalog, bodies=False).problems]:
+            what += f", and not all of the log: {'; '.join(gaps)}"
+        raise BeyondArchive(what, remedy=f"it has: {known}")
+    if len(positions) > 1:
+        indexes = " and ".join(str(index) for _, index in positions)
+        raise BadInput(
+            f"there is more than one restore point {name!r}: at {indexes}",
+            remedy="name one by --until-index",
+            detail={"indexes": [index for _, index in positions]},
+        )
+    return positions[0]
+
+
+def _last_frame(catalog: Catalog, part: LogPart) -> tuple[SegmentFile, FrameHeader]:
+    headers = catalog.headers(part.segment)
+    return part.segment, next(h for h in reversed(headers) if h.first_index <= part.through_index)
+
+
+def _highest_seen(catalog: Catalog, snapshots: Sequence[Snapshot]) -> Seen:
+    seen = Seen()
+    for segment in catalog.newest():
+        scan = catalog.scan(segment, bodies=False)
+        seen |= Seen(segment.timeline.counter, scan.last.index, scan.last.term, scan.last_time_ns)
+    for snapshot in snapshots:
+        point = snapshot.manifest.point
+        seen |= Seen(0, point.index, point.term, snapshot.manifest.time_ns)
+    for history in catalog.histories.values():
+        seen |= Seen.of(history)
+    return seen
+
+
+def _name_other_timeline(
+    catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, refusal: NeumannError
+) -> None:
+    """If another timeline has the entry or the name, add that to the remedy. A restore uses it only if the
+    operator names it."""
+    for lineage in reversed(timelines.lineages_in(catalog)):
+        try:
+            _path_on(catalog, snapshots, target, timelines.stretches(lineage.history))
+        except NeumannError:
+            continue
+        there = (
+            f"timeline {lineage.timeline}, which was left by a restore, has it: --timeline {lineage.timeline}"
+        )
+        refusal.remedy = f"{there}; {refusal.remedy}" if refusal.remedy else there
+        refusal.detail = {**refusal.detail, "timeline": str(lineage.timeline)}
+        return
+
+
+def _refusal(
+    catalog: Catalog, snapshots: Sequence[Snapshot], stretches: list[Stretch], target: Target, reach: Reach
+) -> NeumannError:
+    if reach.error is not None:
+        if isinstance(reach.error, ArchiveGap):
+            reach.error.remedy = (
+                f"{_recoverable(catalog, snapshots, stretches)}; or restore the missing files"
+            )
+        return reach.error
+    end = f"{time_text(reach.time_ns)} (index {reach.cursor.index})"
+    what = f"{target.text} is after the archive's end, {end}"
+    if reach.note:
+        what += f"; {reach.note}"
+    return _outside(catalog, snapshots, stretches, what)
+
+
+def _outside(
+    catalog: Catalog, snapshots: Sequence[Snapshot], stretches: list[Stretch], what: str
+) -> BeyondArchive:
+    return BeyondArchive(what, remedy=_recoverable(catalog, snapshots, stretches))
+
+
+def _recoverable(catalog: Catalog, snapshots: Sequence[Snapshot], stretches: list[Stretch]) -> str:
+    restorable = windows(catalog, snapshots, stretches[-1].history)
+    return "recoverable: " + (", ".join(map(str, restorable)) or "nothing: there is no base snapshot")
+
+
+def follow_log(
+    catalog: Catalog, stretches: Sequence[Stretch], snapshot: Snapshot, stop: Stop, *, bodies: bool
+) -> Reach:
+    """Follow the log from a snapshot, which is not after `stop`.
+
+    With `bodies` every byte is checked, otherwise the headers of frames. Gaps and corruption are in the
+    result.
+    """
+    manifest = snapshot.manifest
+    reach = Reach(snapshot.position[0], manifest.point, manifest.time_ns)
+    likely = list(_likely_segments(catalog, stretches, snapshot, stop))
+    if bodies:
+        catalog.require_warm(likely)
+    catalog.prefetch_scans(likely, bodies=bodies)
+    while reach.error is None and not reach.complete:
+        if stop.position is not None and (reach.number, reach.cursor.index) >= stop.position:
+            reach.complete = True
+            _find_next_frame(catalog, stretches, reach)
+        elif reach.cursor.index >= stretches[reach.number].fork_index:
+            reach.number += 1
+            reach.cursor = stretches[reach.number].base
+            reach.next_frame = None
+        elif (
+            segment := _segment_at(catalog, stretches[reach.number], reach.cursor.index + 1, bodies)
+        ) is None:
+            _end(catalog, stretches, stop, reach)
+            break
+        elif not _add_segment(catalog, stretches, segment, stop, bodies, reach):
+            break
+    return reach
+
+
+def _likely_segments(
+    catalog: Catalog, stretches: Sequence[Stretch], snapshot: Snapshot, stop: Stop
+) -> Iterator[tuple[Timeline, int]]:
+    """The segments between snapshot and stop, chosen by their names and first times."""
+    index = snapshot.manifest.point.index
+    last_number, last_index = stop.position or (len(stretches) - 1, stretches[-1].fork_index)
+    for number in range(snapshot.position[0], last_number + 1):
+        stretch = stretches[number]
+        last = min(stretch.fork_index, last_index) if number == last_number else stretch.fork_index
+        if stop.time_ns is not None:
+            last = min(last, catalog.index_after(stretch.timeline, stop.time_ns, index + 1) - 1)
+        if index < last:
+            yield from catalog.keys(stretch.timeline, index + 1, last)
+        index = 0
+
+
+def _segment_at(catalog: Catalog, stretch: Stretch, index: int, bodies: bool = False) -> SegmentFile | None:
+    """The segment that has this entry, or that would have it if it were not corrupt."""
+    segment = catalog.last_to_begin(stretch.timeline, index, bodies=bodies)
+    if segment is None:
+        return None
+    if segment.first_index < index and catalog.scan(segment, bodies=False).last.index < index:
+        return None
+    return segment
+
+
+def _add_segment(
+    catalog: Catalog,
+    stretches: Sequence[Stretch],
+    segment: SegmentFile,
+    stop: Stop,
+    bodies: bool,
+    reach: Reach,
+) -> bool:
+    """Follow the log through one segment. False if the archive ends in it."""
+    stretch = stretches[reach.number]
+    scan = catalog.scan(segment, bodies=bodies)
+    is_partial = catalog.is_partial(segment)
+    if is_partial and scan.last.index <= reach.cursor.index:
+        _end(catalog, stretches, stop, reach)
+        return False
+    if scan.end is End.OPEN and not is_partial:
+        reach.note = f"{segment.path} was copied while it was open, its entries may never have been committed"
+        _end(catalog, stretches, stop, reach)
+        return False
+    last_index = stretch.fork_index
+    if stop.position is not None and stop.position[0] == reach.number:
+        last_index = min(last_index, stop.position[1])
+    is_intact = scan.last.index <= last_index and (stop.time_ns is None or scan.last_time_ns <= stop.time_ns)
+    if is_intact and segment.first_index == reach.cursor.index + 1:
+        if segment.previous != reach.cursor:
+            reach.error = _discontinuity(segment, reach.cursor)
+        else:
+            _add_all_frames(segment, scan, reach)
+    else:
+        _add_part(catalog, segment, last_index, stop, reach)
+    ends_well = scan.end is End.SEALED or is_partial  # a later part may replace the end of a corrupt one
+    if reach.error is None and not reach.complete and is_intact and not ends_well:
+        _end_corrupt(scan, stop, reach)
+    return True
+
+
+def _add_all_frames(segment: SegmentFile, scan: SegmentScan, reach: Reach) -> None:
+    """Add all frames of a segment. Only the last segment's last frame matters, so it is looked up later."""
+    if scan.last.index > reach.cursor.index:
+        reach.parts.append(LogPart(segment, reach.number, reach.cursor.index, scan.last.index))
+        reach.cursor, reach.time_ns = scan.last, scan.last_time_ns
+        reach.last_frame = None
+
+
+def _add_part(catalog: Catalog, segment: SegmentFile, last_index: int, stop: Stop, reach: Reach) -> None:
+    """Add the frames of one segment after the cursor, up to an index or a time."""
+    headers = catalog.headers(segment)
+    after = reach.cursor
+    if segment.first_index == after.index + 1:
+        is_joined = segment.previous == after
+    else:
+        is_joined = any(header.end == after for header in headers)
+    if not is_joined:
+        reach.error = _discontinuity(segment, after)
+        return
+    for header in headers:
+        if header.first_index <= after.index:
+            continue
+        if header.first_index > last_index:
+            reach.next_frame = (segment, header)
+            break
+        if stop.time_ns is not None and header.time_ns > stop.time_ns:
+            reach.next_frame = (segment, header)
+            reach.complete = True
+            break
+        reach.last_frame = (segment, header)
+        reach.time_ns = header.time_ns
+        reach.cursor = header.end
+        if header.last_index > last_index:
+            reach.cursor = header.end._replace(index=last_index)
+            reach.next_frame = (segment, header)
+            break
+    if reach.cursor.index > after.index:
+        reach.parts.append(LogPart(segment, reach.number, after.index, reach.cursor.index))
+
+
+def _end(catalog: Catalog, stretches: Sequence[Stretch], stop: Stop, reach: Reach) -> None:
+    """No segment continues the log. Decide whether that is the stop, a gap, or the archive's end."""
+    stretch, wanted = stretches[reach.number], reach.cursor.index + 1
+    if stop.time_ns == reach.time_ns:
+        reach.complete = True
+        return
+    problem = catalog.problem_at(stretch.timeline, wanted)
+    broken = _broken_at(catalog, stretch, wanted)
+    later = [
+        first for first in catalog.first_indexes(stretch.timeline) if wanted < first <= stretch.fork_index
+    ]
+    is_last = reach.number + 1 == len(stretches)
+    if problem is not None:
+        reach.error = problem.error
+        if reach.cursor.index and not problem.error.remedy:
+            problem.error.remedy = f"what is before it can be reached: --until-index {reach.cursor.index}"
+    elif broken is not None:
+        _end_corrupt(broken, stop, reach)
+    elif (stretch.timeline, wanted) in catalog.cold():
+        reach.error = _cold_error(catalog, (stretch.timeline, wanted))
+    elif later:
+        reach.error = ArchiveGap(describe_gap(stretch.timeline, wanted, min(later) - 1))
+    elif not is_last:
+        reach.error = ArchiveGap(describe_gap(stretch.timeline, wanted, stretch.fork_index))
+    else:
+        reach.complete = stop == Stop()
+
+
+def _cold_error(catalog: Catalog, segment: tuple[Timeline, int]) -> NeumannError:
+    try:
+        catalog.require_warm([segment])
+    except ColdObject as error:
+        return error
+    return Unavailable("a segment has just been thawed", remedy="run the command again")
+
+
+def _end_corrupt(scan: SegmentScan, stop: Stop, reach: Reach) -> None:
+    """The rest of a segment can't be read. The frames before the corruption are good, and may be enough."""
+    if stop.time_ns == reach.time_ns or stop.position == (reach.number, reach.cursor.index):
+        reach.complete = True
+        return
+    good = f"what is before it can be reached: --until-index {scan.last.index}"
+    if scan.last_time_ns:
+        good += f" or --until {time_text(scan.last_time_ns)}"
+    reach.error = Corrupt(scan.corruption, remedy=f"copy that file again; {good}")
+
+
+def _broken_at(catalog: Catalog, stretch: Stretch, index: int) -> SegmentScan | None:
+    """The corrupt segment that probably had this entry."""
+    before = catalog.last_to_begin(stretch.timeline, index)
+    if before is None:
+        return None
+    scan = catalog.scan(before, bodies=False)
+    return scan if scan.end is End.BROKEN else None
+
+
+def _discontinuity(segment: SegmentFile, cursor: LogPoint) -> WrongHistory:
+    return WrongHistory(
+        f"{segment.path} does not continue the log that ends at index {cursor.index}, term {cursor.term}: "
+        "they are of different histories",
+        remedy="remove the files of other clusters and timelines from the source",
+        detail={"reason": "discontinuity"},
+    )
+
+
+def _find_next_frame(catalog: Catalog, stretches: Sequence[Stretch], reach: Reach) -> None:
+    """Find the first frame after a cut at the end of a segment or of the snapshot."""
+    if reach.next_frame is not None:
+        return
+    segment = _segment_at(catalog, stretches[reach.number], reach.cursor.index + 1, bodies=True)
+    if segment is None:
+        return
+    later = [h for h in catalog.headers(segment) if h.last_index > reach.cursor.index]
+    if later:
+        reach.next_frame = (segment, later[0])
+
+
+def survey(
+    disk: Files,
+    source: Source,
+    *,
+    bodies: bool = False,
+    since_ns: int = 0,
+    running: str = "",
+    catalog: Catalog | None = None,
+    progress: Progress | None = None,
+) -> Survey:
+    """Read the headers of the whole log, and with `bodies` every byte of it that is newer than `since_ns`.
+
+    Windows leave out what is corrupt. `running` is the timeline of a cluster that runs. `catalog` is that of
+    the source, if there is one already.
+    """
+    catalog = catalog or Catalog(disk, source.wal_directory)
+    snapshots, notes = snapshots_in(disk, source.snapshot_directory)
+    for snapshot in snapshots:
+        catalog.add_history(snapshot.manifest.history)
+    log = check_log(catalog, bodies=bodies, since_ns=since_ns, progress=progress)
+    lost = _lost_log(source, catalog, snapshots)
+    own = {snapshot.manifest.history.timeline for snapshot in snapshots} | {
+        segment.timeline for segment in catalog.newest()
+    }
+    snapshots += empty_snapshots(catalog, snapshots, 1)
+    lineages, latest, refused = timelines.lineages_in(catalog), None, lost
+    if lineages:
+        try:
+            latest = timelines.lineage_of(catalog, LATEST, running).history
+            refused = refused or latest_refusal(catalog, snapshots, latest)
+        except NeumannError as error:
+            refused = refused or error
+    named = {error.message for error in log.problems}
+    unreachable = [refused] if refused is not None and refused.message not in named else []
+    by_timeline = all_windows(catalog, snapshots)
+    recoverable = {
+        str(lineage.timeline): by_timeline[lineage.timeline]
+        for lineage in lineages
+        if lineage.timeline in own or lineage.history == latest
+    }
+    return Survey(catalog, log, lineages, latest, recoverable, unreachable, notes)
+
+
+def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -> NeumannError | None:
+    """The error if a cluster archived its log, and only its snapshots are here."""
+    archived = [snapshot.manifest.snapshot_id for snapshot in snapshots if snapshot.manifest.archiving.on]
+    expects_log = archived and not backups_only.is_on(catalog.names)
+    if not catalog.is_empty or (snapshots and not expects_log):
+        return None
+    what = describe_lost_log(source.wal_directory or "wal/", archived[-1] if archived else "")
+    return NotFound(what, remedy="is it mounted, and was it copied?")
+
+
+def windows(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> list[Window]:
+    """What can be restored along this lineage, oldest first."""
+    stretches = timelines.stretches(history)
+    spans = _spans(catalog, stretches, _on_lineage(snapshots, stretches))
+    return [window for window in spans if window.last_index]
+
+
+def all_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timeline, list[Window]]:
+    """The `windows` of every timeline. Each takes over those that begin before its parent did, so the log of
+    a long lineage is not followed again for each of its timelines."""
+    own: defaultdict[Timeline, list[Snapshot]] = defaultdict(list)
+    for snapshot in snapshots:
+        own[snapshot.manifest.history.timeline].append(snapshot)
+    found: dict[Timeline, list[Window]] = {}
+    for history in sorted(catalog.histories.values(), key=lambda one: len(one.records)):
+        stretches = [Stretch(history, history.base, timelines.NO_FORK)]
+        inherited: list[Window] = []
+        if len(history.records) > 1:
+            parent = catalog.histories[history.records[-2].timeline]
+            stretches.insert(0, Stretch(parent, parent.base, history.records[-1].fork_index))
+            inherited = [one for one in found[parent.timeline] if one.first_index < stretches[0].base.index]
+        bases = [
+            snapshot._replace(position=(number, snapshot.manifest.point.index))
+            for number, stretch in enumerate(stretches)
+            for snapshot in own[stretch.timeline]
+            if stretch.base.index <= snapshot.manifest.point.index <= stretch.fork_index
+        ]
+        found[history.timeline] = _continue_windows(catalog, stretches, bases, inherited)
+    return {timeline: [one for one in spans if one.last_index] for timeline, spans in found.items()}
+
+
+def _continue_windows(
+    catalog: Catalog, stretches: list[Stretch], bases: list[Snapshot], inherited: list[Window]
+) -> list[Window]:
+    """Add the windows on these stretches to those that begin before them. The last may reach into them."""
+    first = stretches[0]
+    if not inherited or inherited[-1].timeline != str(first.timeline):
+        return inherited + _spans(catalog, stretches, bases)
+    *closed, reaching = inherited
+    state = _empty(first.history, 1)._replace(time_ns=first.history.records[-1].fork_time_ns)
+    at_fork = Snapshot(state, "", "the state at the fork", (0, first.base.index))
+    continued, *later = _spans(catalog, stretches, [at_fork, *bases])
+    joined = continued._replace(first_index=reaching.first_index, first_time_ns=reaching.first_time_ns)
+    return [*closed, joined, *later]
+
+
+def _spans(catalog: Catalog, stretches: list[Stretch], bases: list[Snapshot]) -> list[Window]:
+    """The windows that begin at these snapshots, including one that has only the empty initial state."""
+    spans: list[tuple[Window, Position]] = []
+    for snapshot in sorted(bases, key=lambda s: s.position):
+        if (spans and snapshot.position <= spans[-1][1]) or contradiction(catalog, snapshot.manifest):
+            continue
+        reach = follow_log(catalog, stretches, snapshot, Stop(), bodies=False)
+        window = Window(
+            str(stretches[reach.number].timeline),
+            snapshot.manifest.point.index,
+            reach.cursor.index,
+            snapshot.manifest.time_ns,
+            reach.time_ns,
+        )
+        spans.append((window, (reach.number, reach.cursor.index)))
+    return [window for window, _ in spans]
+
+
+def latest_refusal(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> NeumannError | None:
+    """Why a restore to the end of this lineage would be refused, None if it would not. Reads headers only."""
+    stretches = timelines.stretches(history)
+    newest, rejected = _newest_uncontradicted(catalog, _on_lineage(snapshots, stretches))
+    if newest is None:
+        return next(iter(rejected), None) or _outside(
+            catalog, snapshots, stretches, f"there is no base snapshot for timeline {history.timeline}"
+        )
+    reach = follow_log(catalog, stretches, newest, Stop(), bodies=False)
+    return None if reach.complete else _refusal(catalog, snapshots, stretches, LATEST, reach)
+
+
+def snapshots_in(
+    disk: Files, directory: str, only: Sequence[str] | None = None
+) -> tuple[list[Snapshot], list[str]]:
+    """(usable snapshots, a note for each other one) of a directory, or of `only` some names in it. "" has
+    none."""
+    snapshots, notes = [], []
+    for published in list_published(disk, directory, only) if directory else ():
+        if published.complete and published.manifest is not None:
+            snapshots.append(Snapshot(published.manifest, published.path, "snapshot"))
+        else:
+            notes.append(f"{published.path} is not used: {published.corruption}")
+    return snapshots, notes
+
+
+def empty_snapshots(catalog: Catalog, snapshots: Sequence[Snapshot], block_bytes: int) -> list[Snapshot]:
+    """The empty state of each cluster that began without data, if the archive begins there too, or if there
+    is nothing else to begin with."""
+    roots = {h.records[0]: h.cluster_id for h in catalog.histories.values() if h.records[0].base_index == 0}
+    return [
+        Snapshot(_empty(History(cluster_id, (first,)), block_bytes), "", "the empty initial state")
+        for first, cluster_id in roots.items()
+        if not snapshots or 1 in catalog.first_indexes(first.timeline)[:1]
+    ]
+
+
+def _empty(history: History, block_bytes: int) -> Manifest:
+    """The state before the first entry. Its members don't matter: a restore replaces them."""
+    return Manifest(
+        history, history.base, 0, Configuration(), None, Archiving(), (), None, FEATURE_LEVEL, block_bytes
+    )

@@ -1,0 +1,388 @@
+"""Replays archived log on top of a snapshot, and writes the table files of the state at the cut.
+
+Frames go through the same machine as on a running node, and each one's checksum and position in the chain is
+checked. Rows are flushed to table files, and small ones are merged periodically. So the rows are those that a
+replica had, but the table files differ.
+
+Most of the work is to derive rows and write them. So this process only decides which entries have an effect,
+and helper processes write the table files. A condition needs the rows: from there to the next flush this
+process derives them itself, as it always does where it has no helpers.
+
+A snapshot's table files are linked within one data directory, and copied from anywhere else, so that a backup
+never shares a byte with the new state. They are read three times: by the plan (`check_tables`), by the copy,
+and with every row before the new state is swapped in (`read_content`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from operator import ge
+from typing import Any, NamedTuple
+
+from neumann.backends.router import find_cold, is_cold, require_warm
+from neumann.backup.archive.catalog import Catalog, LogPart
+from neumann.backup.archive.timelines import Stretch
+from neumann.env import helpers
+from neumann.env.files import size_of
+from neumann.env.interfaces import Disk, Files
+from neumann.errors import ColdObject, Corrupt
+from neumann.format import frame as frame_format
+from neumann.format import names
+from neumann.format import special as special_format
+from neumann.format import table as table_format
+from neumann.format.checksum import DIGEST_BYTES, crc32c
+from neumann.format.command import decode_body
+from neumann.format.frame import HEADER_BYTES, CorruptFrame, Frame, FrameHeader, Kind
+from neumann.format.history import History
+from neumann.format.manifest import Archiving, Manifest, TableRef
+from neumann.format.names import Paths
+from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.format.special import Marker, check_level
+from neumann.format.table import Columns, Version, fingerprint_of
+from neumann.progress import Progress
+from neumann.storage.machine.apply import Rows, apply_data, needed_rows, rows_of_batches, unusual
+from neumann.storage.machine.state import MachineState, apply_special
+from neumann.storage.snapshot.publish import open_published, table_path
+from neumann.storage.store.cache import BlockCache
+from neumann.storage.store.helper_jobs import FLUSH_FRAMES, VERIFY, rows_of
+from neumann.storage.store.memtable import sorted_runs
+from neumann.storage.store.merge import BLOCKS_PER_READ, merge, without_tombstones
+from neumann.storage.store.table_reader import Table
+from neumann.storage.store.table_writer import write_runs
+
+FLUSH_ROWS = 100_000
+FLUSH_LOG_BYTES = 32 * 1024 * 1024
+FLUSHED_TABLES_MAX = 64
+"""More are merged: each one is an open file, and one more lookup for each row."""
+HELPED_ROWS = 200_000
+"""A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
+_COPY_BYTES = 1024 * 1024
+COUNT = f"{__name__}:count_content"
+
+
+class ContentSummary(NamedTuple):
+    """What a state holds: the number of rows, and the digest of their content."""
+
+    rows: int
+    digest: bytes
+
+
+class Replay:
+    """A state that advances from a snapshot to a cut. `directory` has the snapshot's tables."""
+
+    def __init__(
+        self,
+        disk: Disk,
+        directory: str,
+        snapshot: Manifest,
+        stretches: Sequence[Stretch],
+        cache: BlockCache | None = None,
+    ) -> None:
+        self.entries = 0
+        self._cache = cache
+        self._disk = disk
+        self._directory = directory
+        self._stretches = stretches
+        self._number = len(snapshot.history.records) - 1
+        self._state = MachineState.from_manifest(snapshot)
+        self._snapshot = snapshot
+        self._block_bytes = snapshot.block_bytes
+        self._refs = snapshot.tables
+        self._tables = [Table(disk, self._path(ref.digest), ref, cache) for ref in snapshot.tables]
+        self._helpers = helpers.Helpers(helpers.useful_count(disk))
+        self._frames: list[tuple[bytes, Sequence[int]]] = []  # since the last flush, until there are `_rows`
+        self._rows: Rows | None = None
+        self._unflushed_rows = self._unflushed_bytes = 0
+        self._flushed = 0
+
+    def run(
+        self, catalog: Catalog, parts: Sequence[LogPart], history: History, progress: Progress | None = None
+    ) -> Manifest:
+        """The state after these parts of the log, on the timeline that `history` ends with."""
+        total = sum(part.through_index - part.after_index for part in parts)
+        self._rows = {} if total <= FLUSH_ROWS else None  # a short replay needs no helper
+        with contextlib.closing(self._helpers):
+            catalog.prefetch(part.segment for part in parts)
+            for part in parts:
+                self._enter_timeline(part.number)
+                try:
+                    self._run_segment(catalog.read(part.segment), part)
+                except CorruptFrame as error:
+                    raise Corrupt(f"{part.segment.path}: {error.message}") from error
+                if progress is not None:
+                    progress(self.entries, total)
+            self._enter_timeline(len(history.records) - 1)
+            self._make_rows()  # this process has nothing else to do now
+            self._flush()
+        return self._state.manifest(self._snapshot, self._refs)._replace(history=history)
+
+    def _enter_timeline(self, number: int) -> None:
+        """Go over to a later timeline, as its restore did: rows stay, pause and sessions end. It continues
+        even if the one before had ended."""
+        while self._number < number:
+            self._number += 1
+            self._state.applied = self._stretches[self._number].base
+            self._state.pause = None
+            self._state.ended = None
+            self._state.sessions.clear()
+            if self._state.archiving.on:
+                self._state.archiving = Archiving(True, self._state.applied.index)
+
+    def _run_segment(self, data: bytes, part: LogPart) -> None:
+        where = part.segment.path
+        state = self._state
+        offset = SEGMENT_HEADER_BYTES
+        while state.applied.index < part.through_index:
+            header = frame_format.decode_header(data, offset)
+            end = offset + HEADER_BYTES + header.body_bytes
+            if header.last_index > part.after_index:
+                body = data[offset + HEADER_BYTES : end]
+                if crc32c(body) != header.body_crc or len(body) != header.body_bytes:
+                    raise Corrupt(
+                        f"{where}, offset {offset}: entries {header.first_index}.."
+                        f"{header.last_index} fail their checksum"
+                    )
+                if header.parent != state.applied.chain or header.first_index != state.applied.index + 1:
+                    raise Corrupt(f"{where}, offset {offset}: the chain of the log is broken")
+                if header.kind is Kind.DATA:
+                    commands: Sequence[object] | None = decode_body(body)
+                    if header.last_index > part.through_index:
+                        header, commands = _cut_inside(header, commands, part.through_index)
+                        self._make_rows()  # a helper would take the whole frame
+                    self._apply(header, commands, data[offset:end])
+                else:
+                    special = special_format.decode(Frame(header, data[offset:end]))
+                    if isinstance(special, Marker):
+                        check_level(special.feature_level, f"{where}, offset {offset}")
+                    apply_special(state, header, special)
+                self.entries += header.last_index - header.first_index + 1
+                self._unflushed_bytes += header.body_bytes
+                if self._unflushed_rows >= FLUSH_ROWS or self._unflushed_bytes >= FLUSH_LOG_BYTES:
+                    self._flush()
+            offset = end
+
+    def _apply(self, header: FrameHeader, commands: Sequence[object] | None, frame: bytes) -> None:
+        if self._rows is None and self._helpers.count and not needed_rows(suspects := unusual(commands)):
+            result = apply_data(self._state, header, commands, None, self._lookup)
+            self._frames.append((frame, result.skipped))
+            self._unflushed_rows += len(commands or ()) + rows_of_batches(suspects)
+        else:
+            rows = self._make_rows()
+            apply_data(self._state, header, commands, rows, self._lookup)
+            self._unflushed_rows = len(rows)
+
+    def _make_rows(self) -> Rows:
+        """The rows since the last flush. All older ones are in `_tables` then."""
+        if self._rows is None:
+            self._rows, self._frames = rows_of(self._frames), []
+            self._wait_for_helpers()
+        return self._rows
+
+    def _lookup(self, row: str) -> Version | None:
+        mark = fingerprint_of(row)
+        for table in self._tables:
+            version = table.get(row, mark)
+            if version is not None:
+                return version
+        return None
+
+    def _flush(self) -> None:
+        """Write the rows as a table. The oldest table needs no marks of deleted rows."""
+        if (rows := self._rows) is not None:
+            runs = sorted_runs(rows) if self._refs else map(without_tombstones, sorted_runs(rows))
+            self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
+        elif self._frames:
+            params = {
+                "directory": self._directory,
+                "block_bytes": self._block_bytes,
+                "label": f"replay-{self._flushed}",
+                "drop_tombstones": not self._refs and not self._flushed,
+                "frames": self._frames,
+            }
+            self._helpers.submit(FLUSH_FRAMES, params)
+        self._rows, self._frames = None, []
+        self._unflushed_rows = self._unflushed_bytes = 0
+        self._flushed += 1
+        if self._flushed >= FLUSHED_TABLES_MAX:
+            self._wait_for_helpers()
+            self._merge(self._flushed)
+            self._flushed = 0
+
+    def _wait_for_helpers(self) -> None:
+        for result in self._helpers.results():
+            if fields := result["table"]:
+                self._add(TableRef(*fields))
+
+    def _add(self, ref: TableRef | None) -> None:
+        if ref is not None:
+            self._refs = (ref, *self._refs)
+            self._tables.insert(0, Table(self._disk, self._path(ref.digest), ref, self._cache))
+
+    def _merge(self, count: int) -> None:
+        """Merge the newest tables, which this replay has written."""
+        merged, self._refs = self._refs[:count], self._refs[count:]
+        sources = [table.chunks(blocks_per_read=BLOCKS_PER_READ) for table in self._tables[:count]]
+        del self._tables[:count]
+        runs = merge(sources, drop_tombstones=not self._refs)
+        self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
+        kept = {ref.digest for ref in self._refs}
+        for ref in merged:
+            if ref.digest not in kept:
+                self._disk.unlink(self._path(ref.digest))
+
+    def _path(self, digest: bytes) -> str:
+        return f"{self._directory}/{names.table_name(digest)}"
+
+
+def _cut_inside(
+    header: FrameHeader, commands: Sequence[object] | None, through_index: int
+) -> tuple[FrameHeader, Sequence[object] | None]:
+    """The first entries of a frame. If the whole frame can't be decoded, no part of it can."""
+    count = header.last_index - header.first_index + 1
+    if commands is not None and len(commands) != count:
+        commands = None
+    kept = through_index - header.first_index + 1
+    return header._replace(last_index=through_index), None if commands is None else commands[:kept]
+
+
+def check_tables(files: Files, directory: str, manifest: Manifest) -> None:
+    """Read every table of a snapshot. Corrupt if one does not match the manifest, FileNotFoundError if one is
+    missing."""
+    paths = {ref: table_path(files, directory, ref.digest) for ref in manifest.tables}
+    require_warm(files, [path for path in paths.values() if is_cold(files, path)])
+    try:
+        for ref, path in paths.items():
+            Table(files, path, ref).check()
+    except ColdObject:  # the listing did not show it
+        require_warm(files, find_cold(files, [*paths.values()]))
+        raise
+
+
+def copy_tables(
+    disk: Disk,
+    source: str,
+    target: str,
+    refs: Sequence[TableRef],
+    root: str,
+    files: Files | None = None,
+    reuse: Sequence[str] = (),
+) -> int:
+    """Copy or link tables from `source` to `target`, durably. Returns how many bytes were copied.
+
+    `root` is the data directory. `files` reads `source` if that may be on another machine. `reuse` are
+    directories below `root` whose good tables are linked instead of copied. Corrupt names a missing table.
+    The copies are not verified here: `read_content` does it.
+    """
+    files = files or disk
+    disk.make_dirs(target)
+    copied = 0
+    for ref in refs:
+        name = names.table_name(ref.digest)
+        if disk.exists(f"{target}/{name}"):
+            continue
+        path = table_path(files, source, ref.digest)
+        if not files.exists(path):
+            raise Corrupt(f"{path} is missing, and the snapshot's manifest names it")
+        if _is_linked(source, root):
+            disk.link(path, f"{target}/{name}")
+        elif intact := _intact_copy(disk, reuse, ref):
+            disk.link(intact, f"{target}/{name}")
+        else:
+            copied += _copy(files, disk, path, f"{target}/{name}")
+    disk.sync_dir(target)
+    return copied
+
+
+def _copy(files: Files, disk: Disk, source: str, target: str) -> int:
+    building = target + names.TEMPORARY
+    if disk.exists(building):
+        disk.unlink(building)
+    reading = files.open(source)
+    writing = disk.open(building, write=True, create=True)
+    try:
+        size = reading.size()
+        for offset in range(0, size, _COPY_BYTES):
+            writing.pwrite(reading.pread(_COPY_BYTES, offset), offset)
+        writing.sync()
+    finally:
+        reading.close()
+        writing.close()
+    disk.rename(building, target)
+    return size
+
+
+def copied_bytes(
+    disk: Disk, source: str, refs: Sequence[TableRef], root: str, files: Files, reuse: Sequence[str] = ()
+) -> int:
+    """How many bytes `copy_tables` would copy."""
+    if _is_linked(source, root):
+        return 0
+    missing = [ref for ref in refs if not _intact_copy(disk, reuse, ref)]
+    return sum(size_of(files, table_path(files, source, ref.digest)) for ref in missing)
+
+
+def _is_linked(source: str, root: str) -> bool:
+    """Whether tables in `source` are linked, because they are in the same data directory."""
+    return source.startswith(f"{root}/")
+
+
+def _intact_copy(disk: Disk, directories: Sequence[str], ref: TableRef) -> str:
+    """The path of an intact copy of this table in one of the directories, "" for none."""
+    for directory in directories:
+        path = f"{directory}/{names.table_name(ref.digest)}"
+        if disk.exists(path):
+            with contextlib.suppress(Corrupt):
+                Table(disk, path, ref).check()
+                return path
+    return ""
+
+
+def table_directories(disk: Disk, paths: Paths) -> list[str]:
+    """The directories of a node that have tables."""
+    published = [f"{paths.snapshots}/{name}" for name in disk.list(paths.snapshots)]
+    return [paths.store, *published]
+
+
+def read_content(disk: Files, directory: str, manifest: Manifest) -> ContentSummary:
+    """Read every row of a stopped state, and verify every byte of its tables."""
+    tables = [Table(disk, table_path(disk, directory, ref.digest), ref) for ref in manifest.tables]
+    if sum(ref.rows for ref in manifest.tables) < HELPED_ROWS or not helpers.useful_count(disk):
+        return _summarize([_joined(table.verified_runs()) for table in tables])
+    with contextlib.closing(helpers.Helpers(1)) as helper:
+        helper.submit(VERIFY, {"tables": [(table.path, table.ref) for table in tables]})
+        summary = _summarize([_in_order(table) for table in tables])
+        helper.results()
+        return summary
+
+
+def _in_order(table: Table) -> Iterator[Columns]:
+    """The rows of a table that is not verified yet. A merge of rows that are out of order might never end."""
+    for run in table.chunks(blocks_per_read=BLOCKS_PER_READ):
+        if any(map(ge, run.keys, run.keys[1:])):
+            raise Corrupt(f"{table.path}: the rows are out of order")
+        yield run
+
+
+def _summarize(sources: Sequence[Iterator[Columns]]) -> ContentSummary:
+    digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
+    rows = 0
+    for run in merge(sources, drop_tombstones=True):
+        rows += len(run.keys)
+        digest.update(table_format.content_bytes(run))
+    return ContentSummary(rows, digest.digest())
+
+
+def count_content(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+    """A job for env/worker.py: `read_content` of the published snapshot in `directory`."""
+    directory = params["directory"]
+    content = read_content(disk, directory, open_published(disk, directory))
+    return {"rows": content.rows, "content_digest": content.digest.hex()}
+
+
+def _joined(runs: Iterator[Columns]) -> Iterator[Columns]:
+    """Runs as large as a merge needs them."""
+    while some := list(islice(runs, BLOCKS_PER_READ)):
+        yield table_format.concatenate(some)

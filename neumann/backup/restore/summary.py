@@ -1,0 +1,113 @@
+"""A survey of an archive as JSON, with the field names that commands and the HTTP API have released."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from neumann.backup.archive.catalog import restore_points
+from neumann.backup.archive.timelines import has_writes, left_out_since
+from neumann.backup.restore.clock_errors import clock_errors
+from neumann.backup.restore.path import Survey, Window
+from neumann.errors import NeumannError
+from neumann.format.times import time_text
+
+
+def window_json(window: Window) -> dict[str, Any]:
+    return {
+        "timeline": window.timeline,
+        "first_index": window.first_index,
+        "last_index": window.last_index,
+        "first_time": time_text(window.first_time_ns) if window.first_time_ns else None,
+        "last_time": time_text(window.last_time_ns) if window.last_time_ns else None,
+    }
+
+
+def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> dict[str, Any]:
+    """The survey and its problems, as `wal-list` prints them."""
+    catalog = survey.catalog
+    points = restore_points(catalog, catalog.files)
+    return {
+        "clusters": sorted(cluster_id.hex() for cluster_id in catalog.cluster_ids()),
+        "lines": [_timeline_json(survey, number) for number in range(len(survey.lineages))],
+        "windows": [
+            window_json(window) | {"timeline": timeline}
+            for timeline, windows in survey.recoverable.items()
+            for window in windows
+        ],
+        "log": [
+            {
+                "timeline": str(run.timeline),
+                "first_index": run.first_index,
+                "last_index": run.last_index,
+                "first_time": time_text(run.first_time_ns),
+                "last_time": time_text(run.last_time_ns),
+                "files": run.files,
+                "bytes": run.bytes,
+            }
+            for run in survey.check.ranges
+        ],
+        "restore_points": [
+            {"name": name, "index": index, "time": time_text(time_ns), "timeline": str(head.timeline)}
+            for head, name, index, time_ns in points
+        ],
+        "clock_errors": [
+            {
+                "timeline": str(history.timeline),
+                "first_index": stretch.marks[0].index,
+                "last_index": stretch.marks[-1].index,
+                "first_time": time_text(stretch.marks[0].time_ns),
+                "last_time": None if stretch.marks[-1].is_skewed else time_text(stretch.marks[-1].time_ns),
+                "error_seconds": round(stretch.error_s, 3),
+            }
+            for history in catalog.histories.values()
+            for stretch in clock_errors(catalog, history)
+        ],
+        "tails": [
+            {
+                "path": head.path,
+                "first_index": head.first_index,
+                "last_index": catalog.scan(head, bodies=False).last.index,
+            }
+            for head in catalog.files
+            if catalog.is_partial(head)
+        ],
+        "wrong": [str(error) for error in problems],
+        "notes": survey.notes,
+        "unknown_files": catalog.unknown,
+    }
+
+
+def _timeline_json(survey: Survey, number: int) -> dict[str, Any]:
+    """One timeline: where it came from, how far it goes, and whether it lives."""
+    lineage = survey.lineages[number]
+    made = lineage.history.records[-1]
+    runs = [run for run in survey.check.ranges if run.timeline == lineage.timeline]
+    since_ns = left_out_since(survey.catalog, survey.latest, lineage) if survey.latest else None
+    return {
+        "timeline": str(lineage.timeline),
+        "made": time_text(made.time_ns),
+        "restored_to": time_text(made.fork_time_ns) if made.parent else None,
+        "last_time": time_text(max(run.last_time_ns for run in runs)) if runs else None,
+        "writes": sum(run.entries for run in runs),
+        "state": timeline_state(survey, number),
+        "left_out_since": time_text(since_ns) if since_ns is not None else None,
+        "parent": str(made.parent) if made.parent else None,
+    }
+
+
+def timeline_state(survey: Survey, number: int) -> str:
+    """The state of `survey.lineages[number]`: "lives", "left", "may live", "ended" or "retired"."""
+    lineage = survey.lineages[number]
+    if lineage.ended_ns is not None:
+        return "ended"
+    if lineage.timeline in survey.catalog.retired:
+        return "retired"
+    if lineage.history == survey.latest:
+        return "lives"
+    is_left = any(
+        not has_writes(survey.catalog, lineage.timeline, after_ns=later.made_ns)
+        for later in survey.lineages[number + 1 :]
+        if later.timeline not in survey.catalog.retired
+    )
+    return "left" if is_left else "may live"

@@ -1,0 +1,286 @@
+"""Collects the input of the retention policy from manifests, records, and the end of each timeline's log.
+
+I/O errors propagate, so a failed listing never looks like a repository without backups.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Container, Iterable, Sequence
+from typing import NamedTuple
+
+from neumann.backup.archive import timelines
+from neumann.backup.archive.catalog import NO_END, Catalog
+from neumann.backup.archive.contradiction import contradiction
+from neumann.backup.archive.targets import LATEST, parse_time
+from neumann.backup.files.check_records import Check, read_checks, verified
+from neumann.backup.files.header_cache import open_log, with_histories
+from neumann.backup.files.losses import Losses, read_losses
+from neumann.backup.files.repository import BACKUP, BEGUN, MARKED, PIN, Backup, Records, RepositoryFiles
+from neumann.backup.files.retire import diffs_of
+from neumann.backup.retention.policy import BackupItem, Contents, SegmentItem, TimelineItem
+from neumann.errors import ColdObject, NotFound, WrongHistory
+from neumann.format import names
+from neumann.format.history import HistoryRecord
+from neumann.format.ids import LogPoint, Timeline
+from neumann.remedy import admin_command, repository_options
+
+FOREVER_NS = 1 << 64
+
+
+class Inventory(NamedTuple):
+    """`backups` and `checks` are in order, the newest first. `contents` names each file by its path in the
+    repository."""
+
+    backups: list[Backup]
+    checks: list[Check]
+    contents: Contents
+    foreign: dict[str, WrongHistory]
+    """An error for each backup that the log contradicts, by id. The policy treats these as incomplete."""
+
+
+def take(
+    repository: RepositoryFiles,
+    running: str = "",
+    catalog: Catalog | None = None,
+    backups: list[Backup] | None = None,
+    checks: list[Check] | None = None,
+) -> Inventory:
+    """Take the inventory. `running` is the timeline of the running cluster, or "" if that is unknown.
+
+    Raises NotFound for an empty repository, and WrongHistory if it has files of two clusters.
+    """
+    backups = repository.backups() if backups is None else backups
+    catalog = with_histories(catalog or open_log(repository), backups)
+    if len(clusters := sorted(catalog.cluster_ids())) > 1:
+        every = " and ".join(cluster.hex() for cluster in clusters)
+        raise WrongHistory(
+            f"{repository.location} has files of {len(clusters)} clusters: {every}",
+            remedy="give each cluster its own repository",
+        )
+    checks = read_checks(repository) if checks is None else checks
+    losses = read_losses(repository)
+    by_timeline = _timeline_items(catalog, backups)
+    if not by_timeline:
+        raise NotFound(f"{repository.location} has no backup and no log", remedy="check the location")
+    known = {str(timeline): timeline for timeline, item in by_timeline.items() if not item.ended}
+    own = known.get(running) or _latest(catalog) or (list(known.values()) or list(by_timeline))[-1]
+    foreign = {
+        backup.id: error
+        for backup in backups
+        if backup.manifest is not None and (error := contradiction(catalog, backup.manifest)) is not None
+    }
+    corrupt = [error for kind in (BEGUN, MARKED) for error in repository.records(kind).corrupt.values()]
+    # A cluster whose timeline is retired must not expire the backups of the one that owns the repository.
+    retired = f"the running timeline {running} is retired" if running in map(str, catalog.retired) else ""
+    return Inventory(
+        backups,
+        checks,
+        Contents(
+            by_timeline,
+            own,
+            _backup_items(repository, backups, checks, losses, own, foreign),
+            _segment_items(catalog, losses),
+            next((str(error) for error in corrupt), retired),
+            _conflict(repository, catalog, own),
+            _fences(catalog, list(by_timeline), own),
+            repository_options(repository.location, repository.key_file),
+        ),
+        foreign,
+    )
+
+
+def name_of(repository: RepositoryFiles, backup: Backup) -> str:
+    """The backup's directory in the repository, which the policy takes for its name."""
+    return backup.published.path.removeprefix(f"{repository.location}/")
+
+
+def unfinished(repository: RepositoryFiles, backups: Sequence[Backup]) -> set[str]:
+    """The ids of the incomplete backups that are not corruption: they are being written or deleted, or the
+    command that did so was killed."""
+    incomplete = [backup for backup in backups if not backup.is_complete]
+    if not incomplete:
+        return set()
+    begun = {name.rpartition(".")[0] for name in repository.record_names(BEGUN)}
+    begun -= set(repository.record_names(BACKUP))
+    marked = repository.marked().paths
+    return {backup.id for backup in incomplete if backup.id in begun or name_of(repository, backup) in marked}
+
+
+def state_ns(backup: Backup) -> int:
+    """When the cluster was in this state. The first backup after a restore has rows of an earlier time, but
+    the cluster was in that state from the restore on."""
+    manifest = backup.manifest
+    if manifest is None:
+        return 0
+    newest = manifest.history.records[-1]
+    return newest.time_ns if manifest.point == manifest.history.base else manifest.time_ns
+
+
+def _latest(catalog: Catalog) -> Timeline | None:
+    """The timeline that `latest` means, or None if only an operator can decide."""
+    try:
+        return timelines.lineage_of(catalog, LATEST).timeline
+    except WrongHistory:
+        return None
+
+
+def _conflict(repository: RepositoryFiles, catalog: Catalog, own: Timeline) -> str:
+    """Why an operator must choose a timeline before anything expires, or "". If no fork is marked, no restore
+    has promised to keep every write, and the policy lets a rival age."""
+    others = timelines.competitors(catalog, own)
+    if not others or not any(history.records[-1].is_marked for history in catalog.histories.values()):
+        return ""
+    options = repository_options(repository.location, repository.key_file)
+    return (
+        f"timeline {own} conflicts with {' and '.join(map(str, others))}, and each may have writes that the "
+        f"other lacks; {diffs_of(repository, catalog, [own, *others])}; "
+        f"to keep only {own}: {admin_command('timeline-retire', *others, *options)}"
+    )
+
+
+def _fences(catalog: Catalog, ranked: list[Timeline], own: Timeline) -> list[str]:
+    """See `Contents`. `ranked` has all timelines, the highest one last."""
+    return [
+        f"{names.WAL}/{segment.path.rpartition('/')[2]}"
+        for timeline in ranked[ranked.index(own) + 1 :]
+        if timeline not in catalog.retired
+        for segment in catalog.walk(timeline)
+        if catalog.scan(segment, bodies=False).ended_ns is not None
+    ]
+
+
+def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, TimelineItem]:
+    """All timelines, the highest one last."""
+    times = defaultdict(list)
+    for backup in backups:
+        if backup.manifest is not None:
+            times[backup.manifest.history.timeline].append(state_ns(backup))
+    items = {}
+    for lineage in timelines.lineages_in(catalog):
+        newest, timeline = lineage.history.records[-1], lineage.timeline
+        items[timeline] = TimelineItem(
+            timeline,
+            newest.parent,
+            newest.fork_index,
+            newest.base_index,
+            lineage.made_ns,
+            lineage.ended_ns is not None or timeline in catalog.retired,
+            max([_last_ns(catalog, timeline), *times[timeline]]),
+            not _has_fork(catalog, newest),
+        )
+    return items
+
+
+def _has_fork(catalog: Catalog, record: HistoryRecord) -> bool:
+    """Whether the archive has the entry that this timeline forked from. A node's own log, which
+    `--include-tail` and `init-cluster` use, may have had another entry at that index, with another time."""
+    if record.parent is None or record.fork_index == catalog.histories[record.parent].records[-1].base_index:
+        return True
+    if (segment := catalog.last_to_begin(record.parent, record.fork_index)) is None:
+        return False
+    scan = catalog.scan(segment, bodies=False)
+    if scan.last.index <= record.fork_index:
+        return (scan.last.index, scan.last_time_ns) == (record.fork_index, record.fork_time_ns)
+    try:
+        frames = catalog.headers(segment)
+    except ColdObject:  # in doubt, retention keeps one more backup
+        return False
+    return any(
+        frame.first_index <= record.fork_index <= frame.last_index and frame.time_ns == record.fork_time_ns
+        for frame in frames
+    )
+
+
+def _last_ns(catalog: Catalog, timeline: Timeline) -> int:
+    """The time of the newest frame that the archive has of this timeline."""
+    for segment in catalog.newest_first(timeline):
+        if last_ns := catalog.scan(segment, bodies=False).last_time_ns:
+            return last_ns
+    return 0
+
+
+def _backup_items(
+    repository: RepositoryFiles,
+    backups: Sequence[Backup],
+    checks: list[Check],
+    losses: Losses,
+    own: Timeline,
+    foreign: Container[str],
+) -> list[BackupItem]:
+    pins = read_pins(repository)
+    good = verified(checks) | dict.fromkeys(losses.backups, False)
+    items = []
+    for backup in backups:
+        manifest, time_ns = backup.manifest, state_ns(backup)
+        if manifest is None and not repository.files.exists(f"{backup.published.path}/{names.MANIFEST}"):
+            time_ns = _latest_ns(backup, backups)
+        is_usable = backup.is_complete and backup.id not in foreign
+        items.append(
+            BackupItem(
+                name_of(repository, backup),
+                own if manifest is None else manifest.history.timeline,
+                backup.published.index,
+                time_ns,
+                is_usable,
+                is_usable and good.get(backup.id, False),
+                pins.get(backup.id, 0),
+                not good.get(backup.id, True),
+            )
+        )
+    return items
+
+
+def _latest_ns(rest: Backup, backups: Iterable[Backup]) -> int:
+    """An upper bound for the time of a backup without a manifest: that of the next complete one."""
+    times = [state_ns(b) for b in backups if b.is_complete and b.published.index >= rest.published.index]
+    return min(times, default=0)
+
+
+def read_pins(repository: RepositoryFiles) -> dict[str, int]:
+    """When each pin ends, by backup id."""
+    return pin_ends(repository.records(PIN))
+
+
+def pin_ends(records: Records) -> dict[str, int]:
+    """The same for these records. A corrupt pin holds forever."""
+    good, corrupt = records
+    pins = {name: parse_time(until) if (until := pin["until"]) else FOREVER_NS for name, pin in good.items()}
+    return pins | dict.fromkeys(corrupt, FOREVER_NS)
+
+
+def _segment_items(catalog: Catalog, losses: Losses) -> list[SegmentItem]:
+    """The log files according to their names, including corrupt ones. A file has at most the entries up to
+    the next sealed segment."""
+    listed = catalog.names
+    intact = _intact_indexes(catalog, set(losses.segments))
+    wholes = sorted(parsed for name in listed if (parsed := names.parse_segment(name)) is not None)
+    items = []
+    for name in listed:
+        parsed = names.parse_segment(name) or names.parse_part(name)
+        if parsed is not None:
+            timeline, first_index = parsed
+            after = bisect_right(wholes, parsed)
+            ends = [index - 1 for other, index in wholes[after : after + 1] if other == timeline]
+            last_index = min(ends, default=NO_END)
+            items.append(
+                SegmentItem(f"{names.WAL}/{name}", timeline, first_index, last_index, intact.get(name, 0))
+            )
+    return items
+
+
+def _intact_indexes(catalog: Catalog, lost: Container[str]) -> dict[str, int]:
+    """The last intact entry of each log file that a restore can use, by name. A check has found the `lost`
+    segments corrupt, although their headers may be intact."""
+    intact = {}
+    for timeline in catalog.timelines:
+        end: LogPoint | None = None
+        for segment in catalog.walk(timeline):
+            scan = catalog.scan(segment, bodies=False)
+            diverges = end is not None and end.index == segment.previous.index and end != segment.previous
+            is_lost = names.segment_name(timeline, segment.first_index) in lost
+            if not (diverges or is_lost or catalog.is_corrupt(segment, scan)):
+                intact[segment.path.rpartition("/")[2]] = scan.last.index
+            end = scan.last
+    return intact

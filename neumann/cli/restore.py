@@ -1,0 +1,318 @@
+"""restore (also wal-replay, backup-restore): restore a data directory to a point in time."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.planning import planned
+from neumann.backup.restore.coverage import NO_CLUSTER, compare_restored
+from neumann.backup.restore.entries import EntrySummary, entries_around
+from neumann.backup.restore.execute import PeerReplies, RestoreReport, execute_plan, query_peers
+from neumann.backup.restore.plan import Plan, Request
+from neumann.cli import output
+from neumann.cli.call import Call, subcommand
+from neumann.cli.options import (
+    archive_options,
+    changing,
+    configured_repo,
+    find_node,
+    if_log_end_option,
+    local,
+    node_options,
+    open_archive,
+    query_cluster,
+    resolve_location,
+    target_options,
+)
+from neumann.env import Env
+from neumann.env.owner import give_to_owner
+from neumann.errors import NeumannError
+from neumann.format.restored import Restored
+from neumann.format.times import time_text
+from neumann.node.discovery.quorum_loss import steps_after_bootstrap
+from neumann.remedy import admin_command
+from neumann.runtime import file_env
+
+
+@subcommand("wal-replay", "backup-restore", "restore")
+@click.argument("backup", metavar="[BACKUP]", required=False)
+@archive_options
+@node_options
+@target_options
+@click.option(
+    "--to", metavar="DIR", help="Restore to this new directory, and leave the data directory as it is."
+)
+@click.option(
+    "--dry-run", is_flag=True, help="Read everything that is needed and print the plan. Change nothing."
+)
+@click.option(
+    "--as-new-cluster",
+    is_flag=True,
+    help="Create a clone: a new cluster id, no peers, no archiving before archive-check --begin.",
+)
+@click.option("--delta", is_flag=True, help="Copy only the table files that the data directory lacks.")
+@click.option("--start-paused", is_flag=True, help="Refuse writes until resume-writes, for at most 24 hours.")
+@click.option(
+    "--jobs",
+    type=click.IntRange(1, 64),
+    metavar="N",
+    help="Log files to fetch at the same time. Default 16, and 1 from a local directory.",
+)
+@click.option(
+    "--index-jump",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Gap between the last old index and the first new one.",
+)
+@click.option(
+    "--include-tail",
+    metavar="DIR",
+    help="After the archive, replay the log of this stopped node, committed or not.",
+)
+@click.option("--again", is_flag=True, help="Restore again, even if this target was restored here before.")
+@if_log_end_option
+@click.option(
+    "--yes", is_flag=True, help="Do not ask before old state is set aside. Only a terminal is asked."
+)
+def wal_replay(call: Call, *, dry_run: bool, yes: bool, **options: Any) -> None:
+    """Restore an archive (--repo or --wal-dir) to a time, an index or a name (--until...), or to a BACKUP.
+
+    Stop the server first. The old state of the data directory goes to aside/.
+
+    Exits 0 if the target is reached, 3 if it is outside the archive, 4 for a gap, 5 for corruption, 6 for
+    another cluster or timeline, 7 if the directory or the cluster is in use, 8 if a location is unreachable,
+    full or was modified concurrently, 9 if the state forbids it, and 10 if a location is missing, or has no
+    log although the log was archived.
+    """
+    request = _request(call, dry_run=dry_run, **options)
+    with changing(request.root), open_archive(call, request.repo) as (files, repository):
+        summary, report = _run(call, file_env(files), repository, request, dry_run, yes)
+    if report is None:
+        text = "\n".join([*plan_lines(summary), "the same command without --dry-run will reach this point"])
+        call.show({"dry_run": True, "plan": summary}, lambda: text)
+        return
+    give_to_owner(request.root)
+    done = _report_json(report)
+    call.show({"dry_run": False, "plan": summary, "restored": done}, lambda: _report_text(report, request))
+    if request.is_restore_test and not report.already:
+        _compare_rows(call, summary, report.restored)
+
+
+def _request(call: Call, *, dry_run: bool, **options: Any) -> Request:
+    target, timeline = options["target"].parse(options["backup"]), options["target"].timeline
+    needed = not dry_run and not options["to"]
+    archive, wal_dir = options["archive"], local(options["archive"].wal_dir)
+    repo = configured_repo(call, archive)
+    return Request.of(
+        target,
+        find_node(call, options["node"], needed=needed),
+        repo=repo,
+        wal_dir=wal_dir,
+        snapshot_dir=local(archive.snapshot_dir),
+        include_tail=local(options["include_tail"]),
+        timeline=timeline,
+        to=resolve_location(options["to"]),
+        index_jump=options["index_jump"],
+        as_new_cluster=options["as_new_cluster"],
+        start_paused=options["start_paused"],
+        delta=options["delta"],
+        again=options["again"],
+        if_log_end=options["if_log_end"],
+        jobs=options["jobs"] or 0,
+    )
+
+
+def _run(
+    call: Call, env: Env, repository: RepositoryFiles | None, request: Request, dry_run: bool, yes: bool
+) -> tuple[dict[str, Any], RestoreReport | None]:
+    cluster = query_cluster(call) if dry_run or request.is_restore_test else NO_CLUSTER
+    with planned(env, request, repository, cluster=cluster, dry_run=dry_run) as plan:
+        summary = plan_json(plan)
+        if dry_run:
+            return summary, None
+        for line in plan_lines(summary):
+            call.note(line)
+        if plan.set_aside_bytes and sys.stdin.isatty():
+            call.confirm("Continue?", yes)
+        return summary, _execute(env, plan, call)
+
+
+def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) -> None:
+    """WrongHistory if the running cluster has other rows. Nothing is compared if it has written since."""
+    if call.admin is None and call.config is None:
+        return
+    try:
+        stats = call.node.get("/admin/stats").body
+        status = call.node.get("/admin/status").body
+    except NeumannError as error:
+        call.note(f"not compared with the running cluster: {error.message}")
+        return
+    if compare_restored(restored, summary["cluster_id"], summary["cut"]["timeline"], status, stats):
+        call.note(f"the running cluster has the same {output.count(restored.rows)} rows")
+
+
+def _execute(env: Env, plan: Plan, call: Call) -> RestoreReport:
+    """asyncio takes as long to import as a small restore, so it is left out if there are no peers to
+    query."""
+    gc.disable()  # a replay creates no cycles, and the search for them takes a quarter of its time
+    try:
+        with output.progress("replaying", quiet=call.quiet) as progress:
+            if not plan.request.peers or plan.request.is_restore_test:
+                return execute_plan(env, plan, progress)
+            import asyncio
+
+            return execute_plan(env, plan, progress, asyncio.run(_query_peers(plan, call)))
+    finally:
+        gc.enable()
+
+
+async def _query_peers(plan: Plan, call: Call) -> PeerReplies:
+    from neumann.env.net import RealNet
+    from neumann.env.tls import tls_of
+
+    assert call.config is not None, "it names the peers"
+    net = RealNet(tls_of(call.config.security))  # peers accept only a node's certificate, not a token
+    try:
+        return await query_peers(net, plan.request.peers, plan.path.cut.history.cluster_id)
+    finally:
+        await net.close()
+
+
+def plan_json(plan: Plan) -> dict[str, Any]:
+    """The plan as values for JSON. Times are in ISO 8601 with milliseconds, and in nanoseconds."""
+    request, catalog, path = plan.request, plan.catalog, plan.path
+    manifest, cut = path.snapshot.manifest, path.cut
+    taken, not_taken = entries_around(catalog, cut)
+    return {
+        "target": path.target.text,
+        "cluster_id": cut.history.cluster_id.hex(),
+        "snapshot": {
+            "kind": path.snapshot.kind,
+            "id": manifest.snapshot_id,
+            "index": manifest.point.index,
+            "time": time_text(manifest.time_ns),
+            "directory": path.snapshot.directory,
+            "timeline": str(manifest.history.timeline),
+        },
+        "log": {
+            "first_index": path.parts[0].after_index + 1 if path.parts else 0,
+            "last_index": path.parts[-1].through_index if path.parts else 0,
+            "files": [part.segment.path for part in path.parts],
+            "bytes": path.log_bytes,
+            "entries": path.entries,
+        },
+        "cut": {
+            "index": cut.index,
+            "time": time_text(cut.time_ns),
+            "time_ns": cut.time_ns,
+            "timeline": str(cut.history.timeline),
+            "inside_frame": cut.next_frame is not None and cut.next_frame == cut.last_frame,
+        },
+        "taken": _entry_json(taken),
+        "not_taken": _entry_json(not_taken),
+        "as_new_cluster": request.as_new_cluster,
+        "becomes": path.seen.number + 1,
+        "sole_voter": request.node_id,
+        "set_aside_bytes": plan.set_aside_bytes,
+        "needed_bytes": plan.needed_bytes,
+        "free_bytes": plan.free_bytes,
+        "notes": list(plan.notes),
+    }
+
+
+def plan_lines(summary: dict[str, Any]) -> list[str]:
+    """The plan as text."""
+    snapshot, log = summary["snapshot"], summary["log"]
+    begin = f"{snapshot['index']:,}  {snapshot['time']}  timeline {snapshot['timeline']}"
+    if not snapshot["index"]:
+        begin = "none is needed: the log starts with the first entry"
+    lines = [f"snapshot   {begin}"]
+    if files := log["files"]:
+        count = f"{len(files)} file{'s' if len(files) > 1 else ''}"
+        lines.append(
+            f"log        {log['first_index']:,}..{log['last_index']:,}  {count}, "
+            f"{output.size(log['bytes'])}, every byte checked, no gap"
+        )
+    else:
+        lines.append("log        none is needed")
+    for title, key in (("cut after", "taken"), ("not taken", "not_taken")):
+        if entry := summary[key]:
+            lines.append(f"{title}  {entry['index']:,}  {entry['time']}  {entry['what']}")
+    if summary["cut"]["inside_frame"]:
+        lines.append("           both were proposed together: the cut is inside of one frame of the log")
+    becomes = "a new cluster, timeline 1" if summary["as_new_cluster"] else f"timeline {summary['becomes']}"
+    lines.append(f"becomes    {becomes}, sole voter {summary['sole_voter']}")
+    sizes = f"needs {output.size(summary['needed_bytes'])}, {output.size(summary['free_bytes'])} free"
+    if summary["set_aside_bytes"]:
+        lines.append(
+            f"sets aside raft/ store/ -> aside/ ({output.size(summary['set_aside_bytes'])}; {sizes})"
+        )
+    else:
+        lines.append(f"sets aside nothing ({sizes})")
+    return lines + [f"note       {note}" for note in summary["notes"]]
+
+
+def _entry_json(entry: EntrySummary | None) -> dict[str, object] | None:
+    return None if entry is None else {**entry._asdict(), "time": time_text(entry.time_ns)}
+
+
+def _report_json(report: RestoreReport) -> dict[str, Any]:
+    restored = report.restored
+    return {
+        "already": report.already,
+        "has_gone_on": report.has_advanced,
+        "index": restored.reached_index,
+        "time": time_text(restored.reached_time_ns),
+        "rows": restored.rows,
+        "content_digest": restored.digest.hex(),
+        "timeline": str(restored.timeline),
+        "base_index": restored.base_index,
+        "entries": report.entries,
+        "seconds": round(report.seconds, 3),
+        "copied_bytes": report.copied_bytes,
+        "aside": report.adopted.aside_id if report.adopted else "",
+        "silent": list(report.silent),
+    }
+
+
+def _report_text(report: RestoreReport, request: Request) -> str:
+    restored, root = report.restored, request.root
+    if report.has_advanced:
+        return (
+            f"already restored: {root} was restored to this point at {_made(restored)}, and has since "
+            f"advanced to index {output.count(report.end_index)}; nothing was changed. --again repeats the "
+            "restore"
+        )
+    if report.already:
+        return f"already restored: {root} is at this point since {_made(restored)}; nothing was changed"
+    assert report.adopted is not None
+    cluster, following = "", steps_after_bootstrap(request.node_id, request.peers)
+    if report.silent:
+        following += (
+            f"\nbut        {', '.join(report.silent)} did not respond. If they are serving behind a network "
+            "partition, they keep running and this node is fenced"
+        )
+    if request.as_new_cluster:
+        cluster = f"cluster {report.adopted.base.history.cluster_id.hex()}, "
+        begin = admin_command("archive-check", "--begin")
+        following = f"start this node: a cluster of its own. It archives nothing before {begin}"
+    lines = [
+        f"restored   {output.count(restored.reached_index)}  {time_text(restored.reached_time_ns)}",
+        f"holds      {output.count(restored.rows)} rows, content digest {restored.digest.hex()}",
+        f"is now     {cluster}timeline {restored.timeline}, index {output.count(restored.base_index)}, "
+        f"sole voter {request.node_id}",
+        f"took       {report.seconds:.1f} s for {output.count(report.entries)} entries",
+    ]
+    if report.adopted.aside_id:
+        lines.append(f"set aside  {root}/aside/{report.adopted.aside_id}")
+    return "\n".join([*lines, f"next       {following}"])
+
+
+def _made(restored: Restored) -> str:
+    return time_text(restored.made_ns, 3)

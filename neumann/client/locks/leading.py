@@ -1,0 +1,57 @@
+"""`lead`: run a function in the one instance of an application that holds a lock."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from neumann.client import arguments
+from neumann.client.lifetime import Lifetime
+from neumann.client.locks.held import Held, row_is_gone
+from neumann.client.locks.lock import hold, is_gone
+from neumann.client.transport import Transport
+from neumann.errors import ConditionFailed, LockLost, NeumannError, OutcomeUnknown, Paused, Unavailable
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+AGAIN_S = 1.0
+
+
+async def lead(transport: Transport, name: str, function: Callable[[Held], Awaitable[T]], ttl: float) -> T:
+    arguments.check_callable("function", function)
+    lifetime = transport.lifetime()
+    while True:
+        try:
+            async with hold(transport, name, ttl, None) as held:
+                try:
+                    return await arguments.call_async(function, held)
+                except ConditionFailed:
+                    await raise_if_lost(transport, held)
+                    raise
+        except NeumannError as error:
+            step_down(lifetime, name, error)
+        with lifetime.waiting():
+            await asyncio.sleep(AGAIN_S)
+
+
+async def raise_if_lost(transport: Transport, held: Held) -> None:
+    """Look up the lock, because a write with `held.check` can fail before a renewal notices the loss."""
+    if await is_gone(transport, held.name, held.number):
+        raise row_is_gone(held.name)
+
+
+def step_down(lifetime: Lifetime, name: str, error: NeumannError) -> None:
+    """Log an error that ends only this turn, or raise one that ends `lead`."""
+    if not is_transient(error):
+        raise error
+    lifetime.check()
+    log.warning("not leading %r, and waiting for the next turn: %s", name, error)
+
+
+def is_transient(error: NeumannError) -> bool:
+    """Return whether a call that runs for as long as its application should try again after this error."""
+    is_outage = isinstance(error, LockLost | Unavailable | OutcomeUnknown | Paused)
+    return is_outage and not error.detail.get("unusable")

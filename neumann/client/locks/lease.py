@@ -1,0 +1,155 @@
+"""A lease: an expiring row that its holder keeps renewing. Each lock and each running job has one.
+
+The client counts a lease from when it sent the last successful request, and the cluster from when it applied
+that request, so the client's lease always ends first. A holder can still be suspended between checking its
+lease and writing. Only a condition on the row's revision protects against that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+from neumann.client.lifetime import Lifetime
+from neumann.client.locks.held import lock_lost, row_is_gone
+from neumann.client.rows import Delete, Extend, batch_of
+from neumann.client.transport import Transport
+from neumann.env.clock import RealClock
+from neumann.env.identity import process_id
+from neumann.errors import ConditionFailed, LockLost, NeumannError, Unavailable
+from neumann.format.command import EXPIRY_TABLE, expiry_key
+from neumann.format.times import NS_PER_S
+
+TTL_S_MIN = 1.0
+CLEANUP_S = 0.5
+"""How long a cancelled call waits for its cleanup, which then continues in the background."""
+_RENEW_RETRY_S = 0.1
+
+
+class Lease:
+    """The lease on a row that the caller has just written: `confirm`, `start`, and finally `stop`.
+
+    `handle` is the lifetime of a sync handle, which can end while its store stays open for other handles.
+
+    Attributes:
+        holder: The task to cancel if the lease is lost.
+        lost: Why the lease was lost, or None.
+    """
+
+    def __init__(
+        self, transport: Transport, table: str, key: str, revision: int, ttl: float, handle: Lifetime | None
+    ) -> None:
+        self.table = table
+        self.key = key
+        self.revision = revision
+        self.holder: asyncio.Task[Any] | None = None
+        self.lost: LockLost | None = None
+        self._transport = transport
+        self._ttl = ttl
+        self._lifetime = transport.lifetime()
+        self._handle = handle or self._lifetime
+        self._loop = asyncio.get_running_loop()
+        self._process = process_id()
+        self._expires_s = 0.0
+        self._expires_ns = 0  # For other threads, because the time of a blocked event loop may stand still.
+        self._renewing: asyncio.Task[None] | None = None
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child, which must leave its parent's lease alone."""
+        return process_id() != self._process
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called on the holder's store or handle."""
+        return self._lifetime.has_ended or self._handle.has_ended
+
+    @property
+    def can_be_released(self) -> bool:
+        """Whether the store is still open. Otherwise the row is left to expire."""
+        return self._lifetime.may_clean_up
+
+    def is_valid(self) -> bool:
+        """Return whether the holder can rely on the lease. Any thread may call this."""
+        if self._renewing is None or self.lost is not None or self.is_inherited or self.is_closed:
+            return False
+        return RealClock.monotonic_ns() < self._expires_ns
+
+    async def confirm(self, sent_s: float) -> bool:
+        """Count the lease from when its row was sent, and return whether it still lasts.
+
+        After a late response, this renews it first."""
+        self._extend(sent_s)
+        if self._loop.time() >= self._expires_s - self._ttl / 2:
+            try:
+                await self._renew(self._loop.time() + self._ttl)
+            except LockLost:
+                return False
+        return self._loop.time() < self._expires_s
+
+    def start(self) -> None:
+        """Renew the lease in the background, until `stop` or `close`."""
+        self._renewing = asyncio.create_task(self._keep_alive())
+
+    def stop(self) -> None:
+        """Stop the renewals."""
+        if self._renewing is not None:
+            self._renewing.cancel()
+            self._renewing = None
+        if self.lost is None and self._loop.time() >= self._expires_s:
+            self.lost = self._expired(None)
+
+    def removal(self) -> list[Delete]:
+        """Return the operations that release the lease. They fail if it was lost."""
+        return removal(self.table, self.key, self.revision)
+
+    async def _keep_alive(self) -> None:
+        try:
+            with self._lifetime.waiting():
+                while True:
+                    await asyncio.sleep(self._expires_s - self._ttl * 2 / 3 - self._loop.time())
+                    await self._renew(self._expires_s)
+        except LockLost as lost:
+            self.lost = lost
+        except Unavailable:  # The store or the handle was closed.
+            if self.holder is None or self.holder is self._lifetime.ended_by:
+                # Cancelling the holder now would interrupt its own call of `close`.
+                await asyncio.sleep(self._expires_s - self._loop.time())
+            self.lost = lock_lost(self.key, "its store was closed")
+        if self.holder is not None:
+            self.holder.cancel()
+
+    async def _renew(self, deadline_s: float) -> None:
+        """Extend the lease, with retries until the deadline. Raise LockLost if that fails."""
+        renewal = batch_of([Extend(self.table, self.key, self.revision, self._ttl)])
+        cause = None
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline_s):
+                while (sent_s := self._loop.time()) < deadline_s:
+                    self._handle.check()
+                    try:
+                        await self._transport.commit_urgently(renewal)
+                    except ConditionFailed:
+                        raise row_is_gone(self.key) from None
+                    except NeumannError as error:
+                        cause = error
+                        await asyncio.sleep(_RENEW_RETRY_S)
+                    else:
+                        self._extend(sent_s)
+                        return
+        raise self._expired(cause)
+
+    def _extend(self, sent_s: float) -> None:
+        now_ns = RealClock.monotonic_ns()
+        self._expires_s = sent_s + self._ttl
+        self._expires_ns = now_ns + round((self._expires_s - self._loop.time()) * NS_PER_S)
+
+    def _expired(self, cause: NeumannError | None) -> LockLost:
+        reason = cause.message if cause else "the event loop was blocked, or the cluster did not respond"
+        return lock_lost(self.key, f"it was not renewed for {self._ttl:g} s: {reason}")
+
+
+def removal(table: str, key: str, revision: int | None = None) -> list[Delete]:
+    """Delete a row together with its expiry record, which would otherwise cost the leader two entries."""
+    return [Delete(table, key, revision), Delete(EXPIRY_TABLE, expiry_key(table, key))]

@@ -1,0 +1,177 @@
+"""Locks: `async with db.lock("nightly", ttl=10) as held: ...`.
+
+A lock is an expiring row in the table `locks`, held by the client that wrote it while it was absent
+(lock_queue.py). The revision of that write is the fencing token. The holder renews the expiry and leaves the
+row unchanged (lease.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+from neumann.client import arguments
+from neumann.client.lifetime import Lifetime, store_closed
+from neumann.client.locks.held import Held, LiveHeld, row_is_gone
+from neumann.client.locks.lease import CLEANUP_S, TTL_S_MIN, Lease
+from neumann.client.locks.lock_queue import Contender, persist
+from neumann.client.rows import batch_of, revision_of
+from neumann.client.transport import Transport
+from neumann.env.identity import process_id
+from neumann.errors import BadInput, ConditionFailed, LockTimeout, NeumannError, OutcomeUnknown
+from neumann.format.command import LOCK_TABLE, is_number
+
+_RELEASE_S = 10.0
+"""How long the end of a block waits for the release. After that, the release continues in the background."""
+
+
+class Lock:
+    """One use of a lock: `acquire`, then `release`. `Lease` explains `handle`."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        name: str,
+        ttl: float,
+        wait_s: float | None,
+        handle: Lifetime | None = None,
+    ) -> None:
+        name = arguments.text("name", name)
+        if not name:
+            raise BadInput("the name of a lock must not be empty")
+        if not is_number(ttl) or not ttl >= TTL_S_MIN:
+            raise BadInput(f"invalid ttl {ttl!r}", remedy=f"give a number of seconds, at least {TTL_S_MIN:g}")
+        if wait_s is not None:
+            wait_s = arguments.seconds("wait_s", wait_s, may_be_zero=True)
+        self.lease: Lease | None = None
+        self._transport = transport
+        self._context = transport.context
+        self._name = name
+        self._ttl = ttl
+        self._wait_s = wait_s
+        self._handle = handle
+
+    async def acquire(self) -> Held:
+        """Wait for the lock and start renewing it. After an exception, nothing is held."""
+        with self._transport.lifetime().waiting():
+            try:
+                async with asyncio.timeout(self._wait_s or None) as limit:
+                    self.lease = await self._contend()
+            except TimeoutError:
+                if not limit.expired():
+                    raise
+        if self.lease is None:
+            text = f"the lock {self._name!r} was not acquired within {self._wait_s:g} s"
+            raise LockTimeout(text, remedy="try again later, or raise wait_s", detail={"name": self._name})
+        self.lease.start()
+        held = LiveHeld(self._name, self.lease.revision)
+        held.is_valid = self.lease.is_valid
+        return held
+
+    async def release(self, error: BaseException | None) -> None:
+        """Release the lock, if it was acquired. Unless the block raised `error`, raise if it was lost."""
+        lease = self.lease
+        if lease is None:
+            return
+        lease.stop()
+        if not lease.can_be_released:
+            if error is None:
+                raise lease.lost or store_closed()
+            return
+        was_gone: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        deleting = self._context.background.spawn(self._delete(lease, was_gone))
+        wait_s = min(self._ttl, _RELEASE_S) if error is None and lease.lost is None else CLEANUP_S
+        ends: list[asyncio.Future[Any]] = [was_gone, deleting]
+        await asyncio.wait(ends, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+        if error is not None:
+            return
+        if lease.lost is not None:
+            raise lease.lost
+        if was_gone.done() and was_gone.result():
+            raise row_is_gone(self._name)
+
+    async def _contend(self) -> Lease | None:
+        """Return None if the lock is taken and the caller does not want to wait."""
+        process = process_id()
+        while True:
+            contender = Contender(self._transport, self._name, self._ttl)
+            try:
+                revision = await contender.acquire(wait=self._wait_s != 0)
+                if revision is None:
+                    return None
+                lease = Lease(self._transport, LOCK_TABLE, self._name, revision, self._ttl, self._handle)
+                if await lease.confirm(contender.sent_s):
+                    return lease
+            except (Exception, asyncio.CancelledError):
+                if process_id() == process:
+                    await self._withdraw(contender)
+                raise
+            # The lease ended before the block began, so nothing has relied on it.
+            await self._withdraw(contender)
+
+    async def _withdraw(self, contender: Contender) -> None:
+        await asyncio.wait([self._context.background.spawn(contender.withdraw())], timeout=CLEANUP_S)
+
+    async def _delete(self, lease: Lease, was_gone: asyncio.Future[bool]) -> None:
+        """Delete the row, with retries. `was_gone` is set as soon as the holder has no reason to wait."""
+        release = batch_of(lease.removal())
+        may_be_done = False  # then a missing row proves nothing
+
+        def report(is_gone: bool) -> None:
+            if not was_gone.done():
+                was_gone.set_result(is_gone and not may_be_done)
+
+        async def attempt() -> None:
+            nonlocal may_be_done
+            try:
+                await self._context.await_watches()
+                await self._transport.commit_urgently(release)
+                report(False)
+            except ConditionFailed:
+                report(True)
+            except OutcomeUnknown:
+                may_be_done = True
+                raise
+            except NeumannError:
+                if not was_gone.done():
+                    report(await self._is_gone(lease))
+                raise
+
+        await persist(attempt, self._name, self._ttl)
+
+    async def _is_gone(self, lease: Lease) -> bool:
+        """Return whether a read shows the loss. Reads work while writes are refused."""
+        try:
+            return await is_gone(self._transport, self._name, lease.revision)
+        except NeumannError:
+            return False  # The lease was valid when the block ended.
+
+
+async def is_gone(transport: Transport, name: str, revision: int) -> bool:
+    """Return whether the row of a lock has left the revision that its holder wrote."""
+    return revision_of(await transport.read(LOCK_TABLE, name, False)) != revision
+
+
+@asynccontextmanager
+async def hold(transport: Transport, name: str, ttl: float, wait_s: float | None) -> AsyncIterator[Held]:
+    """Hold a lock for a block, which is cancelled if the lease ends."""
+    lock = Lock(transport, name, ttl, wait_s)
+    held = await lock.acquire()
+    lease = lock.lease
+    holder = asyncio.current_task()
+    assert lease is not None and holder is not None
+    lease.holder = holder
+    cancellations = holder.cancelling()
+    error: BaseException | None = None
+    try:
+        yield held
+    except BaseException as raised:
+        error = raised
+        raise
+    finally:
+        if not lease.is_inherited:
+            only_lease_cancelled = lease.lost is not None and holder.uncancel() <= cancellations
+            was_interrupted = only_lease_cancelled and isinstance(error, asyncio.CancelledError)
+            await lock.release(None if was_interrupted else error)

@@ -1,0 +1,265 @@
+"""Waiting for a lock: first come, first served, at a constant cost per waiter.
+
+Only the row `locks/NAME` excludes other holders. The queue decides whose turn it is to write that row, so a
+fault in the queue can cost order or time, but never mutual exclusion. It has two kinds of rows, which expire:
+
+    <digest of NAME>/<index>   a ticket; the index is that of the waiter's failed first attempt
+    <digest of NAME>/~         the flag: present while there are tickets, and sorted after them
+
+A first attempt requires the flag to be absent, so a newcomer cannot overtake the queue. Each waiter watches
+only the ticket before its own, and the first one watches the lock. A contended lock costs four log entries
+per holder: the first attempt, the ticket, the acquisition and the release.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+
+from neumann.client import reads
+from neumann.client.locks.lease import removal
+from neumann.client.rows import Check, Extend, Operation, Put, Row, batch_of
+from neumann.client.transport import Transport
+from neumann.client.watch import newest_index, read_changes
+from neumann.errors import (
+    BackPressure,
+    Compacted,
+    ConditionFailed,
+    NeumannError,
+    OutcomeUnknown,
+    Paused,
+    Unavailable,
+)
+from neumann.format import command
+from neumann.format.command import EXPIRY_TABLE, LOCK_QUEUE_TABLE, LOCK_TABLE, expiry_key
+
+log = logging.getLogger(__name__)
+
+_STALL_S = 3.0
+"""A first waiter that leaves a free lock alone for this long is presumed dead, and its ticket is deleted. If
+it is alive, it writes the same ticket again and so keeps its position."""
+_RETRY_S = 0.25
+_IN_FLIGHT_S = 1.0
+"""A write whose response was lost may still be applied after the delete that should undo it. So that delete
+is repeated after this long."""
+_GOLDEN_RATIO = 0.618
+
+
+class Contender:
+    """One attempt to get a lock. `sent_s` is when its latest write was sent, on the event loop's clock."""
+
+    def __init__(self, transport: Transport, name: str, ttl: float) -> None:
+        self.sent_s = 0.0
+        self._transport = transport
+        self._name = name
+        self._ttl = ttl
+        self._loop = asyncio.get_running_loop()
+        self._value = {"owner": transport.context.entropy.token(8).hex()}
+        self._take = Put(LOCK_TABLE, name, self._value, if_absent=True, expires_in=ttl)
+        self._prefix = hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()[:32] + "/"
+        self._flag = self._prefix + "~"
+        self._ticket = ""
+        self._writing: asyncio.Task[int] | None = None
+        self._may_hold = False
+        self._revision = 0  # of the ticket
+        self._renew_s = 0.0
+        self._since = 0  # an index from before the rows were last read
+
+    async def acquire(self, *, wait: bool) -> int | None:
+        """Write the lock's row and return its revision. None if that would need a wait and `wait` is false.
+
+        After any exception, `withdraw` must run."""
+        command.check_expiry(await self._transport.feature_level())
+        try:
+            return await self._write([self._take, Check(LOCK_QUEUE_TABLE, self._flag, if_absent=True)])
+        except ConditionFailed as failed:
+            if not wait:
+                return None
+            number = failed.index
+        self._ticket = f"{self._prefix}{number:020}"
+        # Waiters that arrived together must not all look for a stalled queue at the same time.
+        return await self._wait_in_queue(_STALL_S * (1 + number * _GOLDEN_RATIO % 1 / 2))
+
+    async def withdraw(self) -> None:
+        """Undo whatever `acquire` wrote or is still writing."""
+        if self._writing is None:
+            return
+        await asyncio.wait([self._writing])
+        is_unknown = self._writing.cancelled() or isinstance(self._writing.exception(), OutcomeUnknown)
+        await persist(self._undo, self._name, self._ttl)
+        if is_unknown:
+            await asyncio.sleep(_IN_FLIGHT_S)
+            await persist(self._undo, self._name, self._ttl)
+
+    async def _wait_in_queue(self, poll_s: float) -> int:
+        self._since = await self._enqueue()
+        while True:
+            before, onward, lock = await self._look()
+            keys = [row.key for row in onward]
+            if before or lock is not None:
+                if len(keys) < 2 or keys[0] != self._ticket:  # the ticket or the flag is gone
+                    self._renew_s = 0.0
+                awaited = (LOCK_QUEUE_TABLE, before[0].key) if before else (LOCK_TABLE, self._name)
+                await self._wait_for(*awaited, poll_s)
+                continue
+            done = removal(LOCK_QUEUE_TABLE, self._ticket)
+            if self._flag in keys and {*keys} <= {self._ticket, self._flag}:
+                done += removal(LOCK_QUEUE_TABLE, self._flag, onward[-1].revision)
+            with suppress(ConditionFailed):
+                return await self._write([self._take, *done])
+
+    async def _wait_for(self, table: str, key: str, poll_s: float) -> None:
+        """Wait until the row is deleted. Every waiter runs this loop, so it scans only if the queue
+        stalls."""
+        free_at = 0
+        check_s = self._loop.time() + poll_s
+        while True:
+            if self._loop.time() >= self._renew_s:
+                with suppress(Paused, Unavailable, OutcomeUnknown):  # an expired ticket is written again
+                    await self._enqueue()
+            if await self._is_deleted(table, key, min(self._renew_s, check_s)):
+                return
+            if self._loop.time() >= check_s:
+                if (
+                    table == LOCK_TABLE
+                    or await reads.get(self._transport, LOCK_TABLE, self._name) is not None
+                ):
+                    free_at = 0
+                else:
+                    if free_at and await self._stayed_free(free_at, self._since):
+                        await self._evict_first(free_at)
+                    free_at = self._since
+                check_s = self._loop.time() + poll_s
+
+    async def _enqueue(self) -> int:
+        """Write or renew the ticket, and return its revision. A renewal does not wake the next waiter."""
+        flag = Put(LOCK_QUEUE_TABLE, self._flag, self._name, expires_in=self._ttl)
+        try:
+            if self._revision:
+                with suppress(ConditionFailed):
+                    await self._write(
+                        [Extend(LOCK_QUEUE_TABLE, self._ticket, self._revision, self._ttl), flag]
+                    )
+                    return self._revision
+            self._revision = await self._write([flag._replace(key=self._ticket), flag])
+            return self._revision
+        finally:
+            self._renew_s = self._loop.time() + self._ttl / 3
+
+    async def _look(self) -> tuple[list[Row], list[Row], Row | None]:
+        """The ticket before this one, the two rows from this one on, and the lock."""
+        before, onward, lock = await asyncio.gather(
+            self._scan(1, stop=self._ticket, reverse=True),
+            self._scan(2, start=self._ticket),
+            reads.get(self._transport, LOCK_TABLE, self._name),
+        )
+        return before, onward, lock
+
+    async def _scan(self, limit: int, *, start: str = "", stop: str = "", reverse: bool = False) -> list[Row]:
+        rows = reads.Scan(
+            self._transport,
+            LOCK_QUEUE_TABLE,
+            prefix=self._prefix,
+            start=start,
+            stop=stop,
+            limit=limit,
+            reverse=reverse,
+        )
+        return [row async for row in rows]
+
+    async def _is_deleted(self, table: str, key: str, deadline_s: float) -> bool:
+        """Watch the row until the deadline."""
+        try:
+            while (wait_s := deadline_s - self._loop.time()) > 0:
+                changes, self._since = await read_changes(self._transport, table, key, self._since, wait_s)
+                if any(change.key == key and change.packed is None for change in changes):
+                    return True
+            return False
+        except BackPressure:  # the node has too many watchers: poll
+            await asyncio.sleep(wait_s)
+        except Compacted:
+            pass  # the read below tells
+        self._since = await newest_index(self._transport)
+        return await reads.get(self._transport, table, key) is None
+
+    async def _stayed_free(self, since: int, through: int) -> bool:
+        """Whether no client has taken the lock between these indexes. False if that is unknown."""
+        try:
+            while since < through:
+                changes, reached = await read_changes(self._transport, LOCK_TABLE, self._name, since, 0.0)
+                if any(change.key == self._name for change in changes):
+                    return False
+                if reached == since:  # only markers follow, which a watch does not pass
+                    break
+                since = reached
+        except (BackPressure, Compacted):
+            return False
+        return True
+
+    async def _evict_first(self, free_at: int) -> None:
+        for first in await self._scan(1, stop=self._ticket):
+            if not await self._stayed_free(free_at, await newest_index(self._transport)):
+                return  # the queue moved during the scan, so this ticket has only just become the first
+            with suppress(ConditionFailed, Paused, Unavailable, OutcomeUnknown):  # the next poll retries
+                await self._write(removal(LOCK_QUEUE_TABLE, first.key, first.revision))
+
+    async def _write(self, operations: Sequence[Operation]) -> int:
+        """Commit a batch. If the caller is cancelled, the write continues, so `withdraw` learns its
+        outcome."""
+
+        async def commit() -> int:
+            await self._transport.context.await_watches()
+            self._may_hold = is_taking = operations[0] is self._take
+            try:
+                return await self._transport.commit(batch_of(operations))
+            except NeumannError as error:
+                self._may_hold = is_taking and isinstance(error, OutcomeUnknown)
+                raise
+
+        self.sent_s = self._loop.time()
+        self._writing = self._transport.context.background.spawn(commit())
+        return await asyncio.shield(self._writing)
+
+    async def _undo(self) -> None:
+        if self._may_hold:
+            await self._unlock()
+        if self._ticket:
+            await self._dequeue()
+
+    async def _unlock(self) -> None:
+        """The revision of the lock may be unknown, but its value is unique."""
+        is_ours = command.VALUE, command.pack_value(self._value)
+        row: command.Operation = command.DELETE, LOCK_TABLE, self._name, is_ours, None
+        record: command.Operation = (
+            command.DELETE,
+            EXPIRY_TABLE,
+            expiry_key(LOCK_TABLE, self._name),
+            None,
+            None,
+        )
+        with suppress(ConditionFailed):
+            await self._transport.commit_urgently(command.batch([row, record]))
+
+    async def _dequeue(self) -> None:
+        await self._transport.commit_urgently(batch_of(removal(LOCK_QUEUE_TABLE, self._ticket)))
+        for first in await self._scan(1):
+            if first.key == self._flag:
+                with suppress(ConditionFailed):
+                    last = removal(LOCK_QUEUE_TABLE, self._flag, first.revision)
+                    await self._transport.commit_urgently(batch_of(last))
+
+
+async def persist(cleanup: Callable[[], Awaitable[None]], name: str, ttl: float) -> None:
+    """Retry deleting the rows of a lock until that succeeds, or they have expired anyway."""
+    deadline = asyncio.get_running_loop().time() + ttl
+    while True:
+        try:
+            return await cleanup()
+        except NeumannError as error:
+            if error.detail.get("unusable") or asyncio.get_running_loop().time() > deadline:
+                log.warning("could not release the lock %r, so it is left to expire: %s", name, error)
+                return
+        await asyncio.sleep(_RETRY_S)

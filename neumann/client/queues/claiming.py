@@ -1,0 +1,125 @@
+"""How a worker finds a due job and claims it. delivery.py explains the protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+from neumann.client.lifetime import Lifetime
+from neumann.client.locks.lease import CLEANUP_S, Lease
+from neumann.client.queues.job import Claim, Job
+from neumann.client.queues.offers import DueRows
+from neumann.client.queues.redelivery import check_on, new_timer
+from neumann.client.rows import Delete, Operation, Put, Row, batch_of
+from neumann.client.transport import Transport
+from neumann.errors import BadInput, ConditionFailed, NeumannError, QueueTimeout
+from neumann.format.command import pack_value, unpack_value
+from neumann.format.job_rows import DUE, LEASES, TAKEN
+from neumann.format.tuple_keys import key, split_key
+
+log = logging.getLogger("neumann.client.queue")
+
+
+class Claimer:
+    """Claims one job. `taken` is then the value of its row, which includes the retry `policy`."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        queue: str,
+        lease_s: float,
+        policy: dict[str, Any],
+        handle: Lifetime | None,
+    ) -> None:
+        self.taken: dict[str, Any] = {}
+        self.due_key = ""
+        self._transport = transport
+        self._context = transport.context
+        self._queue = queue
+        self._lease_s = lease_s
+        self._policy = policy
+        self._handle = handle
+
+    async def next_job(self, wait_s: float) -> Job:
+        """The deadline never interrupts a claim, because that would waste an attempt."""
+        rows = DueRows(self._transport, self._queue)
+        deadline_s = asyncio.get_running_loop().time() + wait_s
+        try:
+            while row := await rows.next(deadline_s):
+                try:
+                    if job := await self._try(row, rows):
+                        return job
+                except BadInput as error:
+                    log.error(
+                        "the queue %r skips the row %r of the table %s, and keeps it: %s",
+                        self._queue,
+                        row.key,
+                        DUE,
+                        error,
+                    )
+                    await rows.skip(row)
+        except (NeumannError, asyncio.CancelledError):
+            await rows.withdraw()
+            raise
+        message = f"the queue {self._queue!r} had no due job within {wait_s:g} s"
+        raise QueueTimeout(message, detail={"queue": self._queue})
+
+    async def _try(self, row: Row, rows: DueRows) -> Job | None:
+        """Claim a job, or check on a timer. BadInput means that the row is malformed, or above a limit."""
+        try:
+            match split_key(row.key), row.value:
+                case (_, int(), str(), "timer"), {"lease_s": int() | float()}:
+                    await check_on(self._transport, row)
+                    return None
+                case (_, int(), str() as job_id), {"value": _, "attempts": int(), "error": str(), **other}:
+                    if other.keys() <= {"padding"}:
+                        return await self._claim(row, job_id)
+            raise BadInput("it is not a job of this release", remedy="upgrade the worker, or delete the row")
+        except ConditionFailed:  # Another worker was faster.
+            return None
+        finally:
+            rows.release(row)
+
+    async def _claim(self, row: Row, job_id: str) -> Job | None:
+        """Take the job of a due row. Return None if its lease ended before the response arrived."""
+        row.value.pop("padding", None)
+        job = Job(self._queue, job_id, **row.value)
+        job.attempts += 1
+        taken = row.value | self._policy | {"attempts": job.attempts}
+        sent_s = asyncio.get_running_loop().time()
+        claiming = self._context.background.spawn(self._write_claim(row, job, taken))
+        try:
+            await asyncio.wait([claiming])  # A cancellation leaves it running.
+            claim = claiming.result()
+            if not await claim.lease.confirm(sent_s):
+                return None
+        except asyncio.CancelledError:
+            undoing = self._context.background.spawn(self._undo(claiming, row))
+            await asyncio.wait([undoing], timeout=CLEANUP_S)
+            raise
+        job.claim = claim
+        job.value = unpack_value(pack_value(job.value))  # Changes by the block must not reach a retry.
+        self.taken = taken
+        self.due_key = row.key
+        claim.lease.start()
+        return job
+
+    async def _write_claim(self, row: Row, job: Job, taken: dict[str, Any]) -> Claim:
+        name = key(self._queue, job.id)
+        timer = new_timer(self._context, self._queue, job.id, self._lease_s, self._lease_s)
+        lease = Put(LEASES, name, job.attempts, expires_in=self._lease_s)
+        index = await self._commit(
+            [Delete(DUE, row.key, row.revision), Put(TAKEN, name, taken), timer, lease]
+        )
+        return Claim(Lease(self._transport, LEASES, name, index, self._lease_s, self._handle), timer.key)
+
+    async def _undo(self, claiming: asyncio.Task[Claim], row: Row) -> None:
+        """Put back a job that no block has seen, with its attempts. If that fails, its timer returns it."""
+        claim = await claiming
+        await self._commit([*claim.removal(), Put(DUE, row.key, row.value)])
+
+    async def _commit(self, operations: Sequence[Operation]) -> int:
+        """Commit a batch. Unlike `writes.batch`, this reads no rows to explain a conflict."""
+        return await self._transport.commit(batch_of(operations))

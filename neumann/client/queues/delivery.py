@@ -1,0 +1,143 @@
+"""The delivery of a job to a worker. queue.py has the API, and job.py the rows.
+
+Jobs wait in one range, ordered by due time. A worker claims one with a batch that moves it out of the range,
+writes an expiring lease, and leaves a timer in the range. A worker that finds a due timer checks on that
+delivery, and returns the job if its lease has expired. So client clocks decide when a job is due, but only
+the cluster decides who has it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from typing import Any
+
+from neumann.client import arguments
+from neumann.client.lifetime import Lifetime, store_closed
+from neumann.client.locks.lease import CLEANUP_S, TTL_S_MIN
+from neumann.client.queues.claiming import Claimer
+from neumann.client.queues.job import Claim, Job, lease_lost
+from neumann.client.queues.redelivery import commit_return, returned_row
+from neumann.client.rows import Put, batch_of
+from neumann.client.transport import Transport
+from neumann.client.typed.models import Codec
+from neumann.errors import BadInput, ConditionFailed, ModelMismatch, NeumannError
+from neumann.format.command import EXPIRES_S_MAX, check_expiry
+from neumann.format.job_rows import DUE
+
+log = logging.getLogger("neumann.client.queue")
+
+
+class Delivery:
+    """One `take`: `begin`, then `end` or `put_back`. `Lease` explains `handle`."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        queue: str,
+        lease_s: float,
+        wait_s: float | None,
+        attempts_max: int,
+        backoff_s: float,
+        handle: Lifetime | None = None,
+        codec: Codec[Any] | None = None,
+    ) -> None:
+        if not TTL_S_MIN <= arguments.seconds("lease_s", lease_s) <= EXPIRES_S_MAX:
+            raise BadInput(f"lease_s must be from {TTL_S_MIN:g} to {EXPIRES_S_MAX}, not {lease_s:g}")
+        if (arguments.count("attempts_max", attempts_max) or 0) < 1:
+            raise BadInput(f"attempts_max must be 1 or more, not {attempts_max}")
+        backoff_s = arguments.seconds("backoff_s", backoff_s, may_be_zero=True)
+        self.queue = queue
+        self._codec = codec
+        self._transport = transport
+        self._context = transport.context
+        self._lease_s = lease_s
+        self._wait_s = math.inf if wait_s is None else arguments.seconds("wait_s", wait_s, may_be_zero=True)
+        policy = {"attempts_max": attempts_max, "backoff_s": backoff_s}
+        self._claimer = Claimer(transport, queue, lease_s, policy, handle)
+        self._job: Job | None = None
+
+    async def begin(self) -> Job:
+        """Wait for a job that fits the model, claim it, and start renewing its lease."""
+        loop = asyncio.get_running_loop()
+        with self._transport.lifetime().waiting():
+            check_expiry(await self._transport.feature_level())
+            deadline_s = loop.time() + self._wait_s
+            job = await self._claimer.next_job(self._wait_s)
+            while not await self._decode(job):
+                job = await self._claimer.next_job(max(deadline_s - loop.time(), 0))
+            self._job = job
+            return job
+
+    async def end(self, error: BaseException | None) -> None:
+        """Finish the job, or return it after an error. If that fails, it returns when its lease expires."""
+        job = self._job
+        if job is None or (claim := _stop_renewing(job)) is None:
+            return
+        if error is not None:
+            await self._fail(job, claim, error)
+        elif claim.lease.is_closed or claim.has_lapsed:
+            # The block may have left its work undone, because `is_lost` was true.
+            lost = store_closed() if claim.lease.is_closed else lease_lost(job)
+            await self._fail(job, claim, lost)
+            raise lost
+        else:
+            await self._finish(job, claim)
+
+    async def put_back(self) -> None:
+        """Return the job to its position in the queue, without using an attempt."""
+        job = self._job
+        if job is None or (claim := _stop_renewing(job)) is None:
+            return
+        taken = self._claimer.taken
+        value = {"value": taken["value"], "attempts": taken["attempts"] - 1, "error": taken["error"]}
+        await self._release(job, claim, Put(DUE, self._claimer.due_key, value), self._lease_s)
+
+    async def _decode(self, job: Job) -> bool:
+        """Convert the job's value. If it does not fit the model, fail this attempt and return False."""
+        if self._codec is None:
+            return True
+        try:
+            job.value = self._codec.decode(job.id, job.value)
+        except ModelMismatch as error:
+            log.warning("job %s of the queue %r is skipped: %s", job.id, job.queue, error)
+            if claim := _stop_renewing(job):
+                await self._fail(job, claim, error)
+            return False
+        return True
+
+    async def _finish(self, job: Job, claim: Claim) -> None:
+        try:  # Unlike `writes.batch`, this reads no rows to explain a conflict.
+            await self._transport.commit(batch_of(claim.removal()))
+        except ConditionFailed:
+            raise lease_lost(job) from None
+
+    async def _fail(self, job: Job, claim: Claim, error: BaseException) -> None:
+        row = returned_row(job.queue, job.id, self._claimer.taken, repr(error), self._context.now_ns())
+        await self._release(job, claim, row, self._lease_s if isinstance(error, Exception) else CLEANUP_S)
+
+    async def _release(self, job: Job, claim: Claim, row: Put, wait_s: float) -> None:
+        """Return the job as this row in the background, and wait for that for a limited time."""
+        if claim.lease.can_be_released:
+            returning = self._context.background.spawn(self._return(job, claim, row))
+            await asyncio.wait([returning], timeout=wait_s)
+
+    async def _return(self, job: Job, claim: Claim, row: Put) -> None:
+        try:
+            await commit_return(self._transport, [*claim.removal(), row])
+        except ConditionFailed:
+            pass  # A transaction has completed the job, or its timer returns it.
+        except NeumannError as failure:
+            log.warning(
+                "job %s of the queue %r returns when its lease expires: %s", job.id, job.queue, failure
+            )
+
+
+def _stop_renewing(job: Job) -> Claim | None:
+    """Stop the renewals of a job. Return its claim if this process still has to end it."""
+    claim = job.claim
+    if claim is None or claim.lease.is_inherited:
+        return None
+    claim.lease.stop()
+    return None if claim.is_completed else claim

@@ -1,0 +1,124 @@
+"""Jobs as a client sees them. format/job_rows.py has their rows, and delivery.py delivers them."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic
+
+from neumann.client.arguments import seconds, text
+from neumann.client.context import Context
+from neumann.client.locks.lease import Lease
+from neumann.client.rows import Delete, Put
+from neumann.client.typed.models import Codec
+from neumann.errors import BadInput, LockLost, ModelMismatch
+from neumann.format.command import EXPIRES_S_MAX, pack_value
+from neumann.format.job_rows import DUE, ERROR_BYTES_MAX, TAKEN
+from neumann.format.times import NS_PER_S
+from neumann.format.tuple_keys import key
+
+if TYPE_CHECKING:  # With the default, a plain `Job` or `Queue` remains a complete annotation.
+    from typing_extensions import TypeVar
+
+    V = TypeVar("V", default=Any)
+else:
+    from typing import TypeVar
+
+    V = TypeVar("V")
+
+_LARGE_BYTES = 4096
+"""A larger job may be near the limit for values, so its first row reserves the space that later ones need."""
+
+
+@dataclass(eq=False)
+class Job(Generic[V]):
+    """A job of a queue. `attempts` counts its deliveries, and `error` tells why the last one failed.
+
+    It can be pickled, for example for a process pool. A copy has no lease, so its `is_lost` is true, and
+    `tx.complete` refuses it."""
+
+    queue: str
+    id: str
+    value: V
+    attempts: int
+    error: str
+
+    def __post_init__(self) -> None:
+        self.claim: Claim | None = None  # This is internal. As a field, `asdict` would try to copy it.
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"claim": None}
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether this delivery can no longer rely on its lease. Any thread may read it."""
+        return self.claim is None or not self.claim.is_valid()
+
+
+@dataclass(eq=False)
+class Claim:
+    """The rows by which one delivery holds its job. A transaction that finishes it sets `is_completed`.
+
+    `has_lapsed` means that the block has seen `is_lost`, and so may have given up on the job. Otherwise only
+    the row of the lease decides whether the job can be completed."""
+
+    lease: Lease
+    timer_key: str
+    is_completed: bool = False
+    has_lapsed: bool = False
+
+    def is_valid(self) -> bool:
+        """Return whether the lease lasts. Once this is false, a late renewal does not change it."""
+        if not self.lease.is_valid():
+            self.has_lapsed = True
+        return not self.has_lapsed
+
+    def removal(self) -> list[Delete]:
+        """Return the operations that end this delivery. They fail if it has lost its lease."""
+        return [*self.lease.removal(), Delete(TAKEN, self.lease.key), Delete(DUE, self.timer_key)]
+
+
+def job_codec(queue: str, model: type[V] | None) -> Codec[V] | None:
+    return None if model is None else Codec(queue, model, "queue")
+
+
+def decode_listed(job: Job, codec: Codec[Any] | None) -> Job:
+    """Convert a listed job's value. One that does not fit stays plain, so that the job can be inspected."""
+    if codec is not None:
+        with suppress(ModelMismatch):
+            job.value = codec.decode(job.id, job.value)
+    return job
+
+
+def new_job(
+    context: Context,
+    queue: str,
+    value: Any,
+    delay_s: float,
+    job_id: str = "",
+    codec: Codec[Any] | None = None,
+) -> tuple[str, Put]:
+    """Return the id and the row of a job that has had no attempt."""
+    delay_s = seconds("delay_s", delay_s, may_be_zero=True)
+    if delay_s > EXPIRES_S_MAX:
+        raise BadInput(f"delay_s must be at most {EXPIRES_S_MAX}, not {delay_s:g}")
+    job_id = job_id or context.entropy.token(12).hex()
+    if codec is not None:
+        value = codec.encode(job_id, value)
+    due = key(queue, context.now_ns() + round(delay_s * NS_PER_S), job_id)
+    row = {"value": value, "attempts": 0, "error": ""}
+    if len(pack_value(value)) > _LARGE_BYTES:  # A refusal at a later step would block the head of the queue.
+        row["padding"] = bytes(ERROR_BYTES_MAX + 100)
+    return job_id, Put(DUE, due, row)
+
+
+def lease_lost(job: Job) -> LockLost:
+    message = f"this delivery of job {job.id} in the queue {job.queue!r} has lost its lease"
+    return LockLost(message, detail={"queue": job.queue, "job": job.id})
+
+
+def queue_name(name: str) -> str:
+    name = text("name", name)
+    if not 0 < len(name.encode()) <= 255:
+        raise BadInput("the name of a queue must have 1 to 255 bytes")
+    return name

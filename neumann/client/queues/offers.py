@@ -1,0 +1,103 @@
+"""How a worker gets a due row from the node (reads/offers.py). claiming.py then claims it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from contextlib import suppress
+
+from neumann.client.locks.lease import CLEANUP_S
+from neumann.client.queues.queue_scan import QueueScan
+from neumann.client.rows import Row, row_of
+from neumann.client.transport import Transport, is_from_old_node
+from neumann.client.turn import Turn
+from neumann.errors import BadInput, NeumannError, Unauthorized
+from neumann.format.job_rows import DUE
+
+log = logging.getLogger("neumann.client.queue")
+
+_PROBE_S = 300.0
+"""How often to ask a node that had no offers again. With access control, it logs each refusal."""
+
+
+class DueRows:
+    """The rows that one `take` tries to claim. Asking for the next one gives up the previous one."""
+
+    def __init__(self, transport: Transport, queue: str) -> None:
+        self._transport = transport
+        self._context = transport.context
+        self._lifetime = transport.lifetime()
+        self._queue = queue
+        self._loop = asyncio.get_running_loop()
+        self._ticket = int.from_bytes(self._context.entropy.token(8))
+        self._may_have_offer = False
+        self._scan: QueueScan | None = None
+
+    async def next(self, deadline_s: float) -> Row | None:
+        """Return a due job or timer, or None at the deadline, which is in the event loop's time."""
+        if self._scan is None:
+            if self._context.monotonic_s() >= self._context.no_offers_until_s:
+                try:
+                    return await self._request(0.0) or await self._wait(deadline_s)
+                except (BadInput, Unauthorized) as error:
+                    if not is_from_old_node(error):
+                        raise
+                self._may_have_offer = False
+                self._context.no_offers_until_s = self._context.monotonic_s() + _PROBE_S
+            self._scan = self._context.share(self._queue, QueueScan(self._transport, self._queue))
+        return await self._scan.next(deadline_s)
+
+    def release(self, row: Row) -> None:
+        """End the attempt at a row. The node needs no request for that, because it sees the claim."""
+        if self._scan is not None:
+            self._scan.busy.discard(row.key)
+
+    async def skip(self, row: Row) -> None:
+        """Keep a row that cannot be claimed from the workers for a while."""
+        if self._scan is not None:
+            self._scan.busy.add(row.key)
+        else:
+            await self._transport.request("withdraw", (self._queue, self._ticket, row.key))
+
+    async def withdraw(self) -> None:
+        """Tell the node that this `take` has ended without a job, so that another worker gets its row."""
+        if self._may_have_offer and self._lifetime.may_clean_up:
+            self._may_have_offer = False
+            await asyncio.wait([self._context.background.spawn(self._send_withdrawal())])
+
+    async def _send_withdrawal(self) -> None:
+        try:
+            async with asyncio.timeout(CLEANUP_S):
+                await self._transport.request("withdraw", (self._queue, self._ticket, ""))
+        except (NeumannError, TimeoutError) as error:
+            log.debug("an offer of the queue %r is left to expire: %r", self._queue, error)
+
+    async def _wait(self, deadline_s: float) -> Row | None:
+        """The idle workers of an event loop take turns, so together they need one of the node's watchers."""
+        if self._loop.time() >= deadline_s:
+            return None
+        turn = self._context.share((DUE, self._queue, "offers"), Turn())
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline_s if deadline_s < math.inf else None) as limit, turn:
+                limit.reschedule(None)  # From here on, the node keeps the deadline.
+                return await self._poll(deadline_s)
+        return await self._request(0.0)  # Without its turn, this worker cannot tell that no job is due.
+
+    async def _poll(self, deadline_s: float) -> Row | None:
+        try:
+            while True:
+                left_s = max(deadline_s - self._loop.time(), 0.0)
+                row = await self._request(min(left_s, self._context.poll_s))
+                if row is not None or self._loop.time() >= deadline_s:
+                    return row
+        except asyncio.CancelledError:
+            await self.withdraw()  # This frees the watcher before the next turn needs it.
+            raise
+
+    async def _request(self, wait_s: float) -> Row | None:
+        self._may_have_offer = True
+        params = (self._queue, self._ticket, wait_s, self._context.now_ns())
+        offer = await self._transport.request("offer", params, wait_s)
+        self._may_have_offer = offer is not None
+        return None if offer is None else row_of(DUE, *offer)

@@ -1,0 +1,89 @@
+"""How workers find due rows on a node before release 0.5.0, which makes no offers: they scan and watch."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from contextlib import suppress
+
+from neumann.client import reads
+from neumann.client.rows import Row
+from neumann.client.transport import Transport
+from neumann.client.turn import Turn
+from neumann.client.watch import newest_index, read_changes
+from neumann.errors import Compacted
+from neumann.format.job_rows import DUE, DueKey
+from neumann.format.times import NS_PER_S
+from neumann.format.tuple_keys import key
+
+
+class QueueScan:
+    """The first rows of a queue. The workers of one event loop share a scan, and so never collide."""
+
+    def __init__(self, transport: Transport, queue: str) -> None:
+        self.busy: set[str] = set()
+        self._transport = transport
+        self._now_ns = transport.context.now_ns
+        self._prefix = key(queue)
+        self._turn = Turn()
+        self._rows: deque[Row] = deque()
+        self._scans = 0
+        self._seekers = 0
+        self._has_all = False
+        self._has_skipped = False
+
+    async def next(self, deadline_s: float) -> Row | None:
+        """Return a due row, which is now `busy`, or None at the deadline."""
+        since = None
+        while True:
+            row, due_ns = await self._first()
+            if row is not None or asyncio.get_running_loop().time() >= deadline_s:
+                return row
+            if since is None:  # A busy worker saves this request, and an idle one scans again.
+                since = await newest_index(self._transport)
+            else:
+                await self._wait(since, due_ns, deadline_s)
+                since = None
+
+    async def _first(self) -> tuple[Row | None, float]:
+        """Return a due row, which is now `busy`. Otherwise return None, and when the next one is due."""
+        scans_before = self._scans
+        self._seekers += 1
+        try:
+            async with self._turn:
+                while self._scans == scans_before or not (self._rows or self._has_all):
+                    await self._scan()
+                due_ns = DueKey.parse(self._rows[0].key).time_ns if self._rows else math.inf
+                now_ns = self._now_ns()
+                if due_ns > now_ns:
+                    # A busy row stays due if its claim is cancelled, and no change would show that.
+                    return None, min(due_ns, now_ns + NS_PER_S) if self._has_skipped else due_ns
+                row = self._rows.popleft()
+                self.busy.add(row.key)
+                return row, due_ns
+        finally:
+            self._seekers -= 1
+
+    async def _wait(self, since: int, until_ns: float, deadline_s: float) -> None:
+        """Wait until that time, or until a row that was written after that index is due.
+
+        The deadline is in the event loop's time, which does not jump."""
+        loop = asyncio.get_running_loop()
+        with suppress(Compacted):
+            while (left_s := min((until_ns - self._now_ns()) / NS_PER_S, deadline_s - loop.time())) > 0:
+                changes, since = await read_changes(self._transport, DUE, self._prefix, since, left_s)
+                for change in changes:
+                    if change.packed is not None:
+                        until_ns = min(until_ns, DueKey.parse(change.key).time_ns)
+
+    async def _scan(self) -> None:
+        self._rows = deque()
+        self._has_all = False
+        self._scans += 1
+        busy = set(self.busy)
+        limit = len(busy) + self._seekers
+        rows = [row async for row in reads.Scan(self._transport, DUE, prefix=self._prefix, limit=limit)]
+        self._rows = deque(row for row in rows if row.key not in busy)
+        self._has_all = len(rows) < limit
+        self._has_skipped = len(self._rows) < len(rows)

@@ -1,0 +1,61 @@
+"""How a job returns to its queue after a failed delivery. delivery.py explains the timers."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+from neumann.client import reads
+from neumann.client.context import Context
+from neumann.client.rows import Check, Delete, Operation, Put, Row, batch_of
+from neumann.client.transport import Transport
+from neumann.format.job_rows import DUE, ERROR_BYTES_MAX, FAILED, LEASES, TAKEN, DueKey, timer_key
+from neumann.format.times import NS_PER_S
+from neumann.format.tuple_keys import key, split_key
+
+log = logging.getLogger("neumann.client.queue")
+
+_BACKOFF_S_MAX = 3600.0
+
+
+async def check_on(transport: Transport, timer: Row) -> None:
+    """Drop the timer of a finished delivery, postpone that of a running one, or return the job."""
+    due = DueKey.parse(timer.key)
+    name = key(due.queue, due.job_id)
+    lease_s = timer.value["lease_s"]
+    operations: list[Operation] = [Delete(DUE, timer.key, timer.revision)]
+    if taken := await reads.get(transport, TAKEN, name):
+        if await reads.get(transport, LEASES, name):
+            operations.append(new_timer(transport.context, due.queue, due.job_id, lease_s / 4, lease_s))
+        else:
+            operations += [Check(LEASES, name, if_absent=True), Delete(TAKEN, name, taken.revision)]
+            operations.append(
+                returned_row(due.queue, due.job_id, taken.value, "its lease expired", due.time_ns)
+            )
+    await commit_return(transport, operations)
+
+
+async def commit_return(transport: Transport, operations: Sequence[Operation]) -> None:
+    """Commit a batch that may include a `returned_row`, and log it if that job has failed permanently."""
+    await transport.commit(batch_of(operations))
+    for row in operations:
+        if isinstance(row, Put) and row.table == FAILED:
+            queue, job_id = split_key(row.key)
+            message = "job %s of the queue %r failed permanently in attempt %d: %s; see `neumann-admin jobs`"
+            log.warning(message, job_id, queue, row.value["attempts"], row.value["error"])
+
+
+def returned_row(queue: str, job_id: str, taken: dict[str, Any], error: str, failed_ns: int) -> Put:
+    """Return the row of a job whose delivery has failed."""
+    error = error.encode(errors="backslashreplace")[:ERROR_BYTES_MAX].decode(errors="ignore")
+    value = {"value": taken["value"], "attempts": taken["attempts"], "error": error}
+    if taken["attempts"] >= taken["attempts_max"]:
+        return Put(FAILED, key(queue, job_id), value)
+    backoff_s = min(taken["backoff_s"] * 2 ** min(taken["attempts"] - 1, 64), _BACKOFF_S_MAX)
+    return Put(DUE, key(queue, failed_ns + round(backoff_s * NS_PER_S), job_id), value)
+
+
+def new_timer(context: Context, queue: str, job_id: str, delay_s: float, lease_s: float) -> Put:
+    due_ns = context.now_ns() + round(delay_s * NS_PER_S)
+    return Put(DUE, timer_key(queue, due_ns, job_id), {"lease_s": lease_s})

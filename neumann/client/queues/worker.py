@@ -1,0 +1,243 @@
+"""`work`: call a handler for the jobs of a queue, and shut down gracefully. delivery.py delivers each job."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import math
+from collections.abc import Callable
+from contextlib import closing
+from enum import Enum, auto
+from functools import partial
+from typing import Protocol
+
+from neumann.client import arguments
+from neumann.client.lifetime import Lifetime
+from neumann.client.locks.leading import AGAIN_S, is_transient
+from neumann.client.queues.delivery import Delivery
+from neumann.client.queues.job import Job
+from neumann.client.transport import Transport
+from neumann.env.threads import CallThread
+from neumann.errors import BadInput, LockLost, NeumannError
+
+log = logging.getLogger("neumann.client.queue")
+
+_STOP_POLL_S = 0.1
+_CLEANUP_S = 5.0
+"""How long `work` waits, after the grace period, for cancelled handlers and the return of their jobs."""
+
+
+class StopEvent(Protocol):
+    """The `stop` of `work`: an event of `asyncio`, `threading` or `multiprocessing`."""
+
+    def is_set(self) -> bool:
+        """Return whether the worker should stop."""
+
+
+class _Phase(Enum):
+    """What a slot is doing, which decides when it may be cancelled."""
+
+    WAITING = auto()
+    HANDLING = auto()
+    IN_THREAD = auto()
+    ENDING = auto()
+
+
+_Slot = asyncio.Task[None]
+
+
+def is_async(handler: Callable[..., object]) -> bool:
+    """Return whether a function, or the call of an object, is defined with `async def`."""
+    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(type(handler).__call__)
+
+
+def check_handler(handler: Callable[..., object]) -> None:
+    arguments.check_callable("handler", handler)
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise BadInput("the handler must not be a generator", remedy="define it without yield")
+
+
+class Worker:
+    """One call of `work`. It has `concurrency` slots: tasks that each handle one job after another.
+
+    `handle` is the lifetime of the store, or of the sync handle, on which `work` was called."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        handle: Lifetime,
+        new_delivery: Callable[[], Delivery],
+        handler: Callable[[Job], object],
+        concurrency: int,
+        grace_s: float,
+        stop: StopEvent | None,
+    ) -> None:
+        check_handler(handler)
+        if (arguments.count("concurrency", concurrency) or 0) < 1:
+            raise BadInput(f"concurrency must be 1 or more, not {concurrency}")
+        if stop is not None and not callable(getattr(stop, "is_set", None)):
+            raise BadInput(f"stop must be an event, not {stop!r:.80}")
+        self._grace_s = arguments.seconds("grace_s", grace_s, may_be_zero=True)
+        self._queue = new_delivery().queue  # This also checks the options of `take`.
+        self._transport = transport
+        self._handle = handle
+        self._new_delivery = new_delivery
+        self._handler = handler
+        self._is_async = is_async(handler)
+        self._concurrency = concurrency
+        self._stop = stop
+        self._slots: dict[_Slot, _Phase] = {}
+        self._calls: dict[_Slot, asyncio.Task[BaseException | None]] = {}
+        self._stopping = asyncio.Event()
+        self._ended = asyncio.Event()
+        self._failure: BaseException | None = None
+
+    async def run(self) -> None:
+        """Work until `stop`, a cancellation, `close` or a permanent error, and then shut down."""
+        with self._transport.lifetime().waiting():
+            for _ in range(self._concurrency):
+                self._slots[asyncio.create_task(self._run_slot())] = _Phase.WAITING
+            watching = asyncio.create_task(self._watch_stop())
+            try:
+                await self._stopping.wait()
+            finally:
+                watching.cancel()
+                try:
+                    await self._shut_down()
+                finally:
+                    self._ended.set()
+        if self._failure is not None:
+            raise self._failure
+
+    async def wait_until_ended(self) -> None:
+        """Wait for a `run` that was cancelled."""
+        if self._slots:
+            await self._ended.wait()
+
+    # --- stopping --------------------------------------------------------------------------------
+
+    def _should_stop(self) -> bool:
+        return self._stopping.is_set() or (self._stop is not None and self._stop.is_set())
+
+    async def _watch_stop(self) -> None:
+        if self._stop is None:
+            return
+        if isinstance(self._stop, asyncio.Event):
+            await self._stop.wait()
+        else:
+            while not self._stop.is_set():  # Only a thread could wait for it, and could not be cancelled.
+                await asyncio.sleep(_STOP_POLL_S)
+        self._stopping.set()
+
+    async def _shut_down(self) -> None:
+        """A further cancellation ends the grace period. So does `close`, after which no job can complete."""
+        self._stopping.set()
+        self._cancel(_Phase.WAITING)
+        try:
+            if not self._handle.has_ended:
+                await asyncio.wait(self._slots, timeout=None if math.isinf(self._grace_s) else self._grace_s)
+        finally:
+            self._cancel(_Phase.HANDLING)
+            if ending := [slot for slot, phase in self._slots.items() if phase is not _Phase.IN_THREAD]:
+                await asyncio.wait(ending, timeout=_CLEANUP_S)
+            if running := sum(not slot.done() for slot in self._slots):
+                log.warning("the worker of the queue %r stops with %d jobs running", self._queue, running)
+
+    def _cancel(self, phase: _Phase) -> None:
+        for slot, current in self._slots.items():
+            # Cancelling a handler that closes the store would interrupt its own call of `close`.
+            is_closing = slot in self._calls and self._calls[slot] is self._handle.ended_by
+            if current is phase and not is_closing:
+                slot.cancel()
+
+    # --- one slot --------------------------------------------------------------------------------
+
+    async def _run_slot(self) -> None:
+        slot = asyncio.current_task()
+        assert slot is not None
+        try:
+            with closing(CallThread(f"neumann.work {self._queue}")) as thread:
+                if not self._is_async:
+                    thread.start()
+                while not self._should_stop() and not slot.cancelling():
+                    try:
+                        await self._deliver(slot, thread)
+                    except NeumannError as error:
+                        await self._outlast(slot, error)
+        except (asyncio.CancelledError, GeneratorExit):
+            raise
+        except BaseException as error:  # `run` raises it. Here, SystemExit would stop the store's event loop.
+            self._failure = self._failure or error
+            if self._ended.is_set():
+                log.warning("a job of the queue %r was not completed: %r", self._queue, error)
+        finally:
+            self._stopping.set()
+
+    async def _outlast(self, slot: _Slot, error: NeumannError) -> None:
+        """Log a transient error of the store and pause, or raise a permanent one."""
+        if not is_transient(error):
+            raise error
+        log.warning("the worker of the queue %r had a transient error: %s", self._queue, error)
+        if not isinstance(error, LockLost) and not self._should_stop():
+            self._slots[slot] = _Phase.WAITING
+            await asyncio.sleep(AGAIN_S)
+
+    async def _deliver(self, slot: _Slot, thread: CallThread) -> None:
+        self._slots[slot] = _Phase.WAITING
+        self._handle.check()
+        delivery = self._new_delivery()
+        job = await delivery.begin()
+        if self._should_stop():
+            self._slots[slot] = _Phase.ENDING
+            await delivery.put_back()
+            return
+        self._slots[slot] = _Phase.HANDLING
+        # In its own task, a handler cannot disturb the slot's context or its count of cancellations.
+        self._calls[slot] = asyncio.create_task(self._call(slot, thread, job))
+        try:
+            error = await self._calls[slot]
+        except asyncio.CancelledError as cancelled:
+            error = cancelled
+        if thread.is_busy:  # The event loop is shutting down. The lease expires, as after a crash.
+            return
+        if error is not None and not (slot.cancelling() and isinstance(error, asyncio.CancelledError)):
+            message = "job %s of the queue %r failed in attempt %d"
+            log.error(message, job.id, job.queue, job.attempts, exc_info=error)
+        if slot.cancelling():  # A handler that suppresses its cancellation has not done its job either.
+            await delivery.put_back()
+            return
+        if error is None:
+            await self._complete(delivery, job)
+            return
+        await delivery.end(error)
+        if not isinstance(error, Exception | asyncio.CancelledError):
+            raise error
+
+    async def _complete(self, delivery: Delivery, job: Job) -> None:
+        """Keep trying during an outage, because the job would otherwise run again, or count as failed."""
+        while True:
+            try:
+                return await delivery.end(None)
+            except NeumannError as error:
+                if isinstance(error, LockLost) or not is_transient(error) or self._should_stop():
+                    raise
+                log.warning("job %s of the queue %r cannot be completed yet: %s", job.id, job.queue, error)
+            await asyncio.sleep(AGAIN_S)
+
+    async def _call(self, slot: _Slot, thread: CallThread, job: Job) -> BaseException | None:
+        """Call the handler, and return what it raised."""
+        try:
+            if self._is_async:
+                result = self._handler(job)
+            else:
+                self._slots[slot] = _Phase.IN_THREAD
+                result = await thread.call(partial(self._handler, job))
+                self._slots[slot] = _Phase.HANDLING
+            if inspect.isawaitable(result):  # A lambda may return a coroutine too.
+                await result
+        except BaseException as error:
+            return error
+        finally:
+            self._slots[slot] = _Phase.ENDING
+        return None

@@ -1,0 +1,304 @@
+"""The logic of optimistic, strictly serializable transactions. transaction.py has their API.
+
+The function reads the live store, and its writes are buffered. They are committed as one batch, in which each
+row that was read is a condition. The leader checks the scanned ranges (replica/ranges.py). Until then the
+reads may contradict each other, so they are also validated before a read-only result or an exception is
+passed on, and now and then during a long run. Only a run on a pinned view (retries.py) needs no validation.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TypeVar
+
+from neumann.client.arguments import text
+from neumann.client.lifetime import Lifetime
+from neumann.client.queues.job import Claim
+from neumann.client.reads import NEXT
+from neumann.client.row_cache import MISS, Version
+from neumann.client.rows import Row, condition, revision_of, row_of
+from neumann.client.transactions.own_writes import TableWrites, Write
+from neumann.client.transactions.pinned import PinnedView, ViewLost
+from neumann.client.transport import Address, Range, Scanned, Transport, is_from_old_node
+from neumann.client.watch import newest_index
+from neumann.errors import (
+    BadInput,
+    ConditionFailed,
+    Forbidden,
+    LockLost,
+    OutcomeUnknown,
+    RefusedByState,
+    Unavailable,
+)
+from neumann.format import command
+from neumann.format.find import Query
+
+T = TypeVar("T")
+_CHECK_AFTER_REPEATS = 1024
+_CHECK_AFTER_S = 1.0
+"""A run is validated after that many repeated gets, or after that time. Each limit then doubles."""
+_FOUND_KEYS_MAX = 10_000
+
+
+class Stopped(BaseException):
+    """Ends a run that will be repeated. Like a cancellation, it passes through `except Exception`."""
+
+
+@dataclass
+class Span:
+    """The part of a range that a scan has iterated over. An empty `stop` is the end of the table."""
+
+    table: str
+    start: str
+    stop: str
+
+    def ranges(self) -> list[Range]:
+        return [(self.table, self.start, self.stop)]
+
+
+@dataclass
+class Found:
+    """The part of a query that a `find` has iterated over, and the keys that it has returned."""
+
+    query: Query
+    keys: list[str]
+
+    @property
+    def table(self) -> str:
+        return self.query.table
+
+    def ranges(self) -> list[Range]:
+        return [self.query, *((self.table, key, key + NEXT) for key in self.keys)]
+
+
+class Attempt:
+    """What one run of the function has read and written. It ends with its `with` block, or at the commit."""
+
+    def __init__(
+        self, transport: Transport, lifetime: Lifetime, view: PinnedView | None, begun_s: float
+    ) -> None:
+        self.transport = transport
+        self.view = view
+        self.reads: dict[Address, Version] = {}
+        self.writes: dict[Address, Write] = {}
+        self.spans: list[Span | Found] = []
+        self.completed: list[Claim] = []
+        self.has_tried_commit = False
+        self.is_outdated = False
+        self._lifetime = lifetime
+        self._since = view.index if view else None
+        self._requests = 0
+        self._tables: defaultdict[str, TableWrites] | None = None
+        self._fences: dict[tuple[str, str, int], LockLost] = {}
+        self._outages: list[Unavailable] = []
+        self._now_s = transport.context.monotonic_s
+        self._begun_s = begun_s
+        self._check_at_s = begun_s + _CHECK_AFTER_S
+        self._repeats = 0
+        self._check_at_repeats = _CHECK_AFTER_REPEATS
+        self._is_stopped = False
+        self._has_ended = False
+
+    def __enter__(self) -> Attempt:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        """Absorb the exception that has stopped this run. A task group may have wrapped it."""
+        self._has_ended = True
+        if not self._is_stopped:
+            return False
+        if isinstance(error, BaseExceptionGroup):
+            _, others = error.split((Stopped, Exception))
+            return others is None
+        return isinstance(error, Stopped)
+
+    def end(self) -> None:
+        """Refuse further reads and writes."""
+        self._has_ended = True
+
+    def check_open(self) -> None:
+        if self._has_ended:
+            raise RefusedByState("this transaction has ended", remedy="use it only inside its function")
+        if self._is_stopped:
+            raise Stopped
+        self._lifetime.check()
+
+    def fence(self, table: str, key: str, revision: int, lost: LockLost) -> None:
+        """Unless the row has this revision at the commit, write nothing and raise `lost`, without a retry."""
+        self.check_open()
+        self._fences[table, key, revision] = lost
+
+    def write(self, table: str, key: str, write: Write) -> None:
+        self.check_open()
+        self.writes[table, key] = write
+        if self._tables is not None:
+            self._tables[table].add(key, write)
+
+    def writes_to(self, table: str) -> TableWrites:
+        """Return the sorted writes. A transaction that never reads a range does not pay for them."""
+        if self._tables is None:
+            self._tables = defaultdict(TableWrites)
+            for (name, key), write in sorted(self.writes.items()):
+                self._tables[name].add(key, write)
+        return self._tables[table]
+
+    async def fetch(self, request: Awaitable[T]) -> T:
+        """Await a read. Its Unavailable needs no validation, unlike one that the function raises itself."""
+        try:
+            return await request
+        except Unavailable as error:
+            self._outages.append(error)
+            raise
+        except ViewLost:
+            self._is_stopped = True
+            raise Stopped from None
+
+    async def begin_page(self) -> None:
+        """Call it before each request of a scan or a find."""
+        self.check_open()
+        if self._now_s() >= self._check_at_s:
+            await self._stop_if_invalid()
+        if self._since is None:
+            index = await self.fetch(newest_index(self.transport))
+            self._since = min(index, self._since or index)  # Scans may run concurrently.
+        self._requests += 1
+
+    async def get(self, table: str, key: str) -> Row | None:
+        table = text("table", table)
+        key = text("key", key)
+        address = table, key
+        self.check_open()
+        if self._repeats >= self._check_at_repeats or self._now_s() >= self._check_at_s:
+            await self._stop_if_invalid()
+        if address in self.writes or address in self.reads:
+            self._repeats += 1
+        else:
+            self._requests += 1
+            read = self.view.get(table, key) if self.view else self.transport.read(table, key, False)
+            version = await self.fetch(read)
+            self.reads.setdefault(address, version)  # A concurrent read of this row may have been faster.
+            self.check_open()
+        own = self.writes.get(address)
+        return row_of(table, key, own.version if own else self.reads[address])
+
+    async def finish(self, error: Exception | None = None) -> bool:
+        """Commit, or only validate the reads if the function raised. Return False after a conflict."""
+        self._has_ended = True
+        if isinstance(error, OutcomeUnknown) or error in self._outages:  # Neither is retried.
+            return True
+        self._lifetime.check()
+        if self._is_stopped:
+            return False
+        if not self.writes or error is not None:
+            return await self._validate()
+        self.has_tried_commit = True
+        return not self.is_outdated and await self._commit()
+
+    async def check_fences(self, transport: Transport) -> None:
+        """Raise LockLost if a lock or a lease was lost."""
+        for (table, key, revision), lost in self._fences.items():
+            if revision_of(await transport.read(table, key, False)) != revision:
+                raise lost
+
+    async def _stop_if_invalid(self) -> None:
+        """Reads that contradict each other may keep the function in a loop, so it cannot be left to end."""
+        self._check_at_repeats = max(self._check_at_repeats, 2 * self._repeats)
+        now_s = self._now_s()
+        self._check_at_s = max(self._check_at_s, now_s + (now_s - self._begun_s))
+        try:
+            if self.view is None and not await self.fetch(self._validate()):
+                self._is_stopped = True
+        except RefusedByState as error:  # A node without `validate` can still commit a run without ranges.
+            if error.detail.get("reason") != "node_too_old":
+                raise
+        self.check_open()
+
+    async def _validate(self) -> bool:
+        if self.view is not None:
+            await self.check_fences(self.transport)
+            return True
+        if self._requests <= 1 and not self._fences:  # One linearizable read is consistent.
+            return True
+        rows = [(table, key, revision_of(version)) for (table, key), version in self.reads.items()]
+        rows += self._fences
+        if not self.spans and self._are_current(rows):
+            return True
+        with _needing_transactions():
+            return bool(await self.transport.request("validate", (*self._scanned(), rows)))
+
+    def _are_current(self, rows: Sequence[tuple[str, str, int]]) -> bool:
+        """Return whether linearizable reads that need no request confirm every revision.
+
+        A revision never returns, so each row had it from its first read until this one, and all of them had
+        theirs when this call began. An absence can return, so only the node can confirm it."""
+        for table, key, revision in rows:
+            version = self.transport.peek(table, key, False)
+            if version is MISS or version is None or revision_of(version) != revision:
+                return False
+        return True
+
+    async def _commit(self) -> bool:
+        records = [write.expiry for write in self.writes.values() if write.expiry]
+        if records:
+            command.check_expiry(await self.transport.feature_level())
+        plain = command.batch(self._operations() + records)
+        try:
+            if self.spans:
+                with _needing_transactions():
+                    await self.transport.commit(plain, self._scanned())
+            else:
+                await self.transport.commit(plain)
+        except ConditionFailed:
+            return False
+        except BadInput:  # An invalid key or a large value may come from inconsistent reads too.
+            if await self._validate():
+                raise
+            return False
+        for claim in self.completed:
+            claim.is_completed = True
+        return True
+
+    def _operations(self) -> list[command.Operation]:
+        """Return the writes, with a condition for each row that was read and for each fence."""
+        conditions = {
+            address: condition(version is None, revision_of(version) or None)
+            for address, version in self.reads.items()
+        }
+        operations: list[command.Operation] = []
+        for address, write in self.writes.items():
+            code = command.DELETE if write.packed is None else command.PUT
+            operations.append((code, *address, conditions.pop(address, None), write.packed))
+        for address, is_same in conditions.items():
+            operations.append((command.CHECK, *address, is_same, None))
+        for table, key, revision in self._fences:
+            operations.append((command.CHECK, table, key, (command.REVISION, revision), None))
+        return operations
+
+    def _scanned(self) -> Scanned:
+        """A table with many found rows becomes one range, because the node parses all ranges in one step."""
+        found = Counter[str]()
+        for span in self.spans:
+            if isinstance(span, Found):
+                found[span.table] += len(span.keys)
+        whole_tables = [table for table, count in found.items() if count > _FOUND_KEYS_MAX]
+        ranges = [each for span in self.spans if span.table not in whole_tables for each in span.ranges()]
+        ranges += [(table, "", "") for table in whole_tables]
+        return Scanned(self._since or 0, ranges)
+
+
+@contextmanager
+def _needing_transactions() -> Iterator[None]:
+    """Explain the refusal of an old node. Scans need release 0.4.0, and `find` needs 0.5.0."""
+    try:
+        yield
+    except (BadInput, Forbidden) as error:
+        if not is_from_old_node(error):
+            raise
+        raise RefusedByState(
+            "a node is too old for this transaction; nothing was written",
+            remedy="upgrade every node to release 0.5.0 or later",
+            detail={"reason": "node_too_old"},
+        ) from error

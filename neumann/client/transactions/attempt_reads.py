@@ -1,0 +1,182 @@
+"""`scan` and `find` in a transaction. They merge its own writes, and record what it has iterated over."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Iterator
+from functools import partial
+from operator import itemgetter
+
+from neumann.client import arguments, find
+from neumann.client.arguments import text
+from neumann.client.reads import NEXT, PAGE_ROWS, read_page, scan_bounds
+from neumann.client.row_cache import Version
+from neumann.client.rows import Row, row_of
+from neumann.client.transactions.attempt import Attempt, Found, Span
+from neumann.client.transactions.pinned import PinnedView
+from neumann.format import command
+from neumann.format.find import Query
+
+_Match = tuple[bytes, str, Version]
+"""The position, key and version of a row."""
+
+
+class Scan:
+    """One scan of an attempt. Its span grows with each row that the function takes."""
+
+    def __init__(
+        self,
+        attempt: Attempt,
+        table: str,
+        start: str,
+        stop: str,
+        prefix: str,
+        after: str,
+        limit: int | None,
+        reverse: bool,
+    ) -> None:
+        attempt.check_open()
+        self._attempt = attempt
+        self._table = text("table", table)
+        self._reverse = bool(reverse)
+        start, stop = scan_bounds(start, stop, after, reverse)
+        # These two are the bounds of what is left to fetch.
+        self._start = max(start, text("prefix", prefix))
+        self._stop = min(filter(None, (stop, command.prefix_end(prefix))), default="")
+        self._span = Span(self._table, self._start, self._stop)
+        self._is_recorded = False
+        self._own = attempt.writes_to(self._table).between(self._start, self._stop)
+        self._remaining = arguments.count("limit", limit)
+        self.is_done = self._remaining is not None and self._remaining <= 0
+
+    async def next_page(self) -> Iterator[Row]:
+        attempt = self._attempt
+        await attempt.begin_page()
+        start = self._start
+        stop = self._stop
+        limit = min(PAGE_ROWS, (self._remaining or PAGE_ROWS) + len(self._own))
+        read = attempt.view.scan if attempt.view else partial(read_page, attempt.transport)
+        page = await attempt.fetch(
+            read(self._table, start=start, stop=stop, limit=limit, reverse=self._reverse)
+        )
+        end = None
+        if not page.cursor:
+            end = start if self._reverse else stop
+        elif self._reverse:
+            start = self._stop = page.cursor
+        else:
+            stop = self._start = page.cursor
+        versions: dict[str, Version] = {key: version for key, *version in page.rows}
+        for key, write in self._own.items():
+            if start <= key and (not stop or key < stop):
+                versions[key] = write.version
+        return self._rows(versions, end)
+
+    def _rows(self, versions: dict[str, Version], end: str | None) -> Iterator[Row]:
+        """Yield the rows of a page. `end` is the far bound of the scan, if this is its last page."""
+        for key in sorted(versions, reverse=self._reverse):
+            row = row_of(self._table, key, versions[key])
+            if row is None:
+                continue
+            self._cover(key if self._reverse else key + NEXT)
+            yield row
+            if self._remaining is not None:
+                self._remaining -= 1
+                if not self._remaining:
+                    self.is_done = True
+                    return
+        if end is not None:
+            self._cover(end)
+            self.is_done = True
+
+    def _cover(self, bound: str) -> None:
+        self._attempt.check_open()
+        if self._reverse:
+            self._span.start = bound
+        else:
+            self._span.stop = bound
+        if not self._is_recorded:
+            self._is_recorded = True
+            self._attempt.spans.append(self._span)
+
+
+class Find:
+    """One `find` of an attempt. What can conflict grows with each row that the function takes."""
+
+    def __init__(self, attempt: Attempt, query: Query, limit: int | None) -> None:
+        attempt.check_open()
+        self._attempt = attempt
+        self._query = query
+        self._unread = query
+        self._found: Found | None = None
+        self._writes = attempt.writes_to(query.table)
+        self._write_count = self._writes.count
+        self._own = self._writes.matching(query)
+        self._remaining = arguments.count("limit", limit)
+        self._page_rows = min(self._remaining or PAGE_ROWS, PAGE_ROWS)
+        self.is_done = self._remaining is not None and self._remaining <= 0
+
+    async def __aiter__(self) -> AsyncIterator[Row]:
+        while not self.is_done:
+            for row in await self.next_page():
+                yield row
+
+    async def next_page(self) -> Iterator[Row]:
+        attempt = self._attempt
+        await attempt.begin_page()
+        if attempt.view is not None:
+            return self._rows(await attempt.fetch(self._filter(attempt.view)), is_last=True)
+        part = self._unread
+        rows, cursor = await attempt.fetch(find.read_page(attempt.transport, part, self._page_rows))
+        self._page_rows = min(4 * self._page_rows, PAGE_ROWS)  # Own writes may hide many rows.
+        if cursor:
+            self._unread = part.after(cursor)
+            part = part.through(cursor)
+        own = [match for match in self._own if part.low <= match[0] < part.high]
+        return self._rows(self._visible(rows) + own, is_last=not cursor)
+
+    async def _filter(self, view: PinnedView) -> list[_Match]:
+        """A view has no index, so one pass over the table collects the whole result."""
+        matches = list(self._own)
+        start = ""
+        while True:
+            rows, start = await view.find(self._query, start)
+            self._attempt.check_open()
+            matches += self._visible(rows)
+            if not start:
+                return matches
+            if self._remaining is not None:
+                matches = self._sorted(matches)[: self._remaining]
+
+    def _visible(self, rows: Iterable[tuple[str, bytes, int, int]]) -> list[_Match]:
+        """Leave out the stored rows that the transaction had overwritten when this `find` began."""
+        return [
+            (self._query.position(key, packed), key, (packed, revision, time_ns))
+            for key, packed, revision, time_ns in rows
+            if not self._writes.is_among_first(self._write_count, key)
+        ]
+
+    def _sorted(self, matches: list[_Match]) -> list[_Match]:
+        return sorted(matches, key=itemgetter(0), reverse=self._query.reverse)
+
+    def _rows(self, matches: list[_Match], is_last: bool) -> Iterator[Row]:
+        for position, key, version in self._sorted(matches):
+            row = row_of(self._query.table, key, version)
+            assert row is not None
+            self._cover(self._query.through(position)).keys.append(key)
+            yield row
+            if self._remaining is not None:
+                self._remaining -= 1
+                if not self._remaining:
+                    self.is_done = True
+                    return
+        if is_last:
+            self._cover(self._query)
+            self.is_done = True
+
+    def _cover(self, part: Query) -> Found:
+        self._attempt.check_open()
+        if self._found is None:
+            self._found = Found(part, [])
+            self._attempt.spans.append(self._found)
+        self._found.query = part
+        return self._found

@@ -1,0 +1,179 @@
+"""What happens between the runs of a transaction, so that it finishes.
+
+A run that failed without trying to commit is repeated on a pinned view, where reads cannot conflict. After a
+failed commit, the transaction queues for the rows that had changed. While such a queue exists, the store's
+other transactions join it before they write that row. Otherwise they would keep overtaking it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from neumann.client import arguments
+from neumann.client.lifetime import Lifetime
+from neumann.client.locks.held import Held
+from neumann.client.row_turns import Ticket
+from neumann.client.rows import revision_of
+from neumann.client.transactions.attempt import Attempt
+from neumann.client.transactions.pinned import PinnedView, pin
+from neumann.client.transport import Address, Transport
+from neumann.client.writes import longest_backoff_s
+from neumann.errors import BadInput, LockLost, Unavailable
+from neumann.format import command
+
+_LATE_VIEWS_MAX = 5
+"""How many views a call may pin after `timeout_s`. A function that idles too long would lose every one."""
+_CONTENDED_ROWS_MAX = 64
+_RELEASE_S = 1.0
+
+
+class Attempts:
+    """The attempts of one `transact`.
+
+    The function reads through `transport`. The coroutines of this class run in the store's event loop, and
+    use `inner`. The two differ only in a sync store."""
+
+    def __init__(
+        self, transport: Transport, inner: Transport, held: Held | None, timeout_s: float | None
+    ) -> None:
+        if held is not None and not isinstance(held, Held):
+            raise BadInput(f"held must be what a lock's block gets, not {type(held).__name__}")
+        self._transport = transport
+        self._inner = inner
+        self._context = transport.context
+        self._lifetime = transport.lifetime()
+        self._held = held
+        self._timeout_s = self._context.timeout_s
+        if timeout_s is not None:
+            self._timeout_s = arguments.seconds("timeout_s", timeout_s)
+        self._begun_s = self._context.monotonic_s()
+        self._deadline_s = self._begun_s + self._timeout_s
+        self._count = 0
+        self._ticket: Ticket | None = None
+        self._requested: tuple[bytes, Lifetime] | None = None
+        self._view: PinnedView | None = None
+        self._late_views = 0
+        self._is_node_old = False
+
+    def begin(self) -> Attempt:
+        """Return the next attempt. The caller runs the function, and then calls `Attempt.finish`."""
+        self._lifetime.check()
+        self._begun_s = self._context.monotonic_s()
+        self._count += 1
+        attempt = Attempt(self._transport, self._lifetime, self._view, self._begun_s)
+        if held := self._held:
+            message = f"the lock {held.name!r} was lost; the transaction wrote nothing"
+            lost = LockLost(message, detail={"name": held.name})
+            attempt.fence(command.LOCK_TABLE, held.name, held.number, lost)
+        return attempt
+
+    def must_queue(self, attempt: Attempt) -> bool:
+        """Return whether the attempt writes a row for which other transactions are queuing."""
+        turns = self._context.row_turns
+        return bool(turns.queues and self._ticket is None and turns.contended(attempt.writes))
+
+    async def queue(self, attempt: Attempt) -> None:
+        """Wait for the turn to commit. If the attempt is outdated by then, its commit is not even sent."""
+        attempt.end()
+        self._lifetime.check()
+        with self._inner.lifetime().waiting():
+            rows = self._context.row_turns.contended(attempt.writes)
+            await self._take_turn(rows)
+            attempt.is_outdated = bool(await self._changed(attempt, rows))
+
+    async def prepare_retry(self, failed: Attempt) -> None:
+        """Wait until the next run may begin. Raise LockLost, or Unavailable if the time is up."""
+        attempt_s = self._context.monotonic_s() - self._begun_s
+        await self._release_view()
+        self._lifetime.check()
+        with self._inner.lifetime().waiting():
+            await failed.check_fences(self._inner)
+            if not failed.has_tried_commit and await self._pin():
+                return
+            if self._left_s() <= 0:
+                raise Unavailable(
+                    f"the transaction still conflicts after {self._timeout_s:g} s; nothing was written",
+                    remedy="read fewer rows that others write, or raise timeout_s",
+                    detail={"reason": "conflict", "attempts": self._count},
+                )
+            if failed.is_outdated:  # It has just got its turn.
+                return
+            if failed.has_tried_commit and await self._take_turn(await self._contended(failed)):
+                return
+            longest_s = longest_backoff_s(self._count, attempt_s)
+            await asyncio.sleep(self._context.jitter_s(min(longest_s, self._left_s())))
+
+    async def release(self) -> None:
+        """Give up the turn and the view, if there are any."""
+        if self._ticket is not None:
+            self._ticket.end()
+        if self._requested is not None:
+            await self._release_view()
+
+    def _left_s(self) -> float:
+        return self._deadline_s - self._context.monotonic_s()
+
+    async def _contended(self, failed: Attempt) -> list[Address]:
+        """Return the rows that probably made the commit fail. The node does not name them."""
+        if len(failed.reads) == 1 and not failed.spans:
+            return list(failed.reads)
+        written_first = sorted(failed.reads, key=lambda row: row not in failed.writes)
+        if changed := await self._changed(failed, written_first):
+            return changed
+        scanned = {span.table for span in failed.spans}
+        return [(table, key) for table, key in failed.writes if table in scanned][:_CONTENDED_ROWS_MAX]
+
+    async def _changed(self, attempt: Attempt, rows: Sequence[Address]) -> list[Address]:
+        rows = [row for row in rows if row in attempt.reads][:_CONTENDED_ROWS_MAX]
+        versions = await self._inner.read_many(rows, False)
+        return [
+            row
+            for row, version in zip(rows, versions, strict=True)
+            if revision_of(version) != revision_of(attempt.reads[row])
+        ]
+
+    async def _take_turn(self, rows: Sequence[Address]) -> bool:
+        """Wait for the turn on these rows, at most until the deadline. Return whether others were ahead."""
+        if not rows:
+            return False
+        if (ticket := self._ticket) is not None and not ticket.has_ended:
+            if ticket.rows >= set(rows):
+                return False
+            rows = [*rows, *ticket.rows][:_CONTENDED_ROWS_MAX]
+            ticket.end()
+        self._ticket = Ticket(self._context.row_turns, rows)
+        return await self._ticket.wait(self._left_s())
+
+    async def _pin(self) -> bool:
+        """Pin a view for the next run. Return False if the node is too old for that."""
+        if self._is_node_old:
+            return False
+        if self._left_s() <= 0:
+            self._late_views += 1
+        if self._late_views > _LATE_VIEWS_MAX:
+            raise Unavailable(
+                f"the transaction lost its pinned view {_LATE_VIEWS_MAX} times; nothing was written",
+                remedy="pause for less than a minute between its reads, and check that the leader is stable",
+                detail={"reason": "view_lost", "attempts": self._count},
+            )
+        name = self._context.entropy.token(16)
+        self._requested = name, self._inner.lifetime()
+        index = await pin(self._inner, name)
+        if index is None:
+            self._requested = None
+            self._is_node_old = True
+            return False
+        self._view = PinnedView(self._transport, name, index)
+        return True
+
+    async def _release_view(self) -> None:
+        """A failure must not replace the outcome of the transaction. The view then expires."""
+        if self._requested is None:
+            return
+        name, lifetime = self._requested
+        self._requested = None
+        self._view = None
+        if lifetime.may_clean_up:
+            closing = self._context.background.spawn(self._inner.request("view.close", (name,)))
+            await asyncio.wait([closing], timeout=_RELEASE_S)

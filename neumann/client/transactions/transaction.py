@@ -1,0 +1,395 @@
+"""Transactions: `await db.transact(function)`. attempt.py has the logic."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from typing import Any, Generic, TypedDict, TypeVar, Unpack
+
+from neumann.client import arguments
+from neumann.client.arguments import text
+from neumann.client.context import Context
+from neumann.client.find import build_query
+from neumann.client.locks.held import Held
+from neumann.client.queues.job import Job, V, job_codec, lease_lost, new_job, queue_name
+from neumann.client.rows import Row
+from neumann.client.transactions.attempt import Attempt
+from neumann.client.transactions.attempt_reads import Find, Scan
+from neumann.client.transactions.own_writes import Write
+from neumann.client.transactions.retries import Attempts
+from neumann.client.transport import Transport
+from neumann.client.typed.models import Codec, M, TypedRow
+from neumann.errors import BadInput
+from neumann.format import command
+
+T = TypeVar("T")
+
+
+async def transact(
+    transport: Transport,
+    function: Callable[[Transaction], Awaitable[T]],
+    held: Held | None,
+    timeout_s: float | None,
+) -> T:
+    attempts = Attempts(transport, transport, held, timeout_s)
+    try:
+        while True:
+            with attempts.begin() as attempt:
+                try:
+                    result = await arguments.call_async(function, Transaction(attempt))
+                except Exception as error:
+                    if await attempt.finish(error):
+                        raise
+                else:
+                    if attempts.must_queue(attempt):
+                        await attempts.queue(attempt)
+                    if await attempt.finish():
+                        return result
+            await attempts.prepare_retry(attempt)
+    finally:
+        await attempts.release()
+
+
+class Bounds(TypedDict, total=False):
+    """The keywords of a scan in a transaction."""
+
+    start: str
+    stop: str
+    prefix: str
+    after: str
+    limit: int | None
+    reverse: bool
+
+
+class BaseTransaction:
+    """The methods of a transaction that never wait."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+
+    def put(self, table: str, key: str, value: Any, *, expires_in: float | None = None) -> None:
+        """Write a row at the commit.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            value: None, a boolean, a number, a string, bytes, or a list or dict of these.
+            expires_in: Delete the row this many seconds after the commit.
+
+        Raises:
+            BadInput: The value cannot be stored.
+            RefusedByState: The transaction has ended.
+        """
+        table = text("table", table)
+        key = text("key", key)
+        expiry = None if expires_in is None else command.expiry_record(table, key, expires_in)
+        self._attempt.write(table, key, Write(command.pack_value(value), expiry))
+
+    def delete(self, table: str, key: str) -> None:
+        """Delete a row at the commit.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+
+        Raises:
+            RefusedByState: The transaction has ended.
+        """
+        self._attempt.write(text("table", table), text("key", key), Write(None))
+
+    def queue(self, name: str, model: type[V] | None = None) -> TransactionQueue[V]:
+        """Use a queue whose new jobs are added at the commit.
+
+        Args:
+            name: The name of the queue.
+            model: A dataclass or a pydantic model for the values of its jobs.
+
+        Returns:
+            The queue.
+
+        Raises:
+            BadInput: The name is empty or longer than 255 bytes, or the model is of another kind.
+        """
+        return TransactionQueue(self, self._attempt.transport.context, name, model)
+
+    def complete(self, job: Job) -> None:
+        """Finish a job at the commit, so that this transaction takes effect once for it.
+
+        If this delivery has lost its lease, `transact` raises LockLost and writes nothing.
+
+        Args:
+            job: What the block of a queue's `take`, or the handler of its `work`, got.
+
+        Raises:
+            BadInput: The job does not come from `take` or `work`, or is a copy.
+            LockLost: The lease is already known to be lost.
+            RefusedByState: The transaction has ended.
+        """
+        if not isinstance(job, Job) or job.claim is None:
+            raise BadInput(f"job must be what the block of a queue's take gets, not {job!r:.80}")
+        if job.claim.has_lapsed:
+            raise lease_lost(job)
+        lease = job.claim.lease
+        self._attempt.fence(lease.table, lease.key, lease.revision, lease_lost(job))
+        for row in job.claim.removal():
+            self.delete(row.table, row.key)
+        self._attempt.completed.append(job.claim)
+
+
+class TransactionQueue(Generic[V]):
+    """A queue in a transaction; `tx.queue` returns it."""
+
+    def __init__(self, tx: BaseTransaction, context: Context, name: str, model: type[V] | None) -> None:
+        self._context = context
+        self._tx = tx
+        self.name = queue_name(name)
+        self._codec = job_codec(self.name, model)
+
+    def put(self, value: V, delay_s: float = 0) -> str:
+        """Add a job at the commit.
+
+        Args:
+            value: An instance of the queue's model. Without a model: None, a boolean, a number, a string,
+                bytes, or a list or dict of these.
+            delay_s: The job is due this many seconds after this call.
+
+        Returns:
+            The id of the job.
+
+        Raises:
+            ModelMismatch: The value does not fit the model.
+            RefusedByState: The transaction has ended.
+        """
+        job_id, row = new_job(self._context, self.name, value, delay_s, codec=self._codec)
+        self._tx.put(row.table, row.key, row.value)
+        return job_id
+
+
+class BaseTransactionTable(Generic[M]):
+    """The methods of a typed table in a transaction that never wait."""
+
+    def __init__(self, tx: BaseTransaction, attempt: Attempt, name: str, model: type[M]) -> None:
+        self._tx = tx
+        self._attempt = attempt
+        self._codec = Codec(name, model)
+        self.name = self._codec.table
+
+    def put(self, key: str, value: M, *, expires_in: float | None = None) -> None:
+        """Write a row at the commit.
+
+        Args:
+            key: The key of the row.
+            value: An instance of the model.
+            expires_in: Delete the row this many seconds after the commit.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            RefusedByState: The transaction has ended.
+        """
+        self._tx.put(self.name, key, self._codec.encode(key, value), expires_in=expires_in)
+
+    def delete(self, key: str) -> None:
+        """Delete a row at the commit.
+
+        Args:
+            key: The key of the row.
+
+        Raises:
+            RefusedByState: The transaction has ended.
+        """
+        self._tx.delete(self.name, key)
+
+
+class TransactionTable(BaseTransactionTable[M]):
+    """A typed table in a transaction; `tx.table` returns it."""
+
+    _tx: Transaction
+
+    async def get(self, key: str) -> TypedRow[M] | None:
+        """Read one row. It then stays the same for this transaction, except for its own writes.
+
+        Args:
+            key: The key of the row.
+
+        Returns:
+            The row, or None if there is none.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return self._codec.optional_row(await self._tx.get(self.name, key))
+
+    def scan(self, **bounds: Unpack[Bounds]) -> AsyncIterator[TypedRow[M]]:
+        """Iterate over rows in key order.
+
+        They include the writes that this transaction made before it took the first row. Only the part of the
+        range that was iterated over can conflict.
+
+        Args:
+            **bounds: `start`, `stop`, `prefix`, `after`, `limit` and `reverse`, as in `tx.scan`.
+
+        Yields:
+            The rows in the range.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return (self._codec.row(row) async for row in self._tx.scan(self.name, **bounds))
+
+    async def find(
+        self,
+        where: Mapping[str, Any] | None = None,
+        *,
+        order_by: str | None = None,
+        start: Any = None,
+        stop: Any = None,
+        after: TypedRow[M] | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> AsyncIterator[TypedRow[M]]:
+        """Iterate over the rows whose fields have the given values, compared by the model's types.
+
+        They include the writes that this transaction made before it took the first row. Another write
+        conflicts if it changes a returned row, or if its value matches within the part iterated over.
+
+        Args:
+            where: The values that top-level fields must equal.
+            order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
+            start: The lowest value of the `order_by` field, inclusive.
+            stop: The end of the range of the `order_by` field, exclusive.
+            after: Resume after this row of an earlier result, in either direction.
+            limit: The maximum number of rows.
+            reverse: Reverse the whole order, including that of ties.
+
+        Yields:
+            The matching rows.
+
+        Raises:
+            BadInput: The model has no such field, or its type can't be compared.
+            ModelMismatch: A value does not fit the model.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The transaction has ended, or the node runs a release before 0.5.0.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+        """
+        query = self._codec.query(
+            where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        )
+        async for row in Find(self._attempt, query, limit):
+            yield self._codec.found_row(row)
+
+
+class Transaction(BaseTransaction):
+    """What the function of `Store.transact` gets. Reads include its own writes, as rows with revision 0."""
+
+    def table(self, name: str, model: type[M]) -> TransactionTable[M]:
+        """Use a table with values of a model in this transaction.
+
+        Args:
+            name: The name of the table.
+            model: A dataclass or a pydantic model.
+
+        Returns:
+            The typed table.
+
+        Raises:
+            BadInput: The model is of another kind.
+        """
+        return TransactionTable(self, self._attempt, name, model)
+
+    async def get(self, table: str, key: str) -> Row | None:
+        """Read one row. It then stays the same for this transaction, except for its own writes.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+
+        Returns:
+            The row, or None if there is none.
+
+        Raises:
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return await self._attempt.get(table, key)
+
+    async def scan(
+        self,
+        table: str,
+        *,
+        start: str = "",
+        stop: str = "",
+        prefix: str = "",
+        after: str = "",
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> AsyncIterator[Row]:
+        """Iterate over rows in key order.
+
+        They include the writes that this transaction made before it took the first row. Only the part of the
+        range that was iterated over can conflict.
+
+        Args:
+            table: The name of the table.
+            start: The lowest key, inclusive.
+            stop: The end of the range, exclusive.
+            prefix: Include only the keys that start with it.
+            after: Resume after this key, in either direction.
+            limit: The maximum number of rows.
+            reverse: Go from the highest key to the lowest.
+
+        Yields:
+            The rows in the range.
+
+        Raises:
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        scan = Scan(self._attempt, table, start, stop, prefix, after, limit, reverse)
+        while not scan.is_done:
+            for row in await scan.next_page():
+                yield row
+
+    async def find(
+        self,
+        table: str,
+        where: Mapping[str, Any] | None = None,
+        *,
+        order_by: str | None = None,
+        start: Any = None,
+        stop: Any = None,
+        after: Row | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> AsyncIterator[Row]:
+        """Iterate over the rows whose fields have the given values.
+
+        They include the writes that this transaction made before it took the first row. Another write
+        conflicts if it changes a returned row, or if its value matches within the part iterated over.
+
+        Args:
+            table: The name of the table.
+            where: The values that top-level fields must equal.
+            order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
+            start: The lowest value of the `order_by` field, inclusive.
+            stop: The end of the range of the `order_by` field, exclusive.
+            after: Resume after this row of an earlier result, in either direction.
+            limit: The maximum number of rows.
+            reverse: Reverse the whole order, including that of ties.
+
+        Yields:
+            The matching rows.
+
+        Raises:
+            BadInput: A value can't be compared, such as a list.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The transaction has ended, or the node runs a release before 0.5.0.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+        """
+        query = build_query(
+            table, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        )
+        async for row in Find(self._attempt, query, limit):
+            yield row

@@ -1,0 +1,145 @@
+"""Conversion between the instances of a dataclass or a pydantic model and the plain maps that rows hold."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import msgpack
+
+from neumann.client.arguments import call_plain, text
+from neumann.client.find import build_query
+from neumann.client.rows import Row
+from neumann.client.typed import compare, convert, failures, schema, search, stored_values
+from neumann.errors import BadInput, ModelMismatch
+from neumann.format.command import unpack_value
+from neumann.format.find import Query
+
+M = TypeVar("M")
+_KEEP_TYPE = (
+    "convert the value or declare its type; in a union, give each model a Literal field that tells them apart"
+)
+_KEEP_VALUE = "assign a value that the model's validators and serializers leave unchanged"
+
+
+class TypedRow(NamedTuple, Generic[M]):
+    """A `Row` of a typed table: its `value` is an instance of the model."""
+
+    table: str
+    key: str
+    value: M
+    revision: int
+    time_ns: int
+
+
+class FoundRow(TypedRow[M]):
+    """A result of `find`. It keeps the stored row for `after`, because a default factory, a validator or the
+    caller can give the instance another value than the one that the node sorted by."""
+
+    stored: Row
+
+
+class Codec(Generic[M]):
+    """Converts the values of one table. It does no I/O, so every kind of typed table can use it.
+
+    `kind` is "queue" if the values are those of jobs."""
+
+    def __init__(self, table: str, model: type[M], kind: str = "table") -> None:
+        self._kind = kind
+        self.table = text("name", table)
+        self._model: type = model
+        if not schema.is_model(model):
+            given = model.__name__ if isinstance(model, type) else f"an instance of {type(model).__name__}"
+            raise BadInput(f"the model must be a dataclass or a pydantic model, not {given}")
+
+    def encode(self, key: str, value: M) -> Any:
+        """The plain map. ModelMismatch unless `decode` turns it into the same value."""
+        if not isinstance(value, self._model):
+            raise self._mismatch("the value for", key, f"it is a {type(value).__name__}")
+        try:
+            packed = msgpack.packb(convert.dump(value))
+            difference = compare.difference(value, stored_values.read(self._model, unpack_value(packed)))
+        except Exception as error:
+            cause = failures.describe(self._model, error)
+        else:
+            if difference:
+                raise self._refusal(key, difference)
+            return unpack_value(packed)
+        raise self._mismatch("the value for", key, cause)
+
+    def decode(self, key: str, plain: Any) -> M:
+        """The instance, or ModelMismatch."""
+        try:
+            value: M = stored_values.read(self._model, plain)
+        except Exception as error:
+            cause = failures.describe(self._model, error)
+        else:
+            return value
+        raise self._mismatch("the row", key, cause)
+
+    def row(self, row: Row) -> TypedRow[M]:
+        return TypedRow(row.table, row.key, self.decode(row.key, row.value), row.revision, row.time_ns)
+
+    def optional_row(self, row: Row | None) -> TypedRow[M] | None:
+        return None if row is None else self.row(row)
+
+    def found_row(self, row: Row) -> TypedRow[M]:
+        found = FoundRow(*self.row(row))
+        found.stored = row
+        return found
+
+    def query(
+        self,
+        where: Mapping[str, Any] | None,
+        *,
+        order_by: str | None = None,
+        start: Any = None,
+        stop: Any = None,
+        after: TypedRow[M] | None = None,
+        reverse: bool = False,
+    ) -> Query:
+        """The request of a `find` or a `count` that compares by the model's types."""
+        if isinstance(where, Mapping):
+            where = {name: search.operand(self._model, name, value) for name, value in where.items()}
+        if isinstance(order_by, str):
+            start = search.operand(self._model, order_by, start)
+            stop = search.operand(self._model, order_by, stop)
+        return build_query(
+            self.table,
+            where,
+            order_by=order_by,
+            start=start,
+            stop=stop,
+            reverse=reverse,
+            after=self._stored_row(after) if isinstance(after, TypedRow) else after,
+            field_of=partial(search.field_of, self._model),
+        )
+
+    def _stored_row(self, row: TypedRow[M]) -> Row:
+        stored: Row | None = getattr(row, "stored", None)
+        return stored or Row(row.table, row.key, self.encode(row.key, row.value), row.revision, row.time_ns)
+
+    def updater(self, key: str, function: Callable[[M | None], M]) -> Callable[[Any], Any]:
+        """The function of an `update`, on plain values."""
+
+        def update(plain: Any) -> Any:
+            old = None if plain is None else self.decode(key, plain)
+            return self.encode(key, call_plain(function, old))
+
+        return update
+
+    def _refusal(self, key: str, difference: compare.Difference) -> ModelMismatch:
+        path, put, read = difference
+        subject = f"its field {path}" if path else "it"
+        if put is read:
+            cause = f"{subject} would be read back with another value"
+            return self._mismatch("the value for", key, cause, _KEEP_VALUE)
+        cause = f"{subject} has the type {put.__name__}, but would be read back as {read.__name__}"
+        remedy = _KEEP_TYPE if path else f"use db.{self._kind}({self.table!r}, {put.__name__})"
+        return self._mismatch("the value for", key, cause, remedy)
+
+    def _mismatch(self, what: str, key: str, cause: str, remedy: str = "") -> ModelMismatch:
+        """Raise it outside of `except`. The original error may quote a value, and must not be its context."""
+        message = f"{what} {self.table}/{key} does not fit {self._model.__name__}: {cause}"
+        return ModelMismatch(message, remedy=remedy, detail={"table": self.table, "key": key})

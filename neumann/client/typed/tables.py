@@ -1,0 +1,231 @@
+"""Typed tables: the row methods of a store, with values that models.py converts."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from typing import Any, Generic
+
+from neumann.client.find import Find, count
+from neumann.client.typed.models import Codec, M, TypedRow
+
+
+class Table(Generic[M]):
+    """A table whose values are instances of a model; `Store.table` returns it.
+
+    Its methods are those of `Store`. A row or a value that does not fit the model raises ModelMismatch."""
+
+    def __init__(self, store: Any, name: str, model: type[M]) -> None:
+        # `store` is a Store. Naming its type would be an import cycle.
+        self._store = store
+        self._codec = Codec(name, model)
+        self.name = self._codec.table
+
+    async def get(self, key: str, *, stale: bool = False) -> TypedRow[M] | None:
+        """Read one row.
+
+        Args:
+            key: The key of the row.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The row, or None if there is none.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return self._codec.optional_row(await self._store.get(self.name, key, stale=stale))
+
+    async def get_many(self, keys: Iterable[str], *, stale: bool = False) -> list[TypedRow[M] | None]:
+        """Read several rows concurrently. For a consistent view of them, use `transact`.
+
+        Args:
+            keys: The keys of the rows.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The row or None for each key, in the order of the keys.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return list(map(self._codec.optional_row, await self._store.get_many(self.name, keys, stale=stale)))
+
+    async def put(
+        self,
+        key: str,
+        value: M,
+        *,
+        if_absent: bool = False,
+        if_revision: int | None = None,
+        expires_in: float | None = None,
+    ) -> int:
+        """Write a row. It is durable when this returns.
+
+        Args:
+            key: The key of the row.
+            value: An instance of the model.
+            if_absent: Write only if there is no such row.
+            if_revision: Proceed only if the row has this revision.
+            expires_in: Delete the row after this many seconds, unless it is written again first.
+
+        Returns:
+            The row's new revision.
+
+        Raises:
+            ModelMismatch: The value does not fit the model, or would be read back changed.
+            ConditionFailed: A condition does not hold. Nothing was written.
+            TooLarge: The key or the value exceeds its limit.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        plain = self._codec.encode(key, value)
+        revision: int = await self._store.put(
+            self.name, key, plain, if_absent=if_absent, if_revision=if_revision, expires_in=expires_in
+        )
+        return revision
+
+    async def delete(self, key: str, *, if_revision: int | None = None) -> int:
+        """Delete a row. It is not an error if there is none.
+
+        Args:
+            key: The key of the row.
+            if_revision: Proceed only if the row has this revision.
+
+        Returns:
+            The index of the delete.
+
+        Raises:
+            ConditionFailed: A condition does not hold. Nothing was written.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        return int(await self._store.delete(self.name, key, if_revision=if_revision))
+
+    async def update(self, key: str, function: Callable[[M | None], M], *, keep_expiry: bool = False) -> M:
+        """Replace a row's value with `function(value)`.
+
+        The function runs again after a concurrent change, so no update is lost. If it raises, nothing is
+        written.
+
+        Args:
+            key: The key of the row.
+            function: Gets the value, or None if there is no row, and returns the new value.
+            keep_expiry: Keep the row's expiry time. Otherwise an expiring row becomes permanent.
+
+        Returns:
+            The new value.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            BadInput: The function is async.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        updater = self._codec.updater(key, function)
+        return self._codec.decode(
+            key, await self._store.update(self.name, key, updater, keep_expiry=keep_expiry)
+        )
+
+    async def scan(
+        self,
+        *,
+        start: str = "",
+        stop: str = "",
+        prefix: str = "",
+        after: str = "",
+        limit: int | None = None,
+        reverse: bool = False,
+        stale: bool = False,
+    ) -> AsyncIterator[TypedRow[M]]:
+        """Iterate over rows in key order. Each page of up to 1,000 rows is a consistent view.
+
+        Args:
+            start: The lowest key, inclusive.
+            stop: The end of the range, exclusive.
+            prefix: Include only the keys that start with it.
+            after: Resume after this key, in either direction.
+            limit: The maximum number of rows.
+            reverse: Go from the highest key to the lowest.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Yields:
+            The rows in the range.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        async for row in self._store.scan(
+            self.name,
+            start=start,
+            stop=stop,
+            prefix=prefix,
+            after=after,
+            limit=limit,
+            reverse=reverse,
+            stale=stale,
+        ):
+            yield self._codec.row(row)
+
+    async def find(
+        self,
+        where: Mapping[str, Any] | None = None,
+        *,
+        order_by: str | None = None,
+        start: Any = None,
+        stop: Any = None,
+        after: TypedRow[M] | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        stale: bool = False,
+    ) -> AsyncIterator[TypedRow[M]]:
+        """Iterate over the rows whose fields have these values. Each page is a consistent view.
+
+        Fields compare by the model's types: a `Decimal` by value, a `datetime` by instant, and a missing
+        field as its constant default. The first call for a set of fields builds an index in the node.
+
+        Args:
+            where: The values that top-level fields must equal, by field name.
+            order_by: The field to sort by. Ties, and results without it, come in key order.
+            start: The lowest value of the `order_by` field, inclusive.
+            stop: The end of the range of the `order_by` field, exclusive.
+            after: Resume after this row, in either direction.
+            limit: The maximum number of rows.
+            reverse: Go from the last row to the first.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Yields:
+            The matching rows.
+
+        Raises:
+            ModelMismatch: A matching row does not fit the model.
+            BadInput: The model has no such field, or the field or the value cannot be compared.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The node runs a release before 0.5.0.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+        """
+        query = self._codec.query(
+            where, order_by=order_by, start=start, stop=stop, after=after, reverse=reverse
+        )
+        async for row in Find(self._store.transport, query, limit, stale):
+            yield self._codec.found_row(row)
+
+    async def count(self, where: Mapping[str, Any] | None = None, *, stale: bool = False) -> int:
+        """Count the rows that `find` selects, without checking that they fit the model.
+
+        Args:
+            where: The values that top-level fields must equal, by field name. Without it, all rows count.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The number of matching rows.
+
+        Raises:
+            BadInput: The model has no such field, or the field or the value cannot be compared.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The node runs a release before 0.5.0.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+        """
+        return await count(self._store.transport, self._codec.query(where), stale)

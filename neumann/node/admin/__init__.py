@@ -1,0 +1,6 @@
+"""The admin operations, from which the HTTP routes and the RPC methods are derived.
+
+operations.py  declares each operation once
+inputs.py      the types of their inputs
+published.py   read access to published snapshots; counting.py counts their rows
+"""

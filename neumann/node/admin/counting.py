@@ -1,0 +1,70 @@
+"""Counts the rows of a published snapshot, for the record of a backup.
+
+A backup is copied from one member. So another one counts, where there is one that has the snapshot: a
+difference between the two would be found. It reads every row, in a process of the lowest priority.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from neumann.backup.restore.replay import COUNT
+from neumann.errors import BadInput, NeumannError, NotFound
+from neumann.format import names
+from neumann.node.lifecycle.host import Host
+
+METHOD = "snapshot.count"
+_TIMEOUT_S = 3600.0
+_WAIT_S = 5.0
+_KEPT = 8
+
+
+class SnapshotCounts:
+    """The newest counts that were requested from this node."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._asked: dict[str, asyncio.Task[dict[str, Any]]] = {}
+
+    async def poll(self, snapshot_id: str, *, wait: bool = True) -> dict[str, Any]:
+        """Rows and content digest, and the member that counted them. `rows` is None while it counts: call
+        again. With `wait`, it first waits some seconds for the result."""
+        task = self._asked.get(snapshot_id)
+        if task is None:
+            while len(self._asked) >= _KEPT:
+                self._asked.pop(next(iter(self._asked))).cancel()
+            task = asyncio.get_running_loop().create_task(self._count(snapshot_id))
+            self._asked[snapshot_id] = task
+        await asyncio.wait({task}, timeout=_WAIT_S if wait else 0)
+        if not task.done():
+            return {"id": snapshot_id, "rows": None, "content_digest": None, "node_id": None}
+        if task.cancelled() or task.exception() is not None:
+            self._asked.pop(snapshot_id, None)
+        return task.result()
+
+    async def _count(self, snapshot_id: str) -> dict[str, Any]:
+        replica = self._host.running_replica()
+        others = [m for m in replica.raft.configuration.members if m.node_id != replica.identity.node_id]
+        for member in sorted(others, key=lambda m: m.node_id == replica.raft.leader):
+            try:
+                return dict(await self._host.env.net.call(member.address, METHOD, [snapshot_id], _TIMEOUT_S))
+            except NeumannError:
+                continue  # it is away, lacks the snapshot, or is of an older release
+        return await self.here(snapshot_id)
+
+    async def here(self, snapshot_id: str) -> dict[str, Any]:
+        """The same, counted by this node."""
+        if names.parse_snapshot(snapshot_id) is None:
+            raise BadInput(f"invalid snapshot id {snapshot_id!r:.80}", remedy="GET /admin/snapshots")
+        directory = f"{self._host.paths.snapshots}/{snapshot_id}"
+        if not await self._host.io_thread.run(lambda: self._host.env.disk.exists(directory)):
+            raise NotFound(f"this node has no snapshot {snapshot_id}", remedy="GET /admin/snapshots")
+        count = await self._host.env.jobs.run(COUNT, {"directory": directory}, is_idle=True)
+        node_id = self._host.running_replica().identity.node_id
+        return {"id": snapshot_id, **count, "node_id": node_id}
+
+    def close(self) -> None:
+        """End all counts."""
+        for task in self._asked.values():
+            task.cancel()

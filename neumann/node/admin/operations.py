@@ -1,0 +1,522 @@
+"""The admin operations. Each is declared once, here, with its name, role, route, inputs and handler.
+
+Everything else derives from the declaration:
+
+- the HTTP route, its OpenAPI entry and its line in the reference (server/operations.py);
+- the RPC method `op.NAME`, which any node accepts;
+- for a leader operation, the RPC method `admin.NAME`, which only the leader accepts. Other nodes forward the
+  operation with it, so its inputs must stay readable by earlier releases;
+- the role check and the audit log on both ports (server/access.py).
+
+A handler's docstring is the summary in the reference, and its name is the OpenAPI operationId.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+from typing import Any, TypeVar
+
+from neumann.errors import BadInput, OutcomeUnknown, RefusedByState, Unavailable
+from neumann.format.ids import LogPoint
+from neumann.format.status import down
+from neumann.node import leader_operations, status
+from neumann.node.admin import published
+from neumann.node.admin.counting import SnapshotCounts
+from neumann.node.admin.inputs import (
+    OPERATION_TIMEOUT_S,
+    Flag,
+    Input,
+    Inputs,
+    Integer,
+    Seconds,
+    Text,
+    check_map,
+    timeout,
+)
+from neumann.node.forwarding import LEADER_WAIT_S, LeaderCalls
+from neumann.node.lifecycle.host import Host
+from neumann.node.lifecycle.rejoin import Rejoin
+from neumann.node.reads.job_counter import JobCounter
+from neumann.node.reads.log_reads import RestorePoints
+from neumann.node.reads.queries import Scans
+from neumann.node.replica.replica import Replica
+from neumann.storage.snapshot import listing
+from neumann.storage.snapshot.transfer import CHUNK_BYTES_MAX
+from neumann.storage.store.job_counts import counts_to_json
+
+ANY_NODE, LEADER_ONLY = "op.", "admin."
+"""The prefixes of the RPC methods."""
+
+_WEEK_S = 7 * 86_400.0
+_READ_TIMEOUT_S = 3.0
+_MARGIN_S = 2.0
+"""How long after its timeout an operation is cancelled if it has not ended."""
+_PROPOSE_S = 0.05  # long enough to propose a snapshot, which then continues in the background
+_TIMEOUT, _LONG_TIMEOUT = timeout(), timeout(60.0)
+_WAIT = Flag("wait", default=True)
+_ID = Text("id", needed=True)
+
+T = TypeVar("T")
+Result = dict[str, Any]
+Handler = Callable[["Admin", Inputs], Awaitable[Result]]
+LeaderHandler = Callable[[Replica, Inputs], Awaitable[Result]]
+
+
+@dataclass(frozen=True)
+class Operation:
+    """One admin operation.
+
+    `route` is "METHOD /path", or "" for RPC only. Over HTTP, `inputs` are keys of the body or placeholders
+    of the path, `query` are query parameters, and `timeout_s` is both. `handler` runs on the node that got
+    the request; without one, the request goes straight to `on_leader`. A `background` operation can return
+    before its work is done (202).
+    """
+
+    name: str
+    role: str
+    route: str
+    inputs: Sequence[Input] = ()
+    query: Sequence[Input] = ()
+    background: bool = False
+    handler: Handler | None = None
+    on_leader: LeaderHandler | None = None
+
+    @property
+    def changes_state(self) -> bool:
+        """Whether calls go into the audit log."""
+        return bool(self.route) and not self.route.startswith("GET ")
+
+    @cached_property
+    def rpc_inputs(self) -> list[Input]:
+        """All inputs. A client's timeout is not bound by the limit for HTTP."""
+        return [
+            replace(each, most=_WEEK_S) if isinstance(each, Seconds) else each
+            for each in (*self.inputs, *self.query)
+        ]
+
+    def with_defaults(self, given: Inputs) -> Inputs:
+        """`given`, completed with the default of each missing input."""
+        return {each.name: each.default for each in self.rpc_inputs} | given
+
+
+OPERATIONS: dict[str, Operation] = {}
+
+
+def operation(
+    name: str, role: str, route: str, *inputs: Input, **options: Any
+) -> Callable[[Handler], Handler]:
+    """Declare an operation that runs on the node that gets the request. `options`: see Operation."""
+
+    def declare(handler: Handler) -> Handler:
+        OPERATIONS[name] = Operation(name, role, route, inputs, handler=handler, **options)
+        return handler
+
+    return declare
+
+
+def leader_operation(
+    name: str, role: str, route: str, *inputs: Input, **options: Any
+) -> Callable[[LeaderHandler], LeaderHandler]:
+    """Declare an operation that runs on the leader. Other nodes forward it."""
+
+    def declare(handler: LeaderHandler) -> LeaderHandler:
+        OPERATIONS[name] = Operation(name, role, route, inputs, on_leader=handler, **options)
+        return handler
+
+    return declare
+
+
+@dataclass
+class Admin:
+    """Runs the operations of one node, and holds what their handlers need."""
+
+    host: Host
+    rejoin: Rejoin
+    leader_calls: LeaderCalls
+    scans: Scans
+    counts: SnapshotCounts
+    jobs: JobCounter
+    restore_points: RestorePoints
+    status_parts: list[Callable[[], Result]] = field(default_factory=list)
+    """Keys that the layers above the node add to the status."""
+
+    async def run(self, name: str, /, **given: Any) -> Result:
+        """Run an operation for a caller in this process."""
+        declared = OPERATIONS[name]
+        inputs = declared.with_defaults(given)
+        if declared.handler is None:
+            return await self.on_leader(name, inputs)
+        return await declared.handler(self, inputs)
+
+    async def call(self, method: str, given: Mapping[str, object]) -> Result:
+        """Serve the RPC method `op.NAME` or `admin.NAME`."""
+        prefix, _, name = method.partition(".")
+        declared = OPERATIONS.get(name)
+        if declared is not None and f"{prefix}." == ANY_NODE:
+            return await self.run(name, **check_map(given, declared.rpc_inputs))
+        if declared is not None and f"{prefix}." == LEADER_ONLY and declared.on_leader is not None:
+            return await _lead(declared, given, self.host.running_replica())
+        raise BadInput(f"unknown RPC method {method!r:.80}")
+
+    async def on_leader(self, name: str, inputs: Inputs, leader_wait_s: float = LEADER_WAIT_S) -> Result:
+        """Run the leader's part of an operation, here or over the network."""
+        timeout_s = inputs.get("timeout_s", _READ_TIMEOUT_S)
+        wait_s = min(leader_wait_s, timeout_s)
+        here, forward_s = partial(_lead, OPERATIONS[name], inputs), wait_s + timeout_s + 2 * _MARGIN_S
+        return dict(await self.leader_calls.run(here, LEADER_ONLY + name, [inputs], forward_s, wait_s))
+
+    async def read_snapshots(self, read: Callable[..., T], *arguments: object) -> T:
+        """Run a function of admin/published.py off the event loop."""
+        host = self.host
+        result: T = await host.io_thread.run(partial(read, host.env.disk, host.paths.snapshots, *arguments))
+        return result
+
+
+async def _lead(declared: Operation, given: Mapping[str, object], replica: Replica) -> Result:
+    """Run the leader's part. The sender may be of another release: unknown inputs are not refused, and a
+    missing flag is false. A leader can lose its quorum without knowing it, so the wait is bounded."""
+    assert declared.on_leader is not None
+    known = {each.name: given[each.name] for each in declared.rpc_inputs if each.name in given}
+    flags = {each.name: False for each in declared.rpc_inputs if isinstance(each, Flag)}
+    inputs = declared.with_defaults({**flags, **check_map(known, declared.rpc_inputs)})
+    timeout_s = inputs.get("timeout_s", OPERATION_TIMEOUT_S)
+    try:
+        async with asyncio.timeout(timeout_s + _MARGIN_S):
+            return await declared.on_leader(replica, {**given, **inputs})
+    except TimeoutError:
+        raise OutcomeUnknown(
+            f"{declared.name} has not ended after {timeout_s:g} s; it may continue",
+            remedy="check neumann-admin status, then try again",
+        ) from None
+
+
+async def within(timeout_s: float | None, work: Awaitable[T]) -> T:
+    """The result of `work`, or OutcomeUnknown after the timeout. `work` must survive its cancellation."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await work
+    except TimeoutError:
+        raise OutcomeUnknown(
+            f"not done within {timeout_s:g} s; it continues", remedy="see the node's log"
+        ) from None
+
+
+# --- status --------------------------------------------------------------------------------------
+
+
+async def _leader_status(replica: Replica, inputs: Inputs) -> Result:
+    if replica.protector is not None:
+        await replica.protector.refresh()
+        await replica.protector.refresh_copy()
+    return status.cluster_status(replica, replica.archiving.archiver)
+
+
+@operation("status", "metrics", "GET /admin/status", on_leader=_leader_status)
+async def get_status(admin: Admin, inputs: Inputs) -> Result:
+    """The output of neumann-admin status."""
+    host = admin.host
+    try:
+        report = await admin.on_leader("status", {}, leader_wait_s=0.5)
+    except (Unavailable, OutcomeUnknown):
+        if host.replica is None:
+            report = down(host.decision.reason, host.decision.remedy)
+        else:
+            _, reason, remedy = host.serving()
+            report = status.cluster_status(host.replica) | down(reason, remedy)
+    for part in admin.status_parts:
+        report |= part()
+    report |= {"encryption_key_file": host.config.backup.encryption_key_file}
+    return report | {"served_by": host.config.node.id}  # `node_id` is the leader's
+
+
+@operation("cluster_info", "metrics", "GET /admin/cluster", query=[Flag("count", default=True)])
+async def get_cluster(admin: Admin, inputs: Inputs) -> Result:
+    """The output of neumann-admin cluster-info. It reads every row; with ?count=false, `rows` is null."""
+    replica = admin.host.running_replica()
+    if not inputs["count"]:
+        return status.cluster_info(replica, 0) | {"rows": None}
+    rows, _ = await admin.scans.count()
+    return status.cluster_info(replica, rows)
+
+
+@operation("stats", "read", "GET /admin/stats")
+async def get_stats(admin: Admin, inputs: Inputs) -> Result:
+    """The output of neumann-admin stats. The numbers are exact, which costs a scan of the keys."""
+    return await admin.scans.stats()
+
+
+@operation("jobs", "read", "GET /admin/jobs", query=[Text("queue")])
+async def get_jobs(admin: Admin, inputs: Inputs) -> Result:
+    """The output of neumann-admin jobs: exact counts for each queue, or for one. It reads all their jobs."""
+    return counts_to_json(await admin.jobs.exact(inputs["queue"]))
+
+
+@operation("scrub_status", "metrics", "GET /admin/verify")
+async def get_verify(admin: Admin, inputs: Inputs) -> Result:
+    """Progress and findings of this node's scrub."""
+    return admin.host.running_replica().scrub.describe()
+
+
+@operation("scrub", "operate", "POST /admin/verify", _TIMEOUT, background=True)
+async def post_verify(admin: Admin, inputs: Inputs) -> Result:
+    """Start a scrub of this node, unless one is running; `begun` is its start. GET reports the progress."""
+    scrub = admin.host.running_replica().scrub
+    scrub.request()
+    return scrub.describe()
+
+
+# --- snapshots -----------------------------------------------------------------------------------
+
+
+async def _leader_snapshot(replica: Replica, inputs: Inputs) -> Result:
+    return await leader_operations.snapshot(replica, inputs["timeout_s"])
+
+
+@operation(
+    "snapshot",
+    "backup",
+    "POST /admin/snapshot",
+    _LONG_TIMEOUT,
+    query=[_WAIT],
+    background=True,
+    on_leader=_leader_snapshot,
+)
+async def post_snapshot(admin: Admin, inputs: Inputs) -> Result:
+    """Take a snapshot and wait until a quorum and this node have it; with ?wait=false only start it (202)."""
+    if inputs["wait"]:
+        return await _take_snapshot(admin, inputs["timeout_s"])
+    try:
+        return await _take_snapshot(admin, _PROPOSE_S)
+    except OutcomeUnknown as started:
+        if "id" not in started.detail:
+            raise
+        return {"id": started.detail["id"], "see": "/admin/snapshots"}
+
+
+async def _take_snapshot(admin: Admin, timeout_s: float) -> Result:
+    host, deadline_s = admin.host, asyncio.get_running_loop().time() + timeout_s
+    taken = await admin.on_leader("snapshot", {"timeout_s": timeout_s})
+    try:
+        async with asyncio.timeout_at(deadline_s):
+            await host.waiters.until(
+                lambda: host.replica and host.replica.snapshots.newest.last_index >= taken["index"]
+            )
+    except TimeoutError:
+        raise OutcomeUnknown(
+            f"snapshot {taken['id']} is on {', '.join(taken['durable_on'])} and not here after "
+            f"{timeout_s:g} s; it continues",
+            remedy=f"look for {taken['id']} in neumann-admin snapshot-list",
+            detail={"id": taken["id"]},
+        ) from None
+    own = host.config.node.id
+    assert host.replica is not None
+    if host.replica.snapshots.find(taken["index"]) is not None and own not in taken["durable_on"]:
+        taken["durable_on"] = sorted([*taken["durable_on"], own])
+    return taken
+
+
+@operation("snapshot_list", "metrics", "GET /admin/snapshots")
+async def get_snapshots(admin: Admin, inputs: Inputs) -> Result:
+    """The snapshots that this node has published, newest first."""
+    return {"snapshots": [listing.summary(each) for each in await admin.read_snapshots(published.snapshots)]}
+
+
+@operation("snapshot_info", "backup", "GET /admin/snapshots/{id}", _ID)
+async def get_snapshot(admin: Admin, inputs: Inputs) -> Result:
+    """One published snapshot, with its table files."""
+    return listing.detail(await admin.read_snapshots(published.find, inputs["id"]))
+
+
+@operation("snapshot_content", "backup", "GET /admin/snapshots/{id}/content", _ID, query=[_WAIT])
+async def get_content(admin: Admin, inputs: Inputs) -> Result:
+    """Its row count and content digest, computed by another member if there is one. `rows` is null while the
+    count is running: repeat the request. It waits up to 5 s for the count, unless ?wait=false."""
+    return await admin.counts.poll(inputs["id"], wait=inputs["wait"])
+
+
+@operation(
+    "snapshot_read",
+    "backup",
+    "",  # HTTP streams whole files: server/snapshots.py
+    _ID,
+    Text("name", needed=True),
+    Integer("offset", default=0),
+    Integer("length", default=CHUNK_BYTES_MAX, most=CHUNK_BYTES_MAX),
+)
+async def read_snapshot_file(admin: Admin, inputs: Inputs) -> Result:
+    """A range of the manifest or of a table file as `data`, and the `size` of the file."""
+    if inputs["offset"] < 0:
+        raise BadInput(f"offset must not be negative: {inputs['offset']}")
+    arguments = (inputs[key] for key in ("id", "name", "offset", "length"))
+    data, size = await admin.read_snapshots(published.read, *arguments)
+    return {"data": data, "size": size}
+
+
+# --- pauses and restore points -------------------------------------------------------------------
+
+
+async def _leader_pause(replica: Replica, inputs: Inputs) -> Result:
+    owner = Text("owner").check(inputs.get("owner"))
+    max_s, reason, timeout_s = inputs["max_s"], inputs["reason"], inputs["timeout_s"]
+    return await leader_operations.pause_writes(replica, owner, max_s, reason, timeout_s)
+
+
+@operation(
+    "pause",
+    "backup",
+    "POST /admin/writes/pause",
+    Seconds("max_s", default=600.0, most=_WEEK_S),
+    Text("reason"),
+    _TIMEOUT,
+    on_leader=_leader_pause,
+)
+async def post_pause(admin: Admin, inputs: Inputs) -> Result:
+    """Pause writes on the whole cluster for at most `max_s`."""
+    return await admin.on_leader("pause", inputs | {"owner": admin.host.config.node.id})
+
+
+@leader_operation("resume", "backup", "POST /admin/writes/resume", _TIMEOUT)
+async def post_resume(replica: Replica, inputs: Inputs) -> Result:
+    """End the pause; 409 if it has already ended."""
+    return await leader_operations.resume_writes(replica)
+
+
+@operation("restore_points", "metrics", "GET /admin/restore-points")
+async def get_restore_points(admin: Admin, inputs: Inputs) -> Result:
+    """The restore points that are still in this node's log; wal-list shows those in the archive."""
+    return await admin.restore_points.find(admin.host.running_replica())
+
+
+@leader_operation(
+    "restore_point",
+    "backup",
+    "POST /admin/restore-points",
+    Text("name", needed=True),
+    _LONG_TIMEOUT,
+    query=[_WAIT],
+)
+async def post_restore_point(replica: Replica, inputs: Inputs) -> Result:
+    """Create a restore point and wait until it is archived; with ?wait=false only create it."""
+    wait_s = inputs["timeout_s"] if inputs["wait"] else 0.0
+    return await leader_operations.name_restore_point(replica, inputs["name"], wait_s)
+
+
+# --- the archive ---------------------------------------------------------------------------------
+
+
+@operation("log_point", "backup", "GET /admin/log/points/{id}", _ID)
+async def get_log_point(admin: Admin, inputs: Inputs) -> Result:
+    """`found`: whether this node's log has a frame that ends at `INDEX-TERM-CHAIN`, or null if the index is
+    outside its committed log. A backup uses it to detect a second writer."""
+    if not re.fullmatch(r"[0-9]{1,20}(-[0-9]{1,20}){2}", inputs["id"]):
+        raise BadInput(f"invalid log point {inputs['id']!r:.80}", remedy="use INDEX-TERM-CHAIN")
+    replica, point = admin.host.running_replica(), LogPoint(*map(int, inputs["id"].split("-")))
+    last = min(replica.raft.commit_index, replica.raft.durable_index)
+    is_known = replica.wal.base.index <= point.index <= last
+    return {"found": replica.wal.end_at(point.index) == point if is_known else None}
+
+
+@operation("archive_status", "metrics", "GET /admin/archive")
+async def get_archive(admin: Admin, inputs: Inputs) -> Result:
+    """Lag, last error and last file of the archive."""
+    report = await admin.run("status")
+    if "archive" not in report:  # this node is not a member yet
+        raise Unavailable(f"this node does not serve: {report['reason']}", remedy=report.get("remedy", ""))
+    return dict(report["archive"])
+
+
+@leader_operation("backup_now", "backup", "POST /admin/backup", _TIMEOUT, background=True)
+async def post_backup(replica: Replica, inputs: Inputs) -> Result:
+    """Make the leader take and verify a backup now; needs [backup] protect. The status shows the result."""
+    leader_operations.check_leads(replica)
+    if replica.protector is None or not replica.protector.request_backup():
+        raise RefusedByState(
+            "the leader takes backups only with [backup] protect", remedy="run neumann-admin backup"
+        )
+    return {"requested": True}
+
+
+@leader_operation("archive_flush", "backup", "POST /admin/archive/flush", _LONG_TIMEOUT)
+async def post_flush(replica: Replica, inputs: Inputs) -> Result:
+    """Seal the open segment, and wait until the log up to now is archived."""
+    return await leader_operations.archive_flush(replica, inputs["timeout_s"])
+
+
+@leader_operation(
+    "archive_check", "backup", "POST /admin/archive/check", _LONG_TIMEOUT, query=[Flag("begin")]
+)
+async def post_archive_check(replica: Replica, inputs: Inputs) -> Result:
+    """Create a restore point and wait until it is archived; ?begin=true first lets a restored cluster
+    archive."""
+    return await leader_operations.archive_check(replica, inputs["timeout_s"], begin=inputs["begin"])
+
+
+@leader_operation("wait_protected", "read", "", Integer("index", default=0))
+async def wait_protected(replica: Replica, inputs: Inputs) -> Result:
+    """One step of Store.wait_protected."""
+    return await leader_operations.wait_protected(replica, inputs["index"])
+
+
+@leader_operation("archive_stop", "operate", "POST /admin/archive/stop", Text("reason"), _TIMEOUT)
+async def post_archive_stop(replica: Replica, inputs: Inputs) -> Result:
+    """Stop archiving; the log records the reason."""
+    return await leader_operations.archive_stop(replica, inputs["reason"])
+
+
+# --- membership ----------------------------------------------------------------------------------
+
+
+@leader_operation("members", "metrics", "GET /admin/members")
+async def get_members(replica: Replica, inputs: Inputs) -> Result:
+    """The members as the leader knows them."""
+    return leader_operations.member_list(replica)
+
+
+@leader_operation(
+    "member_add",
+    "operate",
+    "POST /admin/members",
+    _ID,
+    Text("address", needed=True),
+    Flag("learner"),
+    _TIMEOUT,
+)
+async def post_member(replica: Replica, inputs: Inputs) -> Result:
+    """Add a node, and return the new membership. With `learner` it stays a learner until it is promoted."""
+    return await leader_operations.member_add(replica, inputs["id"], inputs["address"], inputs["learner"])
+
+
+@leader_operation("member_remove", "operate", "DELETE /admin/members/{id}", _ID, _TIMEOUT)
+async def delete_member(replica: Replica, inputs: Inputs) -> Result:
+    """Remove a member, even the leader, and return the new membership."""
+    return await leader_operations.member_remove(replica, inputs["id"])
+
+
+@leader_operation("member_promote", "operate", "POST /admin/members/{id}/promote", _ID, _TIMEOUT)
+async def post_promote(replica: Replica, inputs: Inputs) -> Result:
+    """Promote a learner that has caught up to voter, and return the new membership."""
+    return await leader_operations.member_promote(replica, inputs["id"])
+
+
+@leader_operation(
+    "leader_transfer", "operate", "POST /admin/leader/transfer", Text("to", needed=True), _TIMEOUT
+)
+async def post_transfer(replica: Replica, inputs: Inputs) -> Result:
+    """Transfer leadership to the voter `to`, and wait until it leads."""
+    return await leader_operations.leader_transfer(replica, inputs["to"], inputs["timeout_s"])
+
+
+@operation("rejoin", "operate", "POST /admin/rejoin", Text("data_dir", filled=True), _TIMEOUT)
+async def post_rejoin(admin: Admin, inputs: Inputs) -> Result:
+    """Set this node's state aside and join again as a new node. `data_dir` guards against the wrong node."""
+    paths, expected = admin.host.paths, inputs["data_dir"]
+    if expected and expected != paths.root:
+        raise BadInput(
+            f"the data directory of this node is {paths.root}, and not {expected}", remedy="--admin URL"
+        )
+    aside_id = await within(inputs["timeout_s"], admin.rejoin.run())
+    return {"aside": aside_id, "path": f"{paths.aside}/{aside_id}"}

@@ -1,0 +1,73 @@
+"""Read access to the snapshots that this node has published. These functions block on the disk."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from neumann.env import Disk
+from neumann.env.interfaces import ReadableFile
+from neumann.errors import BadInput, NotFound, StorageFailed
+from neumann.format import names
+from neumann.storage.snapshot.publish import Published, list_published, table_path
+
+_REMEDY = "check this node's disk; neumann-admin verify-checksums lists the unreadable files"
+
+
+def snapshots(disk: Disk, directory: str) -> list[Published]:
+    """All published snapshots, newest first."""
+    with _read_errors(directory):
+        return list_published(disk, directory)
+
+
+def find(disk: Disk, directory: str, snapshot_id: str) -> Published:
+    """The snapshot with this id, or NotFound."""
+    for snapshot in snapshots(disk, directory):
+        if snapshot.id == snapshot_id:
+            return snapshot
+    raise NotFound(f"this node has no snapshot {snapshot_id}", remedy="GET /admin/snapshots lists them")
+
+
+def open_file(disk: Disk, directory: str, snapshot_id: str, name: str) -> tuple[ReadableFile, int]:
+    """Open the manifest, even a corrupt one, or a table file that it lists. Returns the file and its size."""
+    snapshot, digest = find(disk, directory, snapshot_id), names.parse_table(name)
+    if name != names.MANIFEST and digest is None:
+        raise BadInput(f"invalid snapshot file name {name!r:.80}", remedy="manifest, or a table file in it")
+    missing = NotFound(f"snapshot {snapshot.id} has no file {name}")
+    tables = snapshot.manifest.tables if snapshot.manifest is not None else ()
+    if digest is not None and all(ref.digest != digest for ref in tables):
+        raise missing
+    path = f"{snapshot.path}/{name}" if digest is None else table_path(disk, snapshot.path, digest)
+    try:
+        with _read_errors(path):
+            file = disk.open(path)
+            try:
+                return file, file.size()
+            except OSError:
+                file.close()
+                raise
+    except FileNotFoundError:
+        raise missing from None
+
+
+def read(
+    disk: Disk, directory: str, snapshot_id: str, name: str, offset: int, length: int
+) -> tuple[bytes, int]:
+    """Up to `length` bytes of a snapshot's file, and the size of the whole file."""
+    file, size = open_file(disk, directory, snapshot_id, name)
+    try:
+        with _read_errors(f"{directory}/{snapshot_id}/{name}"):
+            return file.pread(length, min(offset, size)), size
+    finally:
+        file.close()
+
+
+@contextmanager
+def _read_errors(path: str) -> Iterator[None]:
+    """Turn a disk error into StorageFailed. FileNotFoundError is left to the caller."""
+    try:
+        yield
+    except FileNotFoundError:
+        raise
+    except OSError as error:
+        raise StorageFailed(f"cannot read {path}: {error.strerror or error}", remedy=_REMEDY) from error

@@ -1,0 +1,8 @@
+"""Decides which cluster and timeline a node belongs to, from its disk and the reports of its peers.
+
+decision.py     what a starting node does: a pure decision table
+formation.py    probes the peers, and forms or joins a cluster
+diagnosis.py    explains a failed probe
+quorum_loss.py  recovery instructions after a loss of quorum
+split_brain.py  split-brain detection; fencing.py has the fencing rule
+"""

@@ -1,0 +1,60 @@
+"""PURE: why a peer gave no report, and what that means for the advice of a node without a leader."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from neumann.errors import NeumannError, Unauthorized
+from neumann.format.history import History
+from neumann.format.status import Problem
+from neumann.node.discovery import quorum_loss
+from neumann.node.discovery.decision import PeerReport
+from neumann.remedy import admin_command
+
+SILENT, UNRESOLVED = "silent", "unresolved"
+"""The steps of a peer that may be down. Any other step means that something runs at its address."""
+
+
+def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
+    """The problem behind a failed probe. `own` is ID=HOST:PORT of this node."""
+    where, cause = f"{peer} at {address}", error.detail.get("cause")
+    if isinstance(error, Unauthorized):
+        remedy = f"{admin_command('member-add', own)} on {peer}; or correct this node's certificate"
+        return Problem("refused", f"{where} refuses this node, which is not a member or peer there", remedy)
+    if cause == "handshake":
+        remedy = f"compare [security] here and on {peer}, and run {admin_command('config-check')} on both"
+        return Problem("handshake", f"{where} runs, but {error.message}", remedy)
+    if cause == "lookup":
+        remedy = f"correct the address of {peer} in `peers`, or publish its DNS record"
+        return Problem(UNRESOLVED, f"{where} is unknown: {error.message}", remedy)
+    return Problem(SILENT, f"{where} does not respond", f"start {peer}, or check the network")
+
+
+def of_wrong_response(peer: str, address: str, what: str) -> Problem:
+    """The problem of an address at which something other than the peer responds."""
+    return Problem("response", f"{peer} at {address} {what}", f"correct the address of {peer} in `peers`")
+
+
+def revise(
+    reason: str,
+    remedy: str,
+    unreachable: Mapping[str, Problem],
+    reports: Mapping[str, PeerReport],
+    own: History | None,
+) -> tuple[str, str]:
+    """Correct the steps of `quorum_loss.recovery_steps`, which takes a peer without a report for stopped and
+    the cluster for down. Beside a cluster that may be running, a restore would discard its newer writes.
+    Any other remedy stays as it is."""
+    if not quorum_loss.starts_over(remedy):
+        return reason, remedy
+    problems = [problem for _, problem in sorted(unreachable.items()) if problem.step != SILENT]
+    reason = "; ".join(filter(None, [reason, *(problem.cause for problem in problems)]))
+    if running := [problem for problem in problems if problem.step != UNRESOLVED]:
+        return reason, running[0].remedy
+    for peer, report in sorted(reports.items()):
+        if report.serves and report.history == own:
+            return reason, f"check the network between this node and {report.leader}, which is the leader"
+        if report.serves:
+            other = f"{peer} serves another cluster or timeline"
+            return reason, f"correct `peers`, because {other}; to join it: {admin_command('rejoin')}"
+    return reason, "; ".join([*(problem.remedy for problem in problems), remedy])

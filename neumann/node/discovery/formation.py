@@ -1,0 +1,339 @@
+"""How a node without a vote becomes a member: it probes the peers, and forms a cluster, adopts data or joins.
+
+decision.py decides which of them; this module only carries it out. It writes the vote record last, so a
+crash on the way leaves a node without a vote.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from neumann.backup.restore import adopt, swap
+from neumann.backup.restore.replay import table_directories
+from neumann.config import Config
+from neumann.env import Env
+from neumann.errors import Corrupt, FormatTooNew, NeumannError, Unavailable
+from neumann.format import history as history_format
+from neumann.format.history import History
+from neumann.format.ids import ID_BYTES, Timeline
+from neumann.format.names import Paths
+from neumann.format.status import Problem
+from neumann.node.discovery import decision, diagnosis, quorum_loss
+from neumann.node.discovery.decision import Data, DiskState, GivenUp, PeerReport
+from neumann.node.replica.replica import Replica
+from neumann.remedy import admin_command
+from neumann.storage.snapshot import install
+
+log = logging.getLogger(__name__)
+
+_PROBE_TIMEOUT_S = 1.0
+_CORRUPT_THERE = (
+    f"to repair it from another node: {admin_command('verify-checksums', '--admin', 'URL')}, "
+    "with the URL of {leader}; "
+    "if no node has a good copy: docs/runbook.md, Restore to a point in time, with --until latest"
+)
+_LAST_HEARD_S = 1.25  # a leader counts a member as up for a second after its last message
+_ANNOUNCE_TIMEOUT_S = 10.0
+
+
+class Formation:
+    """The steps of a node that has no running replica. It also responds to the `who` probes of peers."""
+
+    def __init__(self, env: Env, config: Config, paths: Paths, start_number: int) -> None:
+        self._env = env
+        self.config = config
+        self._paths = paths
+        self._start_number = start_number
+        self._io_thread = env.io_thread("formation")
+        self._storage_id = env.entropy.token(ID_BYTES)
+        self.responding: dict[str, PeerReport] = {}
+        self.unreachable: dict[str, Problem] = {}
+        """The peers that gave a report in the last probe, and why the others did not."""
+
+    def renew(self) -> None:
+        """Take a new storage id, because the old state is set aside and this directory becomes another
+        storage."""
+        self._storage_id = self._env.entropy.token(ID_BYTES)
+
+    @property
+    def peers(self) -> Mapping[str, str]:
+        """The addresses of the other configured nodes, by node id."""
+        own = self.config.node
+        return {node_id: address for node_id, address in own.peers.items() if node_id != own.id}
+
+    # --- probes and reports ----------------------------------------------------------------------
+
+    async def probe(self, some: Mapping[str, str] | None = None) -> dict[str, PeerReport]:
+        """Probe all configured peers, or `some`. Only those that respond in time are in the result."""
+        results = await self.probe_each(self.peers if some is None else some)
+        self.forget()
+        self.responding |= {n: result for n, result in results.items() if isinstance(result, PeerReport)}
+        self.unreachable |= {n: result for n, result in results.items() if isinstance(result, Problem)}
+        return dict(self.responding)
+
+    async def probe_each(self, peers: Mapping[str, str]) -> dict[str, PeerReport | Problem]:
+        """The report of each of these peers, or why there is none."""
+        results = await asyncio.gather(*(self._probe_one(n, a) for n, a in sorted(peers.items())))
+        return dict(zip(sorted(peers), results, strict=True))
+
+    def forget(self) -> None:
+        """Drop the results of the last probe."""
+        self.responding.clear()
+        self.unreachable.clear()
+
+    def revise(self, reason: str, remedy: str, own: History | None) -> tuple[str, str]:
+        """The reason and the remedy, corrected by what the last probe has found."""
+        return diagnosis.revise(reason, remedy, self.unreachable, self.responding, own)
+
+    async def probe_after_wait(self) -> dict[str, PeerReport]:
+        """As `probe`, after a wait. A leader counts a member as up for a second after its last message. After
+        the wait, a member that was already silent at this call no longer counts in `spares`."""
+        await asyncio.sleep(_LAST_HEARD_S)
+        return await self.probe()
+
+    async def _probe_one(self, node_id: str, address: str) -> PeerReport | Problem:
+        own = self.config.node
+        try:
+            response = await self._env.net.call(address, "who", [], _PROBE_TIMEOUT_S)
+            report = _parse_report(response, own.id)
+        except NeumannError as error:
+            return diagnosis.of_error(node_id, address, error, f"{own.id}={own.advertise}")
+        except (LookupError, TypeError, ValueError) as error:
+            return diagnosis.of_wrong_response(node_id, address, f"sent an invalid response: {error!r}")
+        if report.node_id != node_id:
+            return diagnosis.of_wrong_response(node_id, address, f"responds as {report.node_id}")
+        return report
+
+    def who(
+        self, on_disk: DiskState, replica: Replica | None, *, serves: bool, is_ending: bool
+    ) -> dict[str, Any]:
+        """This node's response to `who`."""
+        own = self.config.node
+        leader = replica.raft.leader if replica is not None and replica.failure is None else ""
+        history = replica.manifest.history if replica is not None else on_disk.history
+        sole = on_disk.sole_voter
+        if replica is not None:
+            sole = replica.raft.configuration.voters == (own.id,)
+        data = on_disk.data
+        return {
+            "node_id": own.id,
+            "start": self._start_number,
+            "vote": replica is not None or on_disk.vote,
+            "cluster_id": history.cluster_id if history is not None else b"",
+            "history": history_format.encode(history) if history is not None else b"",
+            "leader": leader,
+            "leader_address": self._leader_address(replica),
+            "serves": serves,
+            "sole_voter": sole,
+            "data": [str(data.timeline), data.index, data.digest, data.time_ns] if data else None,
+            "peers": dict(own.peers) | {own.id: own.advertise},
+            "members": self._members(replica),
+            "spares": replica.membership.spares() if replica is not None and replica.leads else [],
+            "data_dir": self._paths.root,
+            "log_end": [replica.raft.last.term, replica.raft.last.index] if replica else [*on_disk.end],
+            "votes": replica.raft.floor == (0, 0) if replica is not None else on_disk.votes,
+            "whole": on_disk.intact,
+            "given_up": _given_up_to_wire(on_disk.given_up) if replica is None else None,
+            "log_alone": replica is None and on_disk.log_alone,
+            "is_empty": replica is None and on_disk.is_empty,
+            "ended": is_ending or (replica is not None and replica.state.ended is not None),
+        }
+
+    @staticmethod
+    def _members(replica: Replica | None) -> list[Any] | None:
+        """[index of the committed configuration, node ids]; None while a membership change is not
+        committed."""
+        if replica is None or replica.raft.configuration_index > replica.raft.commit_index:
+            return None
+        raft = replica.raft
+        return [raft.configuration_index, [m.node_id for m in raft.configuration.members]]
+
+    def _leader_address(self, replica: Replica | None) -> str:
+        return replica.address_of(replica.raft.leader) if replica is not None else ""
+
+    # --- forming and adopting --------------------------------------------------------------------
+
+    async def form(self) -> None:
+        """Create a new, empty cluster with this node as the only voter."""
+        env = self._env
+        own = self.config.node
+        manifest = adopt.empty_base(
+            own.id,
+            own.advertise,
+            self._storage_id,
+            env.clock.wall_ns(),
+            env.entropy.token(ID_BYTES),
+            int.from_bytes(env.entropy.token(8), "big"),
+            self.config.store.block_bytes,
+        )
+
+        await self._io_thread.run(
+            lambda: adopt.write_member(
+                env.disk,
+                self._paths,
+                manifest,
+                own.id,
+                self._storage_id,
+                self.config.wal.segment_bytes_max,
+                0,
+            )
+        )
+        log.info("created a NEW, EMPTY cluster %s", manifest.history.cluster_id.hex())
+
+    async def adopt(self) -> None:
+        """Continue with the data in this directory, as a new timeline with this node as the only voter."""
+        own = self.config.node
+        voter = adopt.SoleVoter(own.id, own.advertise, self.config.wal.segment_bytes_max)
+        adopted = await self._io_thread.run(
+            lambda: adopt.adopt(
+                self._env,
+                self._paths,
+                voter,
+                adopt.Fork("bootstrap: every configured node held the same data"),
+            )
+        )
+        log.info("%s", adopted)
+
+    # --- joining ---------------------------------------------------------------------------------
+
+    async def join(self, on_disk: DiskState, leader: PeerReport) -> None:
+        """Announce this node to the leader, fetch its newest snapshot and become a learner. After Unavailable
+        the caller tries again."""
+        assert leader.history is not None and leader.leader_address
+        term = await self._announce(leader)
+        reuse: list[str] = []
+        lies_here = on_disk.data is not None or on_disk.unreadable or on_disk.log_alone
+        if lies_here or on_disk.given_up is not None:
+            reuse = await self._io_thread.run(lambda: self._tables_aside(on_disk))
+        fetched = await self._fetch(leader, reuse)
+        await self._io_thread.run(lambda: self._settle(fetched, term))
+        log.info("joined %s as a learner after index %d", leader.leader, fetched.manifest.point.index)
+
+    async def _announce(self, leader: PeerReport) -> int:
+        """Get into the leader's configuration, and return the leader's term."""
+        own = self.config.node
+        params: list[object] = [own.id, self._storage_id, own.advertise]
+        try:
+            response = await self._env.net.call(
+                leader.leader_address, "announce", params, _ANNOUNCE_TIMEOUT_S
+            )
+        except NeumannError as error:
+            raise Unavailable(f"{leader.leader} could not add this node: {error}") from error
+        match response:
+            case {"accepted": True, "term": int() as term}:
+                return term
+            case {"accepted": False, "text": str() as text}:
+                remedy = str(response.get("remedy", ""))
+                raise Unavailable(f"{leader.leader} refuses to add this node: {text}", remedy=remedy)
+        raise Unavailable(f"{leader.leader} sent an invalid response to announce")
+
+    async def _fetch(self, leader: PeerReport, reuse: Sequence[str]) -> install.FetchedSnapshot:
+        """Fetch the leader's newest snapshot. Unavailable, so that the caller tries again, if the leader has
+        pruned it meanwhile or can't read it, or if the disk is full here."""
+        try:
+            fetched = await install.fetch(
+                self._env.net,
+                leader.leader_address,
+                None,
+                self._env.disk,
+                self._io_thread,
+                self._paths,
+                reuse=reuse,
+            )
+        except FormatTooNew:
+            raise
+        except (NeumannError, OSError) as error:
+            text = f"the snapshot of {leader.leader} could not be fetched: {error}"
+            remedy = _CORRUPT_THERE.format(leader=leader.leader) if isinstance(error, Corrupt) else ""
+            raise Unavailable(text, remedy=remedy) from error
+        if fetched.manifest.history != leader.history:
+            raise Unavailable(f"{leader.leader} gave a snapshot of another history than its own")
+        return fetched
+
+    def _tables_aside(self, on_disk: DiskState) -> list[str]:
+        """Set the old data aside, unless `rejoin` has. Returns the directories whose tables the new state may
+        use again: that saves time, and one of them may be the last good copy."""
+        if on_disk.given_up is not None:
+            aside_id = on_disk.given_up.id
+        else:
+            aside_id = swap.set_aside(self._env.disk, self._paths, "join", self._env.clock.wall_ns())
+        return table_directories(self._env.disk, Paths(f"{self._paths.aside}/{aside_id}"))
+
+    def _settle(self, fetched: install.FetchedSnapshot, term: int) -> None:
+        """Make the fetched snapshot this node's state. The vote record comes last."""
+        disk = self._env.disk
+        own = self.config.node
+        install.activate(disk, self._paths, fetched, self.config.wal.segment_bytes_max)
+        adopt.write_vote(disk, self._paths, fetched.manifest, own.id, self._storage_id, term)
+
+    def close(self) -> None:
+        """End the I/O thread."""
+        self._io_thread.close()
+
+
+async def remedy_elsewhere(env: Env, config: Config) -> str:
+    """What the other nodes allow if the state of this stopped one is corrupt; "" if none of them responds."""
+    formation = Formation(env, config, Paths(config.node.data_dir), 0)
+    try:
+        remedy = decision.remedy_elsewhere(formation.peers, await formation.probe(), config.backup.repo)
+        if any(report.serves for report in formation.responding.values()):
+            return quorum_loss.rejoin(config.node.id)
+        return formation.revise("", remedy, None)[1]
+    finally:
+        formation.close()
+
+
+def _parse_report(response: Mapping[str, Any], own_id: str) -> PeerReport:
+    end_term, end_index = response.get("log_end", (0, 0))
+    members_index, members = response["members"] or (0, ())
+    return PeerReport(
+        node_id=str(response["node_id"]),
+        start_number=int(response["start"]),
+        vote=bool(response["vote"]),
+        history=_history(response["history"]),
+        leader=str(response["leader"]),
+        leader_address=str(response["leader_address"]),
+        serves=bool(response["serves"]),
+        sole_voter=bool(response["sole_voter"]),
+        lists_us=own_id in response["peers"] or own_id in members,
+        data=_data(response["data"]),
+        peers=frozenset(str(peer) for peer in response["peers"]),
+        members=frozenset(str(replica) for replica in members),
+        members_index=int(members_index),
+        spares=frozenset(str(spare) for spare in response["spares"]),
+        data_dir=str(response.get("data_dir", "")),
+        end=(int(end_term), int(end_index)),
+        votes=bool(response.get("votes", response["vote"])),
+        intact=response.get("whole") is not False,
+        given_up=_given_up(response.get("given_up")),
+        ended=response.get("ended") is True,
+        log_alone=response.get("log_alone") is True,
+        is_empty=response.get("is_empty") is True,
+        repository=tuple(map(str, response.get("repository", ()))),
+    )
+
+
+def _given_up_to_wire(old: GivenUp | None) -> list[Any] | None:
+    return [old.id, history_format.encode(old.history), [*old.end]] if old is not None else None
+
+
+def _given_up(response: Sequence[Any] | None) -> GivenUp | None:
+    if not response:
+        return None
+    aside_id, encoded_history, (end_term, end_index), *_ = response
+    history = history_format.decode(encoded_history, "the peer's history")
+    return GivenUp(str(aside_id), history, (int(end_term), int(end_index)))
+
+
+def _data(response: Sequence[Any] | None) -> Data | None:
+    if not response:
+        return None
+    timeline, index, digest, time_ns, *_ = response
+    return Data(Timeline.parse(timeline), int(index), bytes(digest), int(time_ns))
+
+
+def _history(data: bytes) -> History | None:
+    return history_format.decode(data, "the peer's history") if data else None

@@ -1,0 +1,196 @@
+"""Split-brain detection: a leader checks whether its peers serve another timeline, and which one is fenced.
+
+fencing.py has the rule. A leader probes at its first leadership, before it serves, then once a second.
+It probes the configured peers that are not members or are silent: such a peer may belong to another timeline.
+Feature level 2 brings the entry `Ended`. At level 1, startup.decide compares the timelines once per start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Mapping, Sequence
+
+from neumann.errors import NeumannError
+from neumann.format.history import decode, encode
+from neumann.format.limits import FENCING_LEVEL
+from neumann.format.special import Ended
+from neumann.node.discovery import fencing, quorum_loss
+from neumann.node.discovery.decision import PeerReport
+from neumann.node.discovery.fencing import Meeting, PeerTimeline
+from neumann.node.discovery.formation import Formation
+from neumann.node.replica.replica import Replica
+
+log = logging.getLogger(__name__)
+
+_HEARD_NS = 1_000_000_000
+_NOTIFY_TIMEOUT_S = 1.0
+
+
+class TimelineGuard:
+    """One node's view of the timelines beside its own.
+
+    serves       False until the peers have responded, and while a lower timeline has not evaluated it
+    has_evaluated   a leader has probed them since this node's start
+    """
+
+    def __init__(self, formation: Formation) -> None:
+        self.serves = not formation.peers
+        self._is_ending = self.has_evaluated = False
+        self._leadership: tuple[Replica, int] | None = None
+        self._is_probing = False
+        self._formation = formation
+        self._meeting: Meeting | None = None
+        self._beside: list[PeerTimeline] = []
+        self._callers: dict[str, PeerReport] = {}
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether this timeline is about to end, so that other timelines must not end for it. Only the
+        current leader knows that."""
+        if self._leadership is None or not self._is_ending:
+            return False
+        replica, term = self._leadership
+        return replica.raft.term == term and replica.raft.role == "leader" and not replica.has_ended
+
+    def _enter_term(self, replica: Replica) -> None:
+        """Forget what an earlier term has found: it may be long ago, or of the timeline before a rejoin."""
+        if self._leadership != (replica, replica.raft.term):
+            self._leadership = replica, replica.raft.term
+            self._is_ending = False
+            self._meeting = None
+            self._callers = {}
+
+    def reason(self, replica: Replica) -> tuple[str, str]:
+        """(why this timeline does not serve, what to do), or empty texts if no other timeline is the
+        reason."""
+        if not self._beside or self._beside[0].timeline == replica.identity.timeline:  # it has rejoined
+            return "", ""
+        other = self._beside[0]
+        own = fencing.describe(replica.manifest.history)
+        lost = quorum_loss.only_here(replica.manifest.history, replica.raft.last.index, other.history)
+        both = f"{other.node_id} serves {fencing.describe(other.history)}, and this node is of {own}"
+        if replica.raft.leader:
+            return f"{both}; one of them ends within {fencing.LIMIT_ROUNDS} s", "wait"
+        return f"{both}, which has no leader", quorum_loss.rejoin(replica.identity.node_id, lost)
+
+    def observe(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
+        """Remember the timelines that others lead."""
+        self._beside = fencing.other_timelines(replica.manifest.history, reports)
+
+    async def probe(self, replica: Replica) -> dict[str, PeerReport]:
+        """Probe the peers once as the leader, act on their reports and return them."""
+        if self._is_probing:
+            return {}
+        self._is_probing = True
+        try:
+            self._enter_term(replica)
+            non_members = self._non_members(replica)
+            callers = self._callers
+            self._callers = {}
+            reports = await self._formation.probe(non_members)
+            reports |= {n: a for n, a in callers.items() if n in non_members and n not in reports}
+            self.observe(replica, reports)
+            if self._beside:  # it must first apply an entry of its own term
+                await replica.wait_until(lambda: replica.is_settled or replica.raft.role != "leader")
+            if replica.raft.role == "leader" and not replica.has_ended:
+                await self._evaluate(replica, reports)
+            return reports
+        finally:
+            self._is_probing = False
+
+    async def _evaluate(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
+        own = replica.manifest.history
+        state = replica.state
+        winner: PeerTimeline | None = None
+        if state.ended is None:
+            self._meeting = fencing.meet(own, reports, self._meeting)
+            winner = fencing.winner(own, state.term_gaps, self._beside)
+            if winner is not None:
+                why = (
+                    f"{winner.node_id} serves {fencing.describe(winner.history)}, while this timeline was "
+                    "inactive"
+                )
+                await self._end(replica, winner, why)
+            elif self._meeting is not None and self._meeting.is_over:
+                lower = self._meeting.lower
+                why = (
+                    f"{lower.node_id} serves {fencing.describe(lower.history)}, and was active when this "
+                    "timeline was created"
+                )
+                await self._end(replica, lower, why)
+        self._is_ending = state.ended is None and self._meeting is not None and self._meeting.is_lost
+        served = self.serves
+        self.serves = state.ended is not None or (self._meeting or winner) is None
+        self.has_evaluated = True
+        if self.serves != served:
+            replica.changed()
+        if state.ended is None and winner is None:
+            await self._notify_higher_timelines(replica, fencing.led_beside(own, reports))
+
+    async def _notify_higher_timelines(self, replica: Replica, others: Sequence[PeerTimeline]) -> None:
+        """Report that this timeline still runs. Their nodes may be unable to probe. A timeline that is about
+        to end reports that it has ended, and needs to hear it once more."""
+        own = replica.manifest.history
+        params: list[object] = [replica.identity.node_id, encode(own)]
+        for other in others:
+            if own.timeline < other.timeline and other.node_id in self._formation.peers:  # after a reload
+                with contextlib.suppress(NeumannError):  # the next round tells it again
+                    address = self._formation.peers[other.node_id]
+                    await replica.env.net.call(address, fencing.BESIDE, params, _NOTIFY_TIMEOUT_S)
+
+    async def announce_stop(self, replica: Replica) -> None:
+        """A stopping follower has its leader log that the term has lasted until now, and waits briefly for
+        that entry. When the whole cluster stops, the leader's own entry may come too late for a quorum."""
+        raft = replica.raft
+        limit_s = replica.config.raft.election_timeout_ms / 2000
+        address = replica.address_of(raft.leader)
+        is_follower = raft.role != "leader" and raft.node_id in raft.voters and not replica.has_ended
+        if not (is_follower and address and replica.state.feature_level >= FENCING_LEVEL):
+            return
+        params: list[object] = [raft.node_id, encode(replica.manifest.history)]
+        try:
+            async with asyncio.timeout(limit_s):
+                index = await replica.env.net.call(address, fencing.BESIDE, params, limit_s)
+                if index is not None:  # release 0.3.0 returns None
+                    await replica.wait_until(lambda: raft.durable_index >= index)
+        except (NeumannError, TimeoutError) as error:
+            log.info("stopping without a last entry from the leader: %r", error)
+
+    def on_beside(self, replica: Replica, node_id: str, data: bytes) -> int:
+        """The leader of a lower timeline calls. It counts like a report if it is a configured peer that
+        can't be probed, and no member here: a copy of a member's old disk may call too.
+
+        With this node's own history, the call is an `announce_stop`. Returns the last index of the log."""
+        history = decode(data, f"the history that {node_id} sent")
+        if history == replica.manifest.history and replica.state.pause is None:
+            replica.record_activity()
+        is_non_member = (
+            replica.raft.configuration.member(node_id) is None and node_id in self._formation.peers
+        )
+        if is_non_member and history.timeline < replica.identity.timeline:
+            self._enter_term(replica)
+            self._callers[node_id] = PeerReport(node_id, history=history, leader=node_id)
+        return replica.raft.last.index
+
+    async def _end(self, replica: Replica, successor: PeerTimeline, why: str) -> None:
+        """Commit the last entry of this timeline. If that fails, the next round evaluates it again."""
+        self._is_ending = True
+        self.serves = False
+        if lost := quorum_loss.only_here(
+            replica.manifest.history, replica.raft.last.index, successor.history
+        ):
+            why += f", which discards {lost} of this one"
+        log.warning("timeline %s ends: %s", replica.identity.timeline, why)
+        try:
+            await replica.proposer.submit_special(Ended(successor.timeline, why))
+        except NeumannError as error:
+            log.warning("timeline %s has not ended yet: %s", replica.identity.timeline, error)
+
+    def _non_members(self, replica: Replica) -> dict[str, str]:
+        """Configured peers that this leader has not heard as members of its timeline lately."""
+        now = replica.env.clock.monotonic_ns()
+        states = replica.peers.states
+        heard = {node_id for node_id, state in states.items() if now - state.heard_ns <= _HEARD_NS}
+        return {n: address for n, address in self._formation.peers.items() if n not in heard}

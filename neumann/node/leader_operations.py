@@ -1,0 +1,527 @@
+"""What the leader does for the admin operations that admin/operations.py declares. Three rules hold for all:
+
+- A request is answered by an entry that was proposed after it came. If the caller goes away, the operation
+  continues.
+- A refused request has changed nothing. RefusedByState (exit code 9): the state forbids it. NotFound (10):
+  there is no such member. Unavailable (8): a transient error.
+- What has to be remembered is in the log, and not in one node's settings. The configuration holds the removed
+  members, the learners that stay learners, and the added nodes that have not joined yet (their storage id is
+  empty). The archiving state is there too (R7): an empty archive_command only pauses archiving and keeps the
+  log; `archive_stop` ends it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from neumann.config import NODE_ID, split_address
+from neumann.errors import (
+    ArchiveGap,
+    BadInput,
+    NeumannError,
+    NotFound,
+    OutcomeUnknown,
+    RefusedByState,
+    Unavailable,
+)
+from neumann.format import limits, names
+from neumann.format import manifest as manifest_format
+from neumann.format.ids import LEARNER, VOTER, Configuration, Member
+from neumann.format.manifest import layout_digest
+from neumann.format.special import Break, Pause, Resume
+from neumann.format.times import time_text
+from neumann.node import status
+from neumann.node.replica.replica import Replica
+from neumann.node.replica.waiters import Condition
+from neumann.raft.quorum import majority
+from neumann.remedy import admin_command
+
+_DESCRIBE_AGAIN_S = 0.05
+_DESCRIBE_TIMEOUT_S = 2.0
+_PROTECTED_WAIT_S = 0.5
+_SECOND_NS = 1_000_000_000
+
+
+# --- snapshots, pauses and restore points -------------------------------------------------------------
+
+
+async def snapshot(replica: Replica, timeout_s: float) -> dict[str, Any]:
+    """Publish a snapshot on a majority. On timeout OutcomeUnknown has its id."""
+    check_leads(replica)
+    term = replica.raft.term
+    index = replica.duties.propose_marker(snapshot=True, asked=True)
+    snapshot_id = f"{index}-{term}"
+    replica.pump()
+    try:
+        async with asyncio.timeout(timeout_s):
+            await _wait_in_term(
+                replica,
+                term,
+                f"snapshot {snapshot_id}",
+                lambda: replica.snapshots.newest.last_index >= index and replica.snapshots.find(index),
+            )
+            made = replica.snapshots.find(index)
+            assert made is not None
+            holders = await _wait_for_holders(replica, index, term, made.digest)
+    except TimeoutError:
+        raise OutcomeUnknown(
+            f"snapshot {snapshot_id} is not on a majority after {timeout_s:g} s; it continues",
+            remedy=f"look for {snapshot_id} in neumann-admin snapshot-list",
+            detail={"id": snapshot_id},
+        ) from None
+    replica.snapshots.requested_index = max(replica.snapshots.requested_index, index)
+    return {
+        "id": snapshot_id,
+        "index": index,
+        "term": term,
+        "time": time_text(made.time_ns),
+        "digest": made.digest.hex(),
+        "durable_on": sorted([replica.identity.node_id, *holders]),
+    }
+
+
+async def _wait_for_holders(replica: Replica, index: int, term: int, digest: bytes) -> list[str]:
+    """Wait until a majority has this snapshot of the leader, and return the other members that have it."""
+    snapshot_id = f"{index}-{term}"
+    held: dict[str, bool] = {}
+
+    def has_new_holder() -> bool:
+        exact, _ = replica.peers.snapshot_holders(index, digest)
+        return not all(map(held.get, exact))
+
+    while True:
+        check_term(replica, term, f"snapshot {snapshot_id}")
+        await find_holders(replica, index, snapshot_id, digest, held)
+        holders = [node_id for node_id, holds in held.items() if holds]
+        voters = replica.raft.configuration.voters
+        if 1 + sum(holder in voters for holder in holders) >= majority(len(voters)):
+            return holders
+        await replica.wait_until(has_new_holder, _DESCRIBE_AGAIN_S)
+
+
+async def find_holders(
+    replica: Replica, index: int, snapshot_id: str, digest: bytes, held: dict[str, bool]
+) -> None:
+    """Note in `held` which members have exactly this snapshot. A member reports only its newest one. If that
+    is newer, it is asked for this one: if it has installed the newer one, it never had this one."""
+    exact, newer = replica.peers.snapshot_holders(index, digest)
+    held.update(dict.fromkeys(exact, True))
+    for node_id in newer:
+        known = replica.raft.configuration.member(node_id)
+        if node_id in held or known is None:
+            continue
+        request = replica.env.net.call(known.address, "snapshot.describe", [snapshot_id], _DESCRIBE_TIMEOUT_S)
+        try:
+            match await request:
+                case {"manifest": bytes() as data}:
+                    manifest = manifest_format.decode(data, f"the response of {node_id}")
+                    held[node_id] = layout_digest(manifest) == digest
+        except NotFound:
+            held[node_id] = False
+        except NeumannError:
+            continue  # the caller asks again until its time ends
+
+
+async def pause_writes(
+    replica: Replica, owner: str, max_s: float, reason: str, timeout_s: float
+) -> dict[str, Any]:
+    """Pause client writes. Returns when every member within reach has applied it."""
+    check_leads(replica)
+    if not 0 < max_s <= limits.PAUSE_MAX_S:
+        raise BadInput(f"a pause of {max_s:g} s", remedy=f"more than 0 and at most {limits.PAUSE_MAX_S:g}")
+    until_ns = replica.log_time.next_ns() + int(max_s * _SECOND_NS)
+    index = await replica.proposer.submit_special(Pause(owner, until_ns, reason))
+    laggards = await _wait_applied_everywhere(replica, index, timeout_s)
+    names = [m.node_id for m in replica.raft.configuration.members]
+    return {
+        "index": index,
+        "until": time_text(replica.env.clock.wall_ns() + int(max_s * _SECOND_NS), 3),
+        "applied_by": [n for n in names if n not in laggards],
+        "laggards": laggards,
+    }
+
+
+async def resume_writes(replica: Replica) -> dict[str, Any]:
+    """End the pause; RefusedByState if it had ended before."""
+    check_leads(replica)
+    pause = replica.state.pause
+    if pause is None:
+        raise RefusedByState(
+            "writes are not paused: the pause has expired or was already ended",
+            remedy="a copy taken during it may contain later writes: verify it, or pause and copy again",
+        )
+    index = await replica.proposer.submit_special(Resume("asked"))
+    return {"index": index, "unchanged_since": replica.applier.pause_index}
+
+
+async def restore_point(replica: Replica, name: str) -> dict[str, Any]:
+    """Name a point in the log. Its segment is sealed, so it can be archived immediately."""
+    check_leads(replica)
+    if not name or len(name.encode()) > limits.RESTORE_POINT_BYTES_MAX:
+        raise BadInput(f"invalid restore point name {name!r:.160}", remedy="1 to 128 bytes")
+    if any(known == name for known, _, _ in replica.snapshots.restore_points):
+        raise RefusedByState(f"a restore point {name!r} is in the log already", remedy="choose another name")
+    term = replica.raft.term
+    index = replica.duties.propose_marker(seal=True, name=name)
+    await _wait_applied(replica, index, term)
+    time_ns = next(time for _, at, time in replica.snapshots.restore_points if at == index)
+    return {"name": name, "index": index, "time": time_text(time_ns)}
+
+
+async def _wait_applied(replica: Replica, index: int, term: int) -> None:
+    """Wait until this node has applied the entry that it created at `index` in `term`."""
+    replica.pump()
+    await _wait_in_term(replica, term, f"entry {index}", lambda: replica.applier.applied_index >= index)
+    check_term(replica, term, f"entry {index}")
+
+
+async def _wait_in_term(
+    replica: Replica, term: int, what: str, condition: Condition, timeout_s: float | None = None
+) -> bool:
+    """Wait for the condition, and return False if the time ends first. Raises OutcomeUnknown about `what` if
+    this node stops leading in `term` first."""
+
+    def holds() -> bool:
+        if condition():
+            return True
+        check_term(replica, term, what)
+        return False
+
+    return await replica.wait_until(holds, timeout_s)
+
+
+async def _wait_applied_everywhere(replica: Replica, index: int, timeout_s: float) -> list[str]:
+    """Wait for all members, and return those that have not reported in time that they have applied `index`
+    and finished their background work."""
+    others = [m.node_id for m in replica.raft.configuration.members if m.node_id != replica.identity.node_id]
+    silent_ns = 3 * replica.config.raft.election_timeout_ms * 1_000_000
+
+    def is_late(node_id: str) -> bool:
+        state = replica.peers.states.get(node_id)
+        return state is None or state.status.applied_index < index or state.status.busy
+
+    def is_heard(node_id: str) -> bool:
+        state = replica.peers.states.get(node_id)
+        return state is not None and replica.env.clock.monotonic_ns() - state.heard_ns < silent_ns
+
+    def is_settled() -> bool:
+        return not replica.snapshots.is_busy and not any(is_late(one) and is_heard(one) for one in others)
+
+    await replica.wait_until(is_settled, min(timeout_s, 10.0))
+    late = list(filter(is_late, others))
+    return [replica.identity.node_id, *late] if replica.snapshots.is_busy else late
+
+
+def check_leads(replica: Replica) -> None:
+    """Unavailable unless this node leads a timeline that has not ended."""
+    if (ended := replica.timeline_error()) is not None:
+        raise ended
+    if not replica.leads:
+        raise Unavailable("this node is not the leader", remedy="try again: a leader is being found")
+
+
+def check_term(replica: Replica, term: int, what: str) -> None:
+    """OutcomeUnknown if this node has stopped leading in `term`. Even if it leads again, another entry may be
+    in that place."""
+    if not replica.leads or replica.raft.term != term:
+        why = str(replica.failure or replica.raft.step_down_reason)
+        raise OutcomeUnknown(
+            f"this node stopped leading while {what} was in flight{': ' + why if why else ''}",
+            remedy="check neumann-admin status, then try again",
+        )
+
+
+# --- the archive --------------------------------------------------------------------------------------
+
+
+async def archive_flush(replica: Replica, timeout_s: float) -> dict[str, Any]:
+    """Seal the open segment and wait until it is archived."""
+    await _wait_archiving(replica, timeout_s)
+    term = replica.raft.term
+    index = replica.duties.propose_marker(seal=True)
+    await _wait_applied(replica, index, term)
+    await _wait_archived(replica, index, term, timeout_s)
+    return {"sealed": index, "archived_through": replica.state.archiving.through}
+
+
+async def archive_check(replica: Replica, timeout_s: float, *, begin: bool) -> dict[str, Any]:
+    """Create a restore point, seal its segment, and wait until that `file` is archived. The leader only knows
+    the exit code of archive_command, so a caller that can read the archive looks into the file. `begin` lets
+    a cluster archive that was made from another one's backup; it archives nothing before."""
+    check_leads(replica)
+    if begin and replica.config.archives:
+        replica.archiving.archiver.begin()
+    await _wait_archiving(replica, timeout_s)
+    term = replica.raft.term
+    point = await restore_point(replica, f"archive-check-{time_text(replica.env.clock.wall_ns())}")
+    index = int(point["index"])
+    first = next(s.first_index for s in replica.wal.segments() if s.first_index <= index <= s.last_index)
+    await _wait_archived(replica, index, term, timeout_s)
+    return {
+        **point,
+        "file": names.segment_name(replica.identity.timeline, first),
+        "cluster_id": replica.identity.cluster_id.hex(),
+        "archived_through": replica.state.archiving.through,
+    }
+
+
+async def name_restore_point(replica: Replica, name: str, wait_s: float) -> dict[str, Any]:
+    """Create a restore point. If the cluster archives, wait up to `wait_s` for the archive. `archived` says
+    whether it has the restore point."""
+    point = await restore_point(replica, name)
+    index = int(point["index"])
+    term = replica.raft.term
+    state = replica.state
+    if wait_s > 0 and replica.config.archives and not replica.archiving.archiver.is_held:
+        what = f"the archiving of restore point {name}"
+        await _wait_in_term(replica, term, what, lambda: state.archiving.through >= index, wait_s)
+    is_there = state.archiving.through >= index > replica.archiving.archiver.given_up_through
+    return {**point, "archived": state.archiving.on and is_there}
+
+
+async def wait_protected(replica: Replica, index: int) -> dict[str, Any]:
+    """Wait briefly until the repository has the log through `index`; 0 means all acknowledged writes.
+
+    While `problem` is not empty, the caller repeats this with the returned `index`, on any leader."""
+    check_leads(replica)
+    if not replica.config.archives:
+        raise RefusedByState(
+            f"nothing protects this store: {replica.identity.node_id} leads it, and has no repository",
+            remedy="pass protect to neumann.open, or set [backup] protect on every node",
+        )
+    if replica.archiving.archiver.is_held:
+        raise RefusedByState(f"archiving is held: {status.HELD}", remedy=status.HELD_REMEDY)
+    is_first = not index
+    index = index or await replica.reader.read_index()
+    check_leads(replica)
+    # Every step requests the upload, because the previous one may have reached another leader.
+    replica.request_upload(index)
+    if is_first and replica.protector is not None and not replica.config.wal.archive_command:
+        await replica.protector.refresh(index)
+    await replica.wait_until(lambda: not replica.leads or not _unprotected(replica, index), _PROTECTED_WAIT_S)
+    check_leads(replica)
+    return {"index": index, "problem": _unprotected(replica, index)}
+
+
+def _unprotected(replica: Replica, index: int) -> str:
+    """Why a restore would not reach this index, or ""."""
+    pending = f"the upload of index {index} has not finished"
+    archiver = replica.archiving.archiver
+    if replica.config.wal.archive_command:
+        if archiver.given_up_through >= index:
+            raise ArchiveGap(f"entry {index} is not in the archive: the leader has skipped it")
+        return "" if replica.state.archiving.through >= index else archiver.status.last_error or pending
+    return replica.protector.unprotected(index) if replica.protector is not None else pending
+
+
+async def archive_stop(replica: Replica, reason: str) -> dict[str, Any]:
+    """End archiving with a `break` entry that has the reason. From then on the log is no longer kept for the
+    archive."""
+    check_leads(replica)
+    if not reason or len(reason.encode()) > limits.RESTORE_POINT_BYTES_MAX:
+        raise BadInput(f"invalid reason {reason!r:.160}", remedy="give 1 to 128 bytes; the log records them")
+    if replica.config.archives:
+        raise RefusedByState(
+            f"{replica.identity.node_id} is the leader and has an archive_command: archiving would restart "
+            "immediately",
+            remedy="remove archive_command or protect on each node and run neumann-admin reload, then retry",
+        )
+    if not replica.state.archiving.on:
+        raise RefusedByState("archiving is not on", remedy="nothing is to be stopped")
+    index = await replica.proposer.submit_special(Break(0, 0, reason))
+    return {"index": index, "archived_through": replica.state.archiving.through, "reason": reason}
+
+
+async def _wait_archived(replica: Replica, index: int, term: int, timeout_s: float) -> None:
+    """Wait until the log says that everything up to `index` is archived. ArchiveGap if it is given up."""
+    what = f"the archiving of entry {index}"
+    if not await _wait_in_term(
+        replica, term, what, lambda: replica.state.archiving.through >= index, timeout_s
+    ):
+        through = replica.state.archiving.through
+        why = replica.archiving.archiver.status.last_error or "archive_command has not ended yet"
+        raise OutcomeUnknown(
+            f"archived through {through} of {index} after {timeout_s:g} s; {why}",
+            remedy="it continues; neumann-admin status shows the progress",
+        )
+    if replica.archiving.archiver.given_up_through >= index:
+        raise ArchiveGap(
+            f"entry {index} is not in the archive: the leader has skipped it",
+            remedy="see neumann-admin status; when archiving works, back up a new snapshot",
+        )
+
+
+async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
+    """Wait until archiving is on; a leader with an archive_command enables it automatically. RefusedByState
+    if no node archives. A failed archive command is retried immediately."""
+    check_leads(replica)
+    is_on = replica.state.archiving.on
+    if not replica.config.archives:
+        what = "archiving is paused" if is_on else "archiving is not on"
+        raise RefusedByState(
+            f"{what}: {replica.identity.node_id} is the leader and has no archive_command",
+            remedy="set [wal] archive_command on every node",
+        )
+    if replica.archiving.archiver.is_held:
+        raise RefusedByState(f"archiving is held: {status.HELD}", remedy=status.HELD_REMEDY)
+    replica.archiving.archiver.retry()
+    term = replica.raft.term
+    if not await _wait_in_term(replica, term, "archiving", lambda: replica.state.archiving.on, timeout_s):
+        raise Unavailable("archiving has not started yet", remedy="try again")
+
+
+# --- the members --------------------------------------------------------------------------------------
+
+
+def member_list(replica: Replica) -> dict[str, Any]:
+    """The members as the leader knows them, and the removed ones."""
+    check_leads(replica)
+    configuration = replica.raft.configuration
+    return {
+        "index": replica.raft.configuration_index,
+        "members": status.member_statuses(replica),
+        "removed": list(configuration.removed),
+        "voters_wanted": status.voters_configured(replica),
+    }
+
+
+async def member_add(replica: Replica, node_id: str, address: str, stays_learner: bool) -> dict[str, Any]:
+    """Let a node join. It becomes a learner, with the storage that announces itself from the address."""
+    check_leads(replica)
+    if not NODE_ID.fullmatch(node_id):
+        raise BadInput(f"invalid node id {node_id!r:.80}", remedy='1 to 64 letters, digits, ".", "_", "-"')
+    split_address(address)
+    configuration = replica.raft.configuration
+    known = configuration.member(node_id)
+    if known is not None:
+        raise _refusal(
+            "is_member",
+            f"{node_id} is a {known.role} already, at {known.address}",
+            f"{admin_command('member-remove', node_id)} first, if that node is another one",
+        )
+    if not replica.config.node.advertise:
+        raise _refusal("no_address", f"{node_id} could not reach this node", "restart it with `listen` first")
+    for other in configuration.members:
+        if other.address == address:
+            raise _refusal(
+                "address_in_use", f"{address} is the address of {other.node_id}", "each node has its own"
+            )
+    wanted = configuration.with_member(Member(node_id, b"", address, LEARNER))
+    await _change_members(replica, wanted.holding(node_id) if stays_learner else wanted)
+    return member_list(replica)
+
+
+async def member_promote(replica: Replica, node_id: str) -> dict[str, Any]:
+    """A learner that has caught up becomes a voter."""
+    check_leads(replica)
+    known = _known_member(replica, node_id)
+    if known.role == VOTER:
+        raise _refusal("is_voter", f"{node_id} is a voter already", "neumann-admin member-list")
+    if not known.storage_id:
+        raise _refusal(
+            "not_joined",
+            f"{node_id} has not joined yet",
+            f"start it at {known.address}: it joins automatically",
+        )
+    if not replica.membership.has_caught_up(node_id):
+        member = next(member for member in status.member_statuses(replica) if member["node_id"] == node_id)
+        lag = member["lag_entries"]
+        state = "has not been heard" if member["contact_age_s"] is None else f"lacks {lag} entries"
+        raise Unavailable(f"{node_id} has not caught up: it {state}", remedy="try again; is it running?")
+    await _change_members(replica, replica.raft.configuration.with_member(known._replace(role=VOTER)))
+    return member_list(replica)
+
+
+async def member_remove(replica: Replica, node_id: str) -> dict[str, Any]:
+    """Remove a member, and remember that. A leader that removes itself leads until the removal is
+    committed."""
+    check_leads(replica)
+    known = _known_member(replica, node_id)
+    configuration = replica.raft.configuration
+    if known.role == VOTER:
+        rest = [voter for voter in configuration.voters if voter != node_id]
+        if not rest:
+            raise _refusal(
+                "only_voter",
+                f"{node_id} is the only voter: without it there is no cluster",
+                "add another node first, or shut this one down permanently",
+            )
+        heard = [voter for voter in rest if voter in status.heard_lately(replica)]
+        if len(heard) < majority(len(rest)):
+            raise _refusal(
+                "no_majority",
+                f"without {node_id} only {len(heard)} of {len(rest)} voters would be there: no majority",
+                "restart the others first, or remove those that are lost",
+            )
+    await _change_members(replica, configuration.without(node_id))
+    return _members_after_removal(replica)
+
+
+async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> dict[str, Any]:
+    """Make the voter `to` the leader, and wait until it leads."""
+    check_leads(replica)
+    raft = replica.raft
+    own = replica.identity.node_id
+    if _known_member(replica, to).role != VOTER:
+        raise _refusal("is_learner", f"{to} is a learner", f"{admin_command('member-promote', to)} first")
+    if to != own:
+        if to not in status.heard_lately(replica) or not raft.progress[to].counts:
+            raise Unavailable(f"{to} has not been heard lately", remedy="is it running and connected?")
+        replica.transfer_to(to)
+
+        def is_decided() -> bool:
+            gave_up = raft.role == "leader" and not raft.transferring
+            return gave_up or raft.leader not in ("", own)
+
+        if not await replica.waiters.until(is_decided, timeout_s):
+            raise OutcomeUnknown(
+                f"there is no known leader after {timeout_s:g} s; {to} may take over yet",
+                remedy="neumann-admin status",
+            )
+        if raft.leader != to:
+            raise Unavailable(f"{to} did not take over; {raft.leader} is the leader", remedy="try again")
+    return {"leader": to, "term": raft.term}
+
+
+def _refusal(reason: str, message: str, remedy: str) -> RefusedByState:
+    return RefusedByState(message, remedy=remedy, detail={"reason": reason})
+
+
+def _known_member(replica: Replica, node_id: str) -> Member:
+    known = replica.raft.configuration.member(node_id)
+    if known is None:
+        names = ", ".join(m.node_id for m in replica.raft.configuration.members)
+        raise NotFound(
+            f"{node_id} is not a member; the members are {names}", remedy="neumann-admin member-list"
+        )
+    return known
+
+
+def _members_after_removal(replica: Replica) -> dict[str, Any]:
+    """The members. A leader that has removed itself does not lead any more, and knows less of them."""
+    if replica.leads:
+        return member_list(replica)
+    configuration = replica.raft.configuration
+    members = [{"node_id": m.node_id, "role": m.role, "address": m.address} for m in configuration.members]
+    index = replica.raft.configuration_index
+    return {"index": index, "members": members, "removed": list(configuration.removed)}
+
+
+async def _change_members(replica: Replica, configuration: Configuration) -> None:
+    """Propose a configuration and wait until it is committed, even if that ends this node's leadership."""
+    raft = replica.raft
+    replica.membership.check_may_change()
+    term = raft.term
+    index = replica.proposer.propose_now(configuration)
+    replica.pump()
+    await replica.wait_until(lambda: raft.commit_index >= index or raft.term != term or raft.role != "leader")
+    if raft.commit_index < index:
+        raise OutcomeUnknown(
+            "the leader changed while the membership was changed", remedy="neumann-admin member-list"
+        )
+    # While the term is the same, the committed entry at this index is the one proposed here.
+    if raft.term != term and (raft.configuration_index != index or raft.configuration != configuration):
+        raise OutcomeUnknown(
+            "the membership was changed again concurrently", remedy="neumann-admin member-list"
+        )

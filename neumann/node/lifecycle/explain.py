@@ -1,0 +1,58 @@
+"""The report of `neumann --explain-start`."""
+
+from __future__ import annotations
+
+from neumann.config import Config
+from neumann.env.tls import tls_of
+from neumann.format.names import Paths
+from neumann.node.discovery.decision import DiskState, PeerReport, decide, look
+from neumann.node.discovery.formation import Formation
+from neumann.node.lifecycle import restoring
+from neumann.runtime import real_env
+
+
+async def explain_start(config: Config, *, bootstrap: bool) -> str:
+    """Describe the data directory, the state of the peers, and what a start would do. Changes nothing."""
+    env, paths = real_env(tls_of(config.security)), Paths(config.node.data_dir)
+    formation = Formation(env, config, paths, 0)
+    on_disk = look(env.disk, paths, config.node.id, config.node.advertise)
+    reports = await formation.probe()
+    peers = formation.peers
+    decision = decide(
+        on_disk,
+        config.node.id,
+        peers,
+        reports,
+        bootstrap=bootstrap,
+        repo=config.backup.repo,
+        restores=config.backup.restore_if_missing,
+    )
+    decision = restoring.check_repository(env, config, decision, bootstrap=bootstrap)
+    formation.close()
+    await env.net.close()
+    lines = [f"here: {_disk_text(on_disk)}"]
+    for peer in sorted(peers):
+        problem = formation.unreachable.get(peer)
+        lines.append(f"{peer}: {problem.cause if problem else _report_text(reports[peer])}")
+    lines.append(f"start: {decision.action} ({decision.reason})")
+    if remedy := formation.revise("", decision.remedy, on_disk.history)[1]:
+        lines.append(f"remedy: {remedy}")
+    return "\n".join(lines) + "\n"
+
+
+def _disk_text(on_disk: DiskState) -> str:
+    parts = [
+        "a restore that was interrupted" if on_disk.journal else "",
+        f"what is not ours ({', '.join(on_disk.foreign)})" if on_disk.foreign else "",
+        "a vote" if on_disk.vote else "",
+        f"data of timeline {on_disk.data.timeline} up to {on_disk.data.index}, no vote"
+        if on_disk.data
+        else "",
+    ]
+    return ", ".join(part for part in parts if part) or "nothing"
+
+
+def _report_text(report: PeerReport) -> str:
+    timeline = f" on timeline {report.history.timeline}" if report.history else ""
+    leader = f", leader {report.leader}" if report.leader else ", no leader"
+    return f"{'has a vote' if report.vote else 'no vote'}{timeline}{leader}"

@@ -1,0 +1,327 @@
+"""`Host`: holds a data directory and the replica that runs in it, until the node stops.
+
+It does not decide when a replica is opened or closed. The parts that lifecycle/wiring.py lists do that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+from neumann.backup.restore import swap
+from neumann.config import Config
+from neumann.env import Env
+from neumann.errors import (
+    ConfigError,
+    NeumannError,
+    StorageFailed,
+    Unavailable,
+)
+from neumann.format.change_page import ChangePage
+from neumann.format.message import SnapshotOffer
+from neumann.format.names import Paths
+from neumann.node.discovery.decision import (
+    Action,
+    Decision,
+    DiskState,
+    look,
+    remedy_without_leader,
+)
+from neumann.node.discovery.formation import Formation
+from neumann.node.discovery.split_brain import TimelineGuard
+from neumann.node.lifecycle.directory import DataDirectory, DirectoryWatch, explaining_errors
+from neumann.node.replica import opening
+from neumann.node.replica.archiving import Protector
+from neumann.node.replica.metrics import Metrics, usage_of
+from neumann.node.replica.replica import Replica
+from neumann.node.replica.responses import End, end_all
+from neumann.node.replica.waiters import Waiters
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+_AUDIT_S = 60.0
+
+
+class ReplicaEvents(Protocol):
+    """What a host reports about its replica."""
+
+    def opened(self, replica: Replica) -> None: ...
+
+    def changed(self, replica: Replica) -> None: ...
+
+    def needs_snapshot(self, leader: str, offer: SnapshotOffer) -> None: ...
+
+
+class Host:
+    """The owner of a data directory and of the replica in it. `failed` gets the error that ended the node."""
+
+    def __init__(self, config: Config, env: Env, events: ReplicaEvents) -> None:
+        self.config = config
+        self.paths = Paths(config.node.data_dir)
+        self.directory = DataDirectory(env.disk, self.paths)
+        self.env = env = replace(env, disk=self.directory.disk)
+        self.metrics = Metrics()
+        self.waiters = Waiters()
+        self.replica: Replica | None = None
+        self.protector: Protector | None = None
+        self._page: ChangePage | None = None
+        self.decision = Decision(Action.WAIT, "starting")
+        """While no replica runs, this has the reason."""
+        self.on_disk = DiskState()
+        self.was_in_service = False
+        """Whether it started as a member, or has been ready since (lifecycle/readiness.py)."""
+        self.formation = Formation(env, config, self.paths, env.entropy.randrange(1 << 32))
+        self.io_thread = env.io_thread("node")
+        self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+        self.guard = TimelineGuard(self.formation)
+        self.transition = asyncio.Lock()
+        """Held while a part opens or closes the replica. An install takes long, so it sets a flag instead."""
+        self.is_installing = False
+        self.is_stopped = False
+        self._events = events
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._directory_watch = DirectoryWatch(
+            self.directory, env.clock, self.io_thread, lambda: self.replica, self.fail
+        )
+        self.check_directory_if_overdue = self._directory_watch.check_if_overdue
+
+    # --- the directory ----------------------------------------------------------------------------
+
+    async def take_directory(self) -> None:
+        """Lock the directory, finish an interrupted restore, and read the state that is there."""
+        self.env.net.bind(self)
+        await self.io_thread.run(self._lock_directory)
+        self.was_in_service = self.on_disk.vote
+        self.spawn(self._directory_watch.run())
+
+    async def read_disk(self) -> None:
+        """Bring `on_disk` up to date."""
+        self.on_disk = await self.io_thread.run(self._look)
+
+    async def recover_disk(self) -> None:
+        """Finish or undo an interrupted swap of the state, and bring `on_disk` up to date."""
+        self.on_disk = await self.io_thread.run(self._finish_and_look)
+
+    def refuse_member_of_cluster(self) -> None:
+        """Raise ConfigError if the cluster has other voters. An embedded node without peers would advise a
+        new timeline while that cluster runs."""
+        if others := self.on_disk.other_voters:
+            raise ConfigError(
+                f"{self.paths.root} belongs to a cluster with {', '.join(others)}",
+                remedy="open it with its node_id, listen and peers, or use neumann.connect",
+                detail={"key": "[node] peers"},
+            )
+
+    def _lock_directory(self) -> None:
+        with explaining_errors(self.paths):
+            self.directory.lock()
+            self.on_disk = self._finish_and_look()
+
+    def _finish_and_look(self) -> DiskState:
+        finished = swap.finish_or_undo(self.env.disk, self.paths.root)
+        if finished:
+            log.warning("%s", finished)
+        return self._look()
+
+    def _look(self) -> DiskState:
+        return look(self.env.disk, self.paths, self.config.node.id, self.config.node.advertise)
+
+    # --- the replica ------------------------------------------------------------------------------
+
+    async def run_replica(self, opened: opening.DurableState) -> None:
+        """Start a replica on this state. If that fails, everything that was opened is closed."""
+        for kind, outcome in opened.corruption:
+            self.metrics.count_corruption(kind, outcome)
+        replica = Replica(self.env, self.config, self.paths, opened, self.metrics, self)
+        self.replica = replica
+        replica.page = self._page
+        replica.peers.unreachable = self.formation.unreachable
+        self.env.net.bind(replica.peers)
+        try:
+            self.directory.watch_state(replica.wal)
+            await replica.start()
+        except (NeumannError, OSError) as error:
+            await end_all(partial(self.close_replica, hand_over=False), failed=error)
+        self.spawn(self._audit(replica))
+        self._events.opened(replica)
+
+    async def close_replica(self, *, hand_over: bool) -> None:
+        """Close the replica, if one runs. With `hand_over`, a leader first archives and lets another lead."""
+        replica = self.replica
+        if replica is None:
+            return
+
+        def forget() -> None:
+            self.replica = None
+            self.waiters.notify()
+
+        async def flush() -> None:
+            had_failed = replica.failure is not None
+            await replica.archiving.flush()
+            if replica.failure is not None and not had_failed:
+                raise replica.failure
+
+        first: tuple[End, ...] = (replica.archiving.close,)
+        if hand_over:
+            first = (flush, *first, replica.hand_over)
+        await end_all(*first, forget, replica.stop, self.directory.forget_state)
+
+    async def _audit(self, replica: Replica) -> None:
+        while self.replica is replica:
+            await replica.snapshots.audit()
+            try:
+                self.metrics.usage = await self.io_thread.run(partial(usage_of, self.env.disk, self.paths))
+            except OSError as error:
+                log.info("the size of aside/ will be measured later: %s", error)
+            await asyncio.sleep(_AUDIT_S)
+
+    def use_page(self, page: ChangePage) -> None:
+        """Have this replica and all later ones keep the page up to date."""
+        self._page = page
+        if self.replica is not None:
+            self.replica.page = page
+            self.replica.update_page()
+
+    def take_config(self, config: Config) -> None:
+        self.config = self.formation.config = config
+        if self.replica is not None:
+            self.replica.config = config
+            self.replica_changed()
+
+    def replica_changed(self) -> None:
+        """The replica may call it before its constructor has returned."""
+        replica = self.replica
+        if replica is None:
+            return
+        if replica.failure is not None:
+            self.fail(replica.failure)
+        replica.archiving.update()
+        self._events.changed(replica)
+
+    def needs_snapshot(self, leader: str, offer: SnapshotOffer) -> None:
+        self._events.needs_snapshot(leader, offer)
+
+    def on_message(self, payload: bytes, reply: Callable[[bytes], None], name: str = "") -> None:
+        """No replica runs yet; once one does, its Peers take the messages."""
+
+    def on_reply(self, address: str, payload: bytes, name: str = "") -> None:
+        """Ignored, like `on_message`."""
+
+    # --- whether it serves ------------------------------------------------------------------------
+
+    def running_replica(self) -> Replica:
+        """The replica that runs here; Unavailable says why there is none, or why it has failed."""
+        if self.replica is None or self.replica.failure is not None:
+            raise self.not_serving()
+        return self.replica
+
+    def serving(self, *, is_anonymous: bool = False) -> tuple[bool, str, str]:
+        """Return whether it serves, and else why not and what to do.
+
+        An anonymous caller gets no text from a backend."""
+        replica = self.replica
+        if replica is None:
+            if is_anonymous and self.decision.public_reason:
+                return False, self.decision.public_reason, "see the node's log, or run neumann-admin status"
+            return False, self.decision.reason, self.decision.remedy
+        if replica.failure is not None:
+            return False, str(replica.failure), "see the node's log"
+        if (ended := replica.timeline_error()) is not None:
+            return False, ended.message, ended.remedy
+        reason, remedy = self.guard.reason(replica)
+        if not replica.raft.leader:
+            remedy = remedy or self._remedy_without_leader(replica)
+            history = replica.manifest.history
+            return False, *self.formation.revise(reason or "no leader", remedy, history)
+        if not self.guard.serves:
+            return False, reason or "checking the peers for other timelines", remedy or "try again"
+        return True, "", ""
+
+    def not_serving(self, *, is_anonymous: bool = False) -> NeumannError:
+        """The error for a request that this node can't serve now."""
+        _, reason, remedy = self.serving(is_anonymous=is_anonymous)
+        return Unavailable(f"this node does not serve: {reason}", remedy=remedy)
+
+    def _remedy_without_leader(self, replica: Replica) -> str:
+        last = replica.raft.last
+        lost = "" if replica.raft.floor == (0, 0) else "the log lost entries"
+        on_disk = self.state_of(replica)._replace(end=(last.term, last.index), corruption=lost)
+        peers = self.peers_and_voters(replica)
+        reports = self.formation.responding
+        if peers.keys() - reports.keys() - self.formation.unreachable.keys():
+            return "try again"  # a peer that has not been probed since the leader was lost may be serving
+        return remedy_without_leader(on_disk, self.config.node.id, peers, reports, self.config.backup.repo)
+
+    def peers_and_voters(self, replica: Replica) -> dict[str, str]:
+        """A voter counts for the quorum even if `peers` no longer lists it."""
+        voters = {n: replica.address_of(n) for n in replica.raft.voters if n != self.config.node.id}
+        return voters | dict(self.formation.peers)
+
+    def state_of(self, replica: Replica) -> DiskState:
+        """Return `on_disk`, updated with what the running replica knows."""
+        raft = replica.raft
+        return self.on_disk._replace(
+            vote=True,
+            sole_voter=raft.configuration.voters == (self.config.node.id,),
+            history=replica.manifest.history,
+            members_index=raft.configuration_index,
+            feature_level=replica.state.feature_level,
+        )
+
+    # --- background tasks, and the end ------------------------------------------------------------
+
+    def create_task(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Run a coroutine until it ends or the node stops. The caller handles its error."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def spawn(self, work: Any) -> None:
+        """Run a coroutine in the background. If it fails, the node fails."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.error("a background task failed", exc_info=error)
+            self.fail(error)
+
+    def fail(self, error: BaseException) -> None:
+        """End this node with an error; `failed` gets it."""
+        if not self.failed.done():
+            self.failed.set_result(failure_of(error))
+
+    async def stop(self) -> None:
+        """Stop in order; a leader hands over first. Everything is closed, even if a part of it fails."""
+        if self.is_stopped:
+            return
+        self.is_stopped = True
+        tasks = list(self._tasks)
+        for task in tasks:
+            task.cancel()
+        await end_all(
+            lambda: asyncio.wait(tasks) if tasks else None,
+            self._directory_watch.check_at_stop,
+            partial(self.close_replica, hand_over=True),
+            lambda: self.protector.close() if self.protector is not None else None,
+            self.formation.close,
+            self.env.net.close,
+            self.env.jobs.close,
+            self.io_thread.close,
+            self.directory.unlock,
+        )
+
+
+def failure_of(error: BaseException) -> BaseException:
+    """Return an error of the disk as StorageFailed (R9), and any other error as it is."""
+    if not isinstance(error, OSError):
+        return error
+    return StorageFailed(f"the node stops: {error}", remedy="check the disk, then restart the node")

@@ -1,0 +1,95 @@
+"""Installs the leader's snapshot on a follower that needs log which the leader has dropped.
+
+A replica is always opened from the disk. So the snapshot is fetched while the replica still runs. Then the
+replica is closed, the snapshot is put in place (snapshot/install.py), and the replica is opened again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from neumann.env.files import is_full
+from neumann.errors import (
+    FormatTooNew,
+    NeumannError,
+    Unavailable,
+)
+from neumann.format.message import SnapshotOffer
+from neumann.node.lifecycle.host import Host
+from neumann.node.lifecycle.starter import Starter
+from neumann.node.replica.replica import Replica
+from neumann.storage.snapshot import install
+
+log = logging.getLogger(__name__)
+
+_INSTALL_AGAIN_S = 1.0
+
+
+class Installer:
+    """Runs one install at a time."""
+
+    def __init__(self, host: Host, starter: Starter) -> None:
+        self._host = host
+        self._starter = starter
+
+    def accept(self, leader: str, offer: SnapshotOffer) -> None:
+        """Start to install this snapshot, unless the node is busy. The leader repeats its offer."""
+        host = self._host
+        if not host.is_installing and not host.transition.locked() and host.replica is not None:
+            host.is_installing = True
+            host.spawn(self._install(host.replica, leader, offer))
+
+    async def _install(self, replica: Replica, leader: str, offer: SnapshotOffer) -> None:
+        """If the fetch fails, a later offer tries again. A replica that has failed meanwhile stays as it is:
+        one that has diverged is neither replaced nor opened again (R5)."""
+        host = self._host
+        try:
+            fetched = await self._fetch(replica, leader, offer)
+            point = fetched.manifest.point
+            if replica.failure is not None or replica.holds(point):
+                return
+            await host.close_replica(hand_over=False)
+            if host.failed.done():  # while the archiver was closed
+                return
+            # It has acknowledged frames until it was closed. Keep those after the snapshot.
+            if not replica.holds(point):
+                segment_bytes = host.config.wal.segment_bytes_max
+                await host.io_thread.run(
+                    lambda: install.activate(host.env.disk, host.paths, fetched, segment_bytes)
+                )
+                log.info("installed snapshot %s of %s", fetched.manifest.snapshot_id, leader)
+            if await self._starter.open_replica():
+                self._starter.start_probing()
+        except (NeumannError, OSError) as error:
+            if host.replica is None:
+                if not is_full(error):
+                    raise
+                self._starter.wait_for_space(error)
+                self._starter.start_probing()
+                return
+            if isinstance(error, FormatTooNew):
+                raise
+            log.warning("snapshot %d could not be fetched: %s", offer.index, error)
+            await asyncio.sleep(_INSTALL_AGAIN_S)
+        finally:
+            host.is_installing = False
+
+    async def _fetch(self, replica: Replica, leader: str, offer: SnapshotOffer) -> install.FetchedSnapshot:
+        """The leader may have moved by an entry that this replica lacks, so `peers` is the second choice."""
+        host = self._host
+
+        async def fetch(address: str) -> install.FetchedSnapshot:
+            return await install.fetch(
+                host.env.net, address, offer, host.env.disk, host.io_thread, host.paths
+            )
+
+        if not (known := replica.address_of(leader)):
+            raise Unavailable(f"the address of the leader {leader} is unknown", remedy="add it to node.peers")
+        try:
+            return await fetch(known)
+        except NeumannError as error:
+            if (configured := host.config.node.peers.get(leader, known)) == known:
+                raise
+            log.warning("snapshot %d could not be fetched from %s: %s", offer.index, known, error)
+            return await fetch(configured)

@@ -1,0 +1,125 @@
+"""What a running node learns from its peers besides Raft, and what it reports to them.
+
+The probes find another timeline (discovery/split_brain.py), this node's removal, and the members' problems.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import astuple
+from typing import Any
+
+from neumann.errors import (
+    NeumannError,
+)
+from neumann.format.limits import FENCING_LEVEL
+from neumann.format.status import Problem
+from neumann.node import status
+from neumann.node.discovery.decision import (
+    Action,
+    was_removed,
+)
+from neumann.node.lifecycle.host import Host
+from neumann.node.lifecycle.starter import Starter
+from neumann.node.lifecycle.state_check import StateCheck
+from neumann.node.replica.replica import Replica
+
+log = logging.getLogger(__name__)
+
+_WATCH_S = 1.0
+_POLL_S = 2.0
+
+
+class PeerWatch:
+    """Probes the peers while a replica runs, and closes the replica if it must not serve."""
+
+    def __init__(self, host: Host, starter: Starter, state_check: StateCheck) -> None:
+        self._host = host
+        self._starter = starter
+        self._state_check = state_check
+        self._is_guarding = False
+
+    def start(self, replica: Replica) -> None:
+        """Probe in the background until this replica is closed."""
+        self._host.spawn(self._watch(replica))
+        self._host.spawn(self._collect_problems(replica))
+
+    def who(self) -> dict[str, Any]:
+        """This node's response to the probe of a peer."""
+        host = self._host
+        serves, _, _ = host.serving()
+        report = host.formation.who(host.on_disk, host.replica, serves=serves, is_ending=host.guard.is_ending)
+        problems = status.own_problems(host.replica) if host.replica is not None else []
+        if host.replica is None and host.decision.is_about_repository:
+            report["repository"] = [host.decision.reason, host.decision.remedy, host.decision.public_reason]
+        return report | {"problems": [astuple(problem) for problem in problems]}
+
+    def update_guard(self, replica: Replica) -> None:
+        """The formation guard. Once after each start, the first leader asks its peers whether they serve
+        another history of this cluster, and serves nothing before they have responded. A follower relies on
+        its leader."""
+        host = self._host
+        if host.guard.serves:
+            return
+        if replica.raft.role != "leader":
+            host.guard.serves = bool(replica.raft.leader)
+        elif not (self._is_guarding or host.guard.has_evaluated):
+            self._is_guarding = True
+            host.spawn(self._probe_as_leader(replica))
+
+    async def _probe_as_leader(self, replica: Replica) -> None:
+        host = self._host
+        try:
+            has_fencing = replica.state.feature_level >= FENCING_LEVEL
+            reports = await (host.guard.probe(replica) if has_fencing else host.formation.probe())
+            decision = self._starter.decide(reports, host.state_of(replica))
+            if decision.action is not Action.RUN:
+                await self._starter.close_and_wait(replica, decision)
+            elif not has_fencing:
+                host.guard.serves = True
+                host.replica_changed()
+        finally:
+            self._is_guarding = False
+
+    async def _watch(self, replica: Replica) -> None:
+        """Probe the peers once a second."""
+        await asyncio.sleep(_WATCH_S)
+        while self._host.replica is replica:
+            await asyncio.gather(asyncio.sleep(_WATCH_S), self._probe_peers(replica))
+
+    async def _collect_problems(self, replica: Replica) -> None:
+        """A leader polls the members for its verdict, because Raft's replies have a fixed format. Releases up
+        to 0.3.0 report nothing."""
+
+        async def poll(node_id: str) -> None:
+            try:
+                report = await self._host.env.net.call(replica.address_of(node_id), "who", [], _POLL_S)
+                problems = [Problem(*map(str, fields)) for fields in dict(report).get("problems", ())]
+                replica.peers.problems[node_id] = problems
+            except (NeumannError, TypeError, ValueError) as error:
+                log.debug("the last report of %s stays in effect: %s", node_id, error)
+
+        while self._host.replica is replica:
+            others = status.heard_lately(replica) - {replica.identity.node_id} if replica.leads else ()
+            await asyncio.gather(asyncio.sleep(_POLL_S), *map(poll, sorted(others)))
+
+    async def _probe_peers(self, replica: Replica) -> None:
+        """A leader asks whether another timeline is served. A replica without a leader asks whether
+        the cluster has removed it: a removed member gets no messages."""
+        host = self._host
+        has_fencing = replica.state.feature_level >= FENCING_LEVEL
+        self._state_check.update(is_led=bool(replica.raft.leader))
+        if replica.raft.leader:
+            if host.formation.peers and has_fencing and replica.raft.role == "leader":
+                await host.guard.probe(replica)
+            else:
+                host.formation.forget()  # it does not probe now, so the results would become outdated
+            return
+        self._starter.reports = await host.formation.probe(host.peers_and_voters(replica))
+        reports = {n: report for n, report in self._starter.reports.items() if n in host.formation.peers}
+        removed = was_removed(host.state_of(replica), host.config.node.id, reports)
+        if removed is not None:
+            await self._starter.close_and_wait(replica, removed)
+        elif has_fencing:
+            host.guard.observe(replica, reports)

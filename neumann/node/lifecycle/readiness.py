@@ -1,0 +1,38 @@
+"""Whether a rollout may go on past this node: `GET /health/ready`, and `ready()` of an embedded store.
+
+A node serves before it can vote. Stopping the next one at that time would cost the quorum.
+"""
+
+from __future__ import annotations
+
+from neumann.errors import Unavailable
+from neumann.format.ids import voters_wanted
+from neumann.node.lifecycle.host import Host
+
+_REDUNDANT_VOTERS = 3
+
+
+def problem(host: Host, *, is_embedded: bool) -> Unavailable | None:
+    """Why this node is not ready, or None. Only an embedded cluster lets an even number of peers vote."""
+    serves, reason, remedy = host.serving(is_anonymous=not is_embedded)
+    if not serves or host.replica is None:
+        return Unavailable(reason, remedy=remedy)
+    raft, own = host.replica.raft, host.config.node
+    configuration, voters = raft.configuration, raft.configuration.voters
+    member = configuration.member(own.id)
+    is_listed = member is not None and member.storage_id == host.replica.identity.storage_id
+    if not is_listed or own.id in configuration.replaced or raft.floor != (0, 0):
+        return Unavailable(f"{own.id} can't vote until it has caught up", remedy="wait")
+    peers = {own.id, *own.peers} - {*configuration.removed, *configuration.held}
+    wanted = len(peers) if is_embedded else voters_wanted(len(peers))
+    # A cluster that is growing has as few voters as one that is forming, but was in service before.
+    is_growing = host.was_in_service and own.id in voters and len(voters) >= _REDUNDANT_VOTERS
+    if len(voters) // 2 < wanted // 2 and not is_growing:
+        return Unavailable(
+            f"writes would not reach a majority of peers: the only voters are {', '.join(voters)}",
+            remedy=f"start {', '.join(sorted(peers - set(voters)))}, or correct peers",
+        )
+    if own.id in peers - set(voters) and len(voters) < wanted and host.config.raft.auto_promote:
+        return Unavailable(f"{own.id} is a learner that has not been promoted yet", remedy="wait")
+    host.was_in_service = True
+    return None

@@ -1,0 +1,357 @@
+"""`rejoin`: a member gives up its state and joins again as new.
+
+Only an operator starts it, and nothing is destroyed: raft/ and store/ go to `aside/`. But the cluster may
+need the state of a voter. So `refusal` lets it go only for one of these reasons:
+
+- A peer's leader serves another history, and this node's state is not part of it.
+- The leader has a majority of the voters without this node. They are up and have everything that is
+  committed.
+- The cluster has removed this node (`was_removed`). A peer that has just joined can't confirm that, because
+  it may know an older configuration than this node.
+- The server is stopped, no peer responds, and this node is not the only voter. Then the whole cluster is
+  stopped, as before a restore, and the operator who ran the command has stopped it.
+
+**What must hold (R1).** Once the state is set aside, every configuration that is in force or may
+come into force has a majority of voters without this node, with every acknowledged frame. No vote is lost:
+the old storage never votes again, and the node returns as another storage.
+
+**How it is ensured**, however long the steps take, and whichever node leads meanwhile:
+
+1. The node closes its replica. No peer hears from it before its next start, which has a higher start number.
+2. It asks the leader again, because the peers' first reports were true only at that time. It names the
+   newest term in which it has responded to any peer, from its vote record.
+3. The leader refuses if that term is later than its own. It agrees if no membership change is under way, and
+   if a majority of the voters, without this one, was heard just now and has everything that is committed.
+   From then on it ignores all messages of this start of the node and of earlier ones, however late they
+   arrive (`Raft.retire`).
+4. If the leader agrees, the state goes. Otherwise the replica is opened again, and counts again.
+
+**Why later leaders need not know.** A leader promotes, removes and lets go only because of replies from its
+own leadership. The node has responded to no peer in a later term than that of the leader it asked, and in
+this term it no longer counts. A leader of an earlier term can't be elected or commit any more. So a majority
+without this node elected every later leader, and each later change keeps such a majority. If two nodes ask at
+the same time, neither counts for the other, with one leader or with two.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from neumann.backup.restore import swap
+from neumann.backup.restore.adopt import read_identity
+from neumann.backup.restore.execute import query_peers
+from neumann.config import Config
+from neumann.env import Disk, Env, Net
+from neumann.env.files import is_full, read_file
+from neumann.errors import (
+    Corrupt,
+    DiskFull,
+    NeumannError,
+    NotFound,
+    OutcomeUnknown,
+    RefusedByState,
+    Unavailable,
+)
+from neumann.format import node_files
+from neumann.format.ids import Incarnation
+from neumann.format.names import Paths
+from neumann.node.discovery.decision import Action, Decision, DiskState, PeerReport, look, was_removed
+from neumann.node.discovery.formation import Formation
+from neumann.node.leader_operations import check_leads
+from neumann.node.lifecycle.host import Host, failure_of
+from neumann.node.lifecycle.starter import Starter
+from neumann.node.replica.replica import Replica
+from neumann.raft.quorum import majority
+
+log = logging.getLogger(__name__)
+
+_REJOIN_AGAIN = "free disk space; the node then joins as new, or runs as before: if it does, rejoin again"
+_KEEP_REMEDY = "neumann-admin status on a peer; if the cluster is lost, run neumann-admin restore"
+_CONSENT_TIMEOUT_S = 5.0
+_MOVED_SILENT_NS = 1_000_000_000
+_EVERY_START = (1 << 63) - 1
+
+
+class Rejoin:
+    """The steps of a running node that gives its state up."""
+
+    def __init__(self, host: Host, starter: Starter) -> None:
+        self._host = host
+        self._starter = starter
+
+    async def run(self) -> str:
+        """Set this node's state aside, join as new, and return the id of the directory in `aside/`.
+
+        Raises RefusedByState if the cluster may need the state, and NotFound if there is none. The work
+        continues if the caller is cancelled, because the replica may already be closed."""
+        task = self._host.create_task(self._rejoin())
+        try:
+            return await asyncio.shield(task)
+        except asyncio.CancelledError:
+            task.add_done_callback(_log_failure)
+            raise
+
+    async def _rejoin(self) -> str:
+        host = self._host
+        reports = await host.formation.probe_after_wait()
+        async with host.transition:
+            on_disk = host.state_of(host.replica) if host.replica is not None else host.on_disk
+            if not on_disk.vote and on_disk.data is None:
+                raise NotFound("this node has no state", remedy="it joins automatically")
+            refused = refusal(on_disk, host.config.node.id, reports, is_stopped=False)
+            if refused is not None:
+                raise refused
+            if host.is_installing:
+                raise Unavailable("a snapshot is being installed here", remedy="try again")
+            if self._starter.was_full:
+                raise DiskFull(host.decision.reason, remedy=host.decision.remedy)
+            await self._leave(consenting_leader(on_disk, host.config.node.id, reports))
+            return await self._set_aside()
+
+    async def _leave(self, peer: PeerReport | None) -> None:
+        """Close the replica, so that no quorum counts on it, and ask the leader that `peer` knows for its
+        final consent. If the leader refuses, the replica is opened again."""
+        host = self._host
+        host.decision = Decision(
+            Action.WAIT, "waiting for the leader to confirm that this node's state can be set aside"
+        )
+        replica = host.replica
+        try:
+            await host.close_replica(hand_over=True)
+            departure = await host.io_thread.run(
+                lambda: departure_of_disk(host.env.disk, host.paths, host.config.node.id)
+            )
+            await host.read_disk()
+        except (NeumannError, OSError) as error:
+            raise self._rejoin_failed(error) from error
+        if replica is not None:
+            departure = departure.at_least(replica.durability.vote.start_number, replica.raft.term)
+        if host.on_disk.moved:
+            departure = departure._replace(address=host.config.node.advertise)
+        if peer is not None:
+            try:
+                await request_consent(host.env.net, peer, departure)
+            except BaseException:
+                self._starter.start_probing()
+                raise
+
+    async def _set_aside(self) -> str:
+        """Set the state of the closed replica aside."""
+        host = self._host
+        try:
+            host.formation.renew()  # first, because the node may notice only later that its state has gone
+            now_ns = host.env.clock.wall_ns()
+            aside_id: str = await host.io_thread.run(
+                lambda: swap.set_aside(host.env.disk, host.paths, "rejoin", now_ns)
+            )
+            await host.read_disk()
+        except (NeumannError, OSError) as error:
+            raise self._rejoin_failed(error) from error
+        log.warning("set aside as %s/%s: this node joins as new", host.paths.aside, aside_id)
+        host.decision = Decision(Action.WAIT, "its state was set aside, and it joins as new")
+        self._starter.start_probing()
+        return aside_id
+
+    def _rejoin_failed(self, error: Exception) -> BaseException:
+        """The error for a rejoin that failed after the replica was closed. After DiskFull the node waits for
+        disk space; then it finishes the rejoin or runs as before. Any other error, such as StorageFailed,
+        ends the node."""
+        if not is_full(error):
+            failure = failure_of(error)
+            self._host.fail(failure)
+            return failure
+        self._starter.wait_for_space(error)
+        self._starter.start_probing()
+        return DiskFull(self._host.decision.reason, remedy=_REJOIN_AGAIN)
+
+
+def _log_failure(task: asyncio.Task[str]) -> None:
+    """Report the error of a rejoin whose caller no longer waits for it."""
+    try:
+        if not task.cancelled():
+            task.result()
+    except NeumannError as error:
+        log.warning("the rejoin failed after its caller had left: %s", error)
+
+
+def refusal(
+    on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport], *, is_stopped: bool
+) -> RefusedByState | None:
+    """Why this node has to keep its state; None if it may give it up."""
+    needed_by = ""
+    for report in reports.values():
+        if not report.leader or report.leader == node_id or report.history is None or report.ended:
+            continue
+        if report.history != on_disk.history:
+            return None
+        if node_id in report.spares:
+            return None
+        needed_by = report.leader
+    if needed_by and was_removed(on_disk, node_id, reports) is not None:
+        return None
+    if on_disk.sole_voter:
+        reason = "only_voter"
+        text = f"{node_id} is the only voter of its cluster: its state may be the only one"
+    elif needed_by:
+        reason = "no_majority"
+        text = (
+            f"{needed_by} is the leader, and does not know a majority of voters without {node_id} that has "
+            "caught up"
+        )
+    elif reports or not is_stopped:
+        reason = "no_other_leader"
+        text = f"the cluster of {node_id} has no other leader: its state may be part of the only majority"
+    else:
+        return None
+    return RefusedByState(f"{text}; nothing was changed", remedy=_KEEP_REMEDY, detail={"reason": reason})
+
+
+def consenting_leader(
+    on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport]
+) -> PeerReport | None:
+    """The peer that knows the leader whose consent is needed, for a state that is not refused. None if no
+    consent is needed: the state has no vote, another history is served, or the whole cluster is stopped."""
+    leading = [a for a in reports.values() if a.leader not in ("", node_id) and a.history is not None]
+    leading = [a for a in leading if not a.ended]  # as in `refusal`
+    if not on_disk.vote or any(a.history != on_disk.history for a in leading):
+        return None
+    return max(leading, key=lambda a: node_id in a.spares, default=None)
+
+
+class Departure(NamedTuple):
+    """The node that wants to leave. An empty `storage_id` means that its identity can't be read; the leader
+    then takes the one in the configuration. `term` is the newest in which the node responded. `address` is
+    where the node lives now if the configuration has another address for it, else ""."""
+
+    node_id: str
+    storage_id: bytes
+    start_number: int
+    term: int
+    address: str = ""
+
+    def at_least(self, start_number: int, term: int) -> Departure:
+        """The same with what the process remembers, which can be newer than a corrupt disk."""
+        return self._replace(start_number=max(start_number, self.start_number), term=max(term, self.term))
+
+
+def departure_of_disk(disk: Disk, paths: Paths, node_id: str) -> Departure:
+    """The departure of the node whose directory this is; its replica is closed. If the vote record can't be
+    read, no start of the node counts any more."""
+    try:
+        storage_id = read_identity(disk, paths).storage_id
+    except (FileNotFoundError, NeumannError):
+        storage_id = b""
+    try:
+        _, vote = node_files.decode_vote(read_file(disk, paths.vote), paths.vote)
+    except (FileNotFoundError, Corrupt):
+        return Departure(node_id, storage_id, _EVERY_START, 0)
+    return Departure(node_id, storage_id, vote.start_number, vote.term)
+
+
+async def request_consent_offline(env: Env, config: Config) -> None:
+    """Ask whether the state of this stopped node may go. RefusedByState or Unavailable if it has to stay."""
+    own = config.node
+    paths = Paths(config.node.data_dir)
+    formation = Formation(env, config, paths, 0)
+    try:
+        on_disk = look(env.disk, paths, own.id, own.advertise)
+        if not on_disk.vote:
+            return
+        reports = await formation.probe_after_wait()
+        refused = refusal(on_disk, own.id, reports, is_stopped=True)
+        if refused is not None:
+            raise refused
+        if not reports:
+            await _refuse_unless_all_down(env.net, formation.peers)
+        peer = consenting_leader(on_disk, own.id, reports)
+        if peer is not None:
+            departure = departure_of_disk(env.disk, paths, own.id)
+            await request_consent(
+                env.net, peer, departure._replace(address=own.advertise if on_disk.moved else "")
+            )
+    finally:
+        formation.close()
+
+
+async def _refuse_unless_all_down(net: Net, peers: Mapping[str, str]) -> None:
+    """A peer without a usable report may be running, for example with other certificates."""
+    replies = await query_peers(net, peers, b"")
+    if running := replies.denying or sorted(peers.keys() - replies.silent):
+        raise RefusedByState(
+            f"the cluster may need this node's state: no report from {', '.join(running)}, which is running; "
+            "nothing was changed",
+            remedy="correct `peers` and the TLS settings of this node, or stop the whole cluster",
+        )
+
+
+async def request_consent(net: Net, peer: PeerReport, departure: Departure) -> None:
+    """Ask the leader that `peer` knows for its consent. RefusedByState or Unavailable if the state has to
+    stay."""
+    # A leader of the first release does not know the last field.
+    params = [*departure] if departure.address else [*departure[:-1]]
+    try:
+        response = await net.call(peer.leader_address, "leave", params, _CONSENT_TIMEOUT_S)
+    except (Unavailable, OutcomeUnknown) as error:
+        raise Unavailable(
+            f"{peer.leader} did not confirm that this node's state can be set aside: {error.message}; "
+            "nothing was changed",
+            remedy="try again",
+        ) from error
+    match response:
+        case {"text": ""}:
+            return
+        case {"text": str() as text}:
+            raise RefusedByState(
+                f"{peer.leader} is the leader, and {text}; nothing was changed", remedy="try again"
+            )
+    raise Unavailable(f"{peer.leader} sent an invalid response to leave", remedy="try again")
+
+
+async def respond_to_departure(replica: Replica, departure: Departure) -> Mapping[str, Any]:
+    """The leader's response. `text` is "" for consent, or else the reason against it. The leader first waits
+    half an election timeout for the reason to pass. It waits no longer, because it may need this very node to
+    continue to lead."""
+    check_leads(replica)
+    raft = replica.raft
+    node_id = departure.node_id
+    named = raft.configuration.member(node_id)
+    storage_id = departure.storage_id or (named.storage_id if named is not None else b"")
+    wait_s = replica.config.raft.election_timeout_ms / 2000
+    departure = departure._replace(storage_id=storage_id)
+    await replica.wait_until(lambda: not replica.leads or not _objection(replica, departure), wait_s)
+    check_leads(replica)
+    if text := _objection(replica, departure):
+        return {"text": text}
+    if departure.address and named is not None:
+        await replica.membership.move(named, departure.address)
+    raft.retire(node_id, Incarnation(storage_id, departure.start_number))
+    return {"text": ""}
+
+
+def _objection(replica: Replica, departure: Departure) -> str:
+    raft = replica.raft
+    if departure.term > raft.term:
+        return (
+            f"its term {raft.term} is older than {departure.term}, in which {departure.node_id} responded "
+            "(neumann-admin leader-transfer begins a new term)"
+        )
+    if departure.node_id == raft.node_id:
+        return "is that node itself"
+    if raft.configuration_pending:
+        return "a membership change is in progress"
+    named = raft.configuration.member(departure.node_id)
+    if named is None or named.storage_id != departure.storage_id:
+        return ""  # another storage has replaced it, or it was removed: no quorum counts on it
+    if departure.address and replica.silent_ns(departure.node_id) < _MOVED_SILENT_NS:
+        return (
+            f"{departure.node_id} still responds at {named.address}: what is at {departure.address} is a "
+            "copy of its disk, and can be deleted"
+        )
+    voters = raft.configuration.voters
+    there = [v for v in voters if v != departure.node_id and replica.membership.has_all(v)]
+    if len(there) < majority(len(voters)):
+        return f"without {departure.node_id} only {len(there)} of {len(voters)} voters are up with everything"
+    return ""

@@ -1,0 +1,122 @@
+"""An empty cluster and its repository: looks for backups, and restores them for `restore_if_missing`.
+
+A helper process builds the state in scratch/, so the node keeps responding, and a stop ends the restore.
+Nothing counts until `swap_in`, which lifecycle/starter.py calls after it has probed the peers again.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from neumann.backends.location import resolve
+from neumann.backup.archive import claim
+from neumann.backup.archive.targets import LATEST
+from neumann.backup.files.access import backends_of, open_repository
+from neumann.backup.planning import planned
+from neumann.backup.restore import swap
+from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.plan import Request
+from neumann.config import Config
+from neumann.env import Disk, Env
+from neumann.errors import NeumannError, StorageFailed, Unavailable
+from neumann.format import names
+from neumann.format.names import Paths
+from neumann.node.discovery.decision import Action, Decision
+from neumann.node.discovery.quorum_loss import run_stopped
+from neumann.remedy import admin_command
+from neumann.runtime import file_env
+
+
+def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap: bool) -> Decision:
+    """Amend FORM and RESTORE by what `[backup] protect` holds. If it has backups, all disks were lost, and an
+    empty cluster must not take the place of the old one. A cluster that has only claimed the repository is
+    continued. Blocks."""
+    repo, restores = config.backup.protect, decision.action is Action.RESTORE
+    if not repo or not (restores or decision.action is Action.FORM):
+        return decision
+    try:
+        roots = repo, f"{repo}/{names.ENCRYPTED}"  # a wrong or missing key must not hide backups
+        records = {name for root in roots for name in env.backends.list(f"{root}/{names.CLAIM}")}
+        records &= {names.CLAIM_OWNER, names.CLAIM_USED}  # a killed writer may have left a temporary file
+        paths = [f"{root}/{each}" for root in roots for each in (names.WAL, names.SNAPSHOTS)]
+        has_backups = bool(records) or any(map(env.backends.list, paths))
+        if records == {names.CLAIM_OWNER} and _is_unused(env, config):
+            reason = f"the cluster that claimed {repo} has uploaded nothing: continuing from its empty state"
+            return Decision(Action.RESTORE, reason, "wait", is_about_repository=True)
+    except (NeumannError, OSError) as error:
+        if not (restores or isinstance(error, Unavailable | OSError)):
+            raise
+        reason = f"{repo} may have backups, and can't be read"
+        return failed(reason, str(error), f"restore access to {repo}, or correct protect")
+    if not has_backups and bootstrap:
+        return decision._replace(action=Action.FORM)
+    if not has_backups:
+        remedy = f"correct protect; for a new cluster: {admin_command('init-cluster', '--bootstrap')}"
+        return waiting(f"no node has data, and {repo} has no backups", remedy)
+    if restores:
+        reason = f"no node has data: restoring the latest state from {repo}"
+        return Decision(Action.RESTORE, reason, "wait", is_about_repository=True)
+    return waiting(
+        f"no node has data, and {repo} has backups of a cluster; a new one needs another repository",
+        run_stopped(config.node.id, "restore", "--repo", repo, "--until", "latest"),
+    )._replace(has_backups=True)
+
+
+def _is_unused(env: Env, config: Config) -> bool:
+    repository = open_repository(env, resolve(config.backup.protect), config.backup.encryption_key_file)
+    return claim.unused_history(repository.files, repository.location) is not None
+
+
+def waiting(reason: str, remedy: str) -> Decision:
+    """WAIT because of the repository."""
+    return Decision(Action.WAIT, reason, remedy, is_about_repository=True)
+
+
+def failed(reason: str, cause: str, remedy: str) -> Decision:
+    """WAIT because of an error. Its `cause` may quote a backend, which can name accounts, hosts and keys."""
+    return waiting(f"{reason}: {cause}", remedy)._replace(public_reason=reason)
+
+
+async def stage(env: Env, config: Config, paths: Paths) -> tuple[Paths, list[str]]:
+    """Restore `latest` below scratch/. Returns where, and what an operator should know. The directory has a
+    new name each time, because the helper of a killed node may still be writing."""
+    root = f"{swap.staging(paths).root}/{env.entropy.token(8).hex()}"
+    try:
+        result = await env.jobs.run(f"{__name__}:work", {"config": pickle.dumps(config), "to": root})
+    finally:
+        await env.jobs.close()  # no replica runs, so this is the only helper
+    return Paths(root), [*result["notes"]]
+
+
+def work(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+    """The entry point of the helper process."""
+    return perform(file_env(), params)
+
+
+def perform(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
+    """The helper's side of `stage`."""
+    config: Config = pickle.loads(params["config"])
+    try:
+        repository = open_repository(env, resolve(config.backup.protect), config.backup.encryption_key_file)
+        request = Request.of(LATEST, config, to=params["to"], repository_alone=True, is_automatic=True)
+        request = replace(request, protect="")  # no advice on staging copies
+        with planned(env, request, repository) as plan:
+            restored = execute_plan(env, plan).restored
+    except OSError as error:
+        raise StorageFailed(f"{error.filename or params['to']}: {error.strerror or error}") from error
+    finally:
+        backends_of(env).close()
+    return {"notes": [f"restored {restored.rows} rows, up to index {plan.path.cut.index}", *plan.notes]}
+
+
+def swap_in(disk: Disk, paths: Paths, staged: Paths, now_ns: int) -> None:
+    """Make the result of `stage` this node's state."""
+    fresh = swap.staging(paths)
+    disk.rename(staged.raft, fresh.raft)
+    disk.rename(staged.store, fresh.store)
+    for directory in (staged.root, fresh.root, paths.scratch, paths.root):
+        disk.sync_dir(directory)
+    swap.swap_in(disk, paths, "restore", now_ns)

@@ -1,0 +1,273 @@
+"""`Starter`: gets a node from its disk to a running replica, at its start and after the replica was closed.
+
+It probes the peers until the node may run, form a cluster, adopt its data, restore or join.
+discovery/decision.py decides which. While the node waits, it serves nothing, and `Host.decision` has
+the reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+
+from neumann.backup.archive.catalog import log_end
+from neumann.backup.restore import swap
+from neumann.env.files import is_full
+from neumann.errors import (
+    Corrupt,
+    DiskFull,
+    NeumannError,
+    NotFound,
+    OutcomeUnknown,
+    RefusedByState,
+    Unavailable,
+)
+from neumann.node.discovery.decision import (
+    Action,
+    Decision,
+    DiskState,
+    PeerReport,
+    decide,
+    remedy_for_corruption,
+    with_remedy,
+)
+from neumann.node.lifecycle import restoring
+from neumann.node.lifecycle.host import Host
+from neumann.node.lifecycle.state_check import StateCheck
+from neumann.node.replica import opening, repair
+from neumann.node.replica.replica import Replica
+
+log = logging.getLogger(__name__)
+
+_PROBE_INTERVAL_S = 0.25
+_REPOSITORY_RETRY_S = 5.0
+_RESTORE_AGAIN_S = 20.0  # each attempt may download the whole backup
+_OPEN_AGAIN_S = 1.5  # each attempt writes a new start number to the disk
+_FREE_SPACE = "free disk space; the node resumes automatically"
+
+
+class Starter:
+    """Carries out the decisions of discovery/decision.py."""
+
+    def __init__(self, host: Host, state_check: StateCheck, *, bootstrap: bool) -> None:
+        self.reports: dict[str, PeerReport] = {}
+        """What the peers reported at the last probe without a leader."""
+        self.was_full = False
+        """Whether a full disk has interrupted a step, which may be half done."""
+        self._host = host
+        self._state_check = state_check
+        self._bootstrap = bootstrap
+        self._announced = ""
+        self._is_probing = False
+        self._retry_s = _PROBE_INTERVAL_S
+
+    async def begin(self) -> None:
+        """Decide for the first time. Only if the node has to wait does it probe again, in the background."""
+        peers = self._host.formation.peers
+        reports = await self._host.formation.probe() if peers else {}
+        try:
+            again = await self._act(reports)
+        except (Unavailable, OutcomeUnknown) as error:
+            log.info("not a member yet: %s", error)
+            again = True
+        if again:
+            self.start_probing()
+
+    def start_probing(self) -> None:
+        """Probe the peers in the background until a replica runs, unless that is in progress already."""
+        if not self._is_probing:
+            self._is_probing = True
+            self._host.spawn(self._probe_until_running())
+
+    async def close_and_wait(self, replica: Replica, decision: Decision) -> None:
+        """Close the replica because of the peers' reports, and probe them until it may run again."""
+        host = self._host
+        async with host.transition:
+            if host.replica is not replica or host.is_installing or replica.failure is not None:
+                return
+            log.warning("not serving: %s; %s", decision.reason, decision.remedy)
+            host.decision = decision
+            await host.close_replica(hand_over=False)
+        self.start_probing()
+
+    async def _probe_until_running(self) -> None:
+        """Probe the peers and act on their reports, until a replica runs or probing can't help."""
+        host = self._host
+        again = True
+        try:
+            while again and not host.is_stopped:
+                await asyncio.sleep(self._retry_s)
+                try:
+                    reports = await host.formation.probe()
+                    async with host.transition:
+                        again = host.replica is None and await self._act(reports)
+                except (Unavailable, OutcomeUnknown) as error:
+                    host.decision = host.decision._replace(reason=error.message, remedy=error.remedy)
+                    log.debug("not a member yet: %s", error)
+                    await host.read_disk()
+                except NeumannError as error:
+                    host.fail(error)
+                    return
+        finally:
+            self._is_probing = False
+
+    async def _act(self, reports: dict[str, PeerReport]) -> bool:
+        """Decide and carry it out. Return whether the peers have to be probed again. A full disk makes the
+        node wait."""
+        self._retry_s = _PROBE_INTERVAL_S
+        try:
+            if self.was_full:
+                await self._host.recover_disk()
+                self.was_full = False
+            return await self._execute(reports)
+        except (DiskFull, OSError) as error:
+            if not is_full(error):
+                raise
+            self.wait_for_space(error)
+            return True
+
+    def wait_for_space(self, error: Exception) -> None:
+        """Wait, and remember that a step may be half done. It is finished or undone before the next
+        decision."""
+        host = self._host
+        self.was_full = True
+        self._retry_s = _OPEN_AGAIN_S
+        decision = Decision(Action.WAIT, f"{host.paths.root}: not enough disk space: {error}", _FREE_SPACE)
+        if decision != host.decision:
+            log.error("%s; %s", decision.reason, decision.remedy)
+        host.decision = decision
+
+    async def _execute(self, reports: dict[str, PeerReport]) -> bool:
+        host = self._host
+        on_disk = host.on_disk
+        self.reports = reports
+        self._state_check.update(is_led=any(report.leader for report in reports.values()))
+        planned = decision = self.decide(reports, on_disk)
+        if planned.action in (Action.FORM, Action.RESTORE):
+            decision = await host.io_thread.run(
+                partial(restoring.check_repository, host.env, host.config, planned, bootstrap=self._bootstrap)
+            )
+            if decision.action is Action.WAIT:
+                self._retry_s = _REPOSITORY_RETRY_S
+        self._announce(decision)
+        match decision.action:
+            case Action.REFUSE:
+                raise RefusedByState(decision.reason, remedy=decision.remedy)
+            case Action.WAIT:
+                return True
+            case Action.RUN:
+                return await self.open_replica()
+            case Action.RESTORE:
+                # The start must not wait for a long restore, because the ports are not open yet. One that
+                # replaces FORM has no data.
+                if planned.action is Action.RESTORE and not self._is_probing:
+                    return True
+                await self._restore(planned)
+            case Action.FORM:
+                if await self._is_confirmed(planned):
+                    await host.formation.form()
+            case Action.ADOPT:
+                if await self._is_confirmed(decision):
+                    await host.formation.adopt()
+            case Action.JOIN:
+                assert decision.leader is not None
+                await host.formation.join(on_disk, decision.leader)
+            case Action.FINISH_RESTORE:
+                raise AssertionError("finished when the directory was taken")
+        await host.read_disk()
+        return await self.open_replica() if host.on_disk.vote else True
+
+    async def _restore(self, planned: Decision) -> None:
+        """Restore `latest`, unless a node has state or is silent by the time that the result is ready."""
+        host = self._host
+        disk = host.env.disk
+        config = host.config
+        try:
+            staged, notes = await restoring.stage(host.env, config, host.paths)
+        except NeumannError as error:
+            reason = f"the restore from {config.backup.protect} has failed, and is retried"
+            self._announce(restoring.failed(reason, error.message, error.remedy))
+            self._retry_s = _REPOSITORY_RETRY_S if isinstance(error, Unavailable) else _RESTORE_AGAIN_S
+        else:
+            await host.read_disk()
+            if await self._is_confirmed(planned):
+                now_ns = host.env.clock.wall_ns()
+                await host.io_thread.run(partial(restoring.swap_in, disk, host.paths, staged, now_ns))
+                log.warning("%s: %s", config.backup.protect, "; ".join(notes))
+            else:
+                self._announce(
+                    Decision(Action.WAIT, "the restore is discarded: a peer has state or is silent")
+                )
+        await host.io_thread.run(partial(swap.finish_or_undo, disk, host.paths.root))
+
+    def _announce(self, decision: Decision) -> None:
+        """node/change_log.py logs the remedy, if the node has to wait for longer than a moment."""
+        if (line := f"{decision.action}: {decision.reason}") != self._announced:
+            self._announced = line
+            # An embedded store reacts to `has_backups` at once: it restores, or raises an error.
+            is_warning = decision.is_about_repository and not decision.has_backups
+            log.log(logging.WARNING if is_warning else logging.INFO, "%s", line)
+        self._host.decision = decision
+
+    async def _is_confirmed(self, decision: Decision) -> bool:
+        """Probe the peers again immediately before forming a cluster. The decision has to be the same."""
+        host = self._host
+        if not host.formation.peers:
+            return True
+        again = self.decide(await host.formation.probe(), host.on_disk)
+        return again.action is decision.action
+
+    def decide(self, reports: dict[str, PeerReport], on_disk: DiskState) -> Decision:
+        """Return what a node with this state has to do, given the reports of its peers."""
+        host = self._host
+        own = host.config.node.id
+        peers = host.formation.peers
+        backup = host.config.backup
+        restores = backup.restore_if_missing
+        decision = decide(
+            on_disk, own, peers, reports, bootstrap=self._bootstrap, repo=backup.repo, restores=restores
+        )
+        return self._revised(decision)
+
+    def _revised(self, decision: Decision) -> Decision:
+        reason, remedy = self._host.formation.revise(
+            decision.reason, decision.remedy, self._host.on_disk.history
+        )
+        return decision._replace(reason=reason, remedy=remedy)
+
+    async def open_replica(self) -> bool:
+        """Open the replica. Return whether that has to be tried again, as for a corrupt table file that no
+        peer can supply yet. If an operator has put other state here, the node stays up but serves nothing."""
+        host = self._host
+        try:
+            opened = await opening.open_with_repair(
+                host.env,
+                host.io_thread,
+                host.paths,
+                host.config,
+                host.metrics,
+                [*host.formation.peers.values()],
+            )
+        except (RefusedByState, NotFound) as error:
+            host.decision = Decision(Action.WAIT, error.message, error.remedy)
+            log.error("%s", error)
+            return False
+        except Corrupt as error:
+            own = host.config.node.id
+            repo = host.config.backup.repo
+            if host.on_disk.sole_voter or not host.formation.peers:
+                raise with_remedy(error, host.on_disk, own, repo) from error
+            if not repair.is_of_table(host.paths, error):
+                await host.read_disk()
+                host.on_disk = host.on_disk._replace(corruption=error.message)
+                return True
+            end = await host.io_thread.run(partial(log_end, host.env.disk, host.paths))
+            host.on_disk = host.on_disk._replace(unopened=error.message, end=end)
+            remedy = remedy_for_corruption(host.on_disk, own, host.formation.peers, self.reports, repo)
+            host.decision = self._revised(Decision(Action.WAIT, error.message, remedy))
+            self._retry_s = _OPEN_AGAIN_S
+            return True
+        host.on_disk = host.on_disk._replace(unopened="")
+        await host.run_replica(opened)
+        return False

@@ -1,0 +1,23 @@
+"""`[backup] protect`: the leader keeps a repository restorable, and reports whether it is.
+
+    service.py      `Protection`: attaches to a node, and starts a `Leadership` whenever it leads
+    leadership.py   one leader's repairs and backups, and the status
+    stream.py       uploads committed frames and sealed segments
+    monitor.py      schedules probes, and compares their findings with the leader's log
+    probe.py        reads what a restore of `latest` needs, in a few requests
+    rivals.py       looks whether `latest` means this timeline; seen_rivals.py records its competitors
+    log_files.py    blocking operations on the log in the repository
+    hedging.py      runs those in threads, and repeats one that hangs
+    failures.py     the steps that are failing now
+    helper_jobs.py  backup, verification, expiry and listing, in a worker process;
+                    expiry_schedule.py decides when a short run expires backups
+    copy_watch.py   reports the last off-site copy, and whether it is overdue
+    listings.py     `backup-list` for the web console
+
+Everything reaches the outside through the node's `Env`, so tests/campaigns/protection runs it in virtual
+time.
+"""
+
+from neumann.node.protection.service import Protection
+
+__all__ = ["Protection"]

@@ -1,0 +1,26 @@
+"""Makes a series of short runs expire as often as one long run does.
+
+Expiry follows each automatic backup, and reads up to a year of manifests. A store without a volume takes a
+backup in each run, so the record `log/expiry` tells a run when an earlier one last expired. Losing the record
+only costs an expiry.
+"""
+
+from __future__ import annotations
+
+from neumann.backup.files.repository import LOG, RepositoryFiles
+from neumann.backup.retention.policy import DAY_NS, Keep
+
+_NAME = "expiry"
+
+
+def is_due(repository: RepositoryFiles, keep: Keep, timeline: str, now_ns: int, interval_ns: int) -> bool:
+    """False if another timeline has applied the same limits within the interval, and within a day."""
+    last = repository.read_cache(LOG, _NAME)
+    if not last or last["timeline"] == timeline or last["keep"] != list(keep):
+        return True
+    return not 0 <= now_ns - last["time_ns"] < min(interval_ns, DAY_NS)
+
+
+def note_done(repository: RepositoryFiles, keep: Keep, timeline: str, started_ns: int) -> None:
+    """Record an expiry that has finished."""
+    repository.write_record(LOG, _NAME, {"timeline": timeline, "keep": list(keep), "time_ns": started_ns})

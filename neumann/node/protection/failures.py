@@ -1,0 +1,74 @@
+"""The steps of protection that are failing now."""
+
+from __future__ import annotations
+
+import logging
+from typing import NamedTuple
+
+from neumann.backends.base import ConcurrentWriter
+from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
+from neumann.node.replica.metrics import Protected
+
+_log = logging.getLogger("neumann.protection")
+_LABELS = {
+    "upload": "wal-receive",
+    "probe": "backup-list",
+    "backup": "backup-create",
+    "verify": "backup-verify",
+}
+"""The values of the label `verb` in neumann_backup_failures_total: the commands that do the same work."""
+ACCESS_STEPS = ("upload", "probe")
+"""They fail when the repository is unusable, and other steps then fail for the same reason."""
+_TOLERATED = {"upload": 2, "probe": 0}
+
+
+class Failure(NamedTuple):
+    """The last error of a step, and how many attempts in a row have failed."""
+
+    error: NeumannError
+    attempts: int
+
+    def is_like(self, other: Failure) -> bool:
+        """Whether one remedy ends both."""
+        return (self.error.code, self.error.remedy) == (other.error.code, other.error.remedy)
+
+
+class Failures:
+    """Counts and logs failures: the first one of a step, and then at doubling intervals."""
+
+    def __init__(self, metrics: Protected) -> None:
+        self.steps: dict[str, Failure] = {}
+        self.recoveries = 0
+        """How often the repository has become usable again."""
+        self._metrics = metrics
+
+    def add(self, step: str, error: NeumannError) -> int:
+        """Record a failed attempt, and return the number of them in a row."""
+        attempts = self.steps[step].attempts + 1 if step in self.steps else 1
+        self.steps[step] = Failure(error, attempts)
+        self._metrics.failures[_LABELS.get(step, step)] += 1
+        if attempts & (attempts - 1) == 0:
+            _log.warning("%s failed and will be retried (attempt %d): %s", step, attempts, error)
+        return attempts
+
+    def clear(self, step: str) -> None:
+        """Record a successful attempt."""
+        was_failing = self.is_failing(step)
+        if (failure := self.steps.pop(step, None)) is None:
+            return
+        _log.warning("%s works again after %d failed attempts", step, failure.attempts)
+        if was_failing and step in ACCESS_STEPS:
+            self.recoveries += 1
+            # The status must not repeat a remedy that the operator has just followed.
+            self.steps = {other: one for other, one in self.steps.items() if not one.is_like(failure)}
+
+    def is_failing(self, step: str) -> bool:
+        """Whether the step's failures count against SAFE. A transient error that a retry fixes does not."""
+        if (failure := self.steps.get(step)) is None:
+            return False
+        is_transient = type(failure.error) in (Unavailable, ConcurrentWriter, OutcomeUnknown)
+        return not is_transient or failure.attempts > _TOLERATED.get(step, 1)
+
+    def error(self, step: str) -> NeumannError | None:
+        """The error of the step's last attempt; None if that succeeded."""
+        return self.steps[step].error if step in self.steps else None

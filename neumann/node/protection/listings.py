@@ -1,0 +1,73 @@
+"""The output of `backup-list` for a node's repository, at a cost that a web page can pay every few seconds.
+
+A listing reads every segment since the last backup, so a worker makes it. With `protect`, that of a large
+repository is also stored there (`jobs.ListBackups`). It is used while backups, checks, pins and copies are
+unchanged. Its log may then be an hour old: the status has the current end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from typing import Any
+
+from neumann.errors import NeumannError
+from neumann.node.node import Node
+from neumann.node.protection import helper_jobs
+from neumann.node.protection.hedging import Calls
+
+_log = logging.getLogger("neumann.protection")
+_FRESH_S = 5.0
+_PATIENCE_S = 10.0
+_STORED_S, _STORED_WITH_PROBLEMS_S = 3600.0, 60.0
+
+
+class Listings:
+    """Serves the listing of one node, and renews the stored one in the background."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._calls = Calls(node.env)
+        self._reading: asyncio.Task[dict[str, Any]] | None = None
+        self._renewing: asyncio.Task[None] | None = None
+        self._read_s = 0.0
+
+    async def read(self) -> dict[str, Any]:
+        """The listing. Concurrent callers share one, and so do those of the next few seconds."""
+        loop, reading = asyncio.get_running_loop(), self._reading
+        if reading is None or (reading.done() and loop.time() - self._read_s > _FRESH_S):
+            reading = self._reading = loop.create_task(self._read())
+        return await asyncio.shield(reading)
+
+    async def close(self) -> None:
+        """End a listing in progress."""
+        tasks = [task for task in (self._reading, self._renewing) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._calls.close()
+
+    async def _read(self) -> dict[str, Any]:
+        env, config = self._node.env, self._node.config.backup
+        job = helper_jobs.ListBackups.of(self._node)
+        try:
+            read_stored = partial(job.stored, env, config)
+            stored = await self._calls.run(read_stored, _PATIENCE_S) if job.is_stored else None
+            if stored is None:
+                return await helper_jobs.submit(env, config, config.repo, job, "read")
+        finally:
+            self._read_s = asyncio.get_running_loop().time()
+        listing, listed_ns = stored
+        limit_s = _STORED_WITH_PROBLEMS_S if listing["wrong"] else _STORED_S
+        is_old = not 0 <= (env.clock.wall_ns() - listed_ns) / 1e9 < limit_s
+        if is_old and (self._renewing is None or self._renewing.done()):
+            self._renewing = asyncio.get_running_loop().create_task(self._renew(job))
+        return listing
+
+    async def _renew(self, job: helper_jobs.ListBackups) -> None:
+        config = self._node.config.backup
+        try:
+            await helper_jobs.submit(self._node.env, config, config.repo, job, "read")
+        except NeumannError as error:
+            _log.warning("the stored listing of %s could not be renewed: %s", config.repo, error)

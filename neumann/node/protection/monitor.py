@@ -1,0 +1,222 @@
+"""Probes the repository on a schedule, and compares what it finds with the leader's own log."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import posixpath
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.errors import NeumannError
+from neumann.format.status import Problem
+from neumann.node.protection import log_files
+from neumann.node.protection.failures import Failures
+from neumann.node.protection.hedging import Calls
+from neumann.node.protection.log_files import first_index_of, key_of
+from neumann.node.protection.probe import Findings, probe
+from neumann.node.protection.rivals import Rivals
+from neumann.node.protection.stream import Stream
+from neumann.node.replica.replica import Replica
+
+_LOCAL_INTERVAL_S, _REMOTE_INTERVAL_S = 15.0, 60.0
+_RETRY_S = 1.0
+_PATIENCE_S = 10.0
+_CLEAN_INTERVAL_S = 0.1
+_CLEAN_MAX = 1000
+
+
+class View(NamedTuple):
+    """The result of a probe that started at `started_s`, on the elapsed clock, and at `wall_ns`.
+
+    `hole` is the first index that a restore of `latest` would not find, or 0. `fault` is a problem that only
+    an operator can solve.
+    """
+
+    findings: Findings
+    end: int
+    hole: int
+    fault: Problem | None
+    started_s: float
+    wall_ns: int
+
+
+async def wait_for(event: asyncio.Event, timeout_s: float) -> None:
+    """Wait until the event is set or the time is over, and clear the event."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    event.clear()
+
+
+class Monitor:
+    """`view` is the last result, and `changed` is set after each one."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        location: str,
+        repository: Callable[[], RepositoryFiles],
+        stream: Stream,
+        calls: Calls,
+        failures: Failures,
+    ) -> None:
+        self.view: View | None = None
+        self.changed = asyncio.Event()
+        self.lost_through = 0
+        """A part is known to be missing or changed until the sealed segments reach this index."""
+        self.rivals = Rivals(replica, repository, stream, calls, failures)
+        self._replica = replica
+        self._history = replica.manifest.history
+        self._location = location
+        self._repository = repository
+        self._stream = stream
+        self._calls = calls
+        self._failures = failures
+        self._wanted = asyncio.Event()
+        self._findings: Findings | None = None
+        self._interval_s = _LOCAL_INTERVAL_S
+        self._running_since_s: float | None = None
+
+    @property
+    def now_s(self) -> float:
+        """The elapsed clock, which also counts the time that the machine was suspended."""
+        return self._replica.env.clock.elapsed_ns() / 1e9
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the last result is too old to rely on."""
+        since_s = self._running_since_s
+        if self.view is None or (since_s is not None and self.now_s - since_s > _PATIENCE_S):
+            return True
+        return self.now_s - self.view.started_s > self._interval_s + 2 * _PATIENCE_S
+
+    @property
+    def conflict(self) -> Problem | None:
+        """Why `latest` does not mean this timeline, or may not."""
+        if (standing := self.rivals.standing) is None:
+            cause = f"the leader is checking what `latest` means in {self._location}"
+            return Problem("starting", cause, "wait a few seconds")
+        return standing.problem
+
+    async def refresh(self, age_s: float = 0.0) -> None:
+        """Wait for a result that is at most this old now, or for a failure."""
+        since_s = self.now_s - age_s
+        failure = self._failures.steps.get("probe")
+
+        def is_over() -> bool:
+            is_fresh = self.view is not None and self.view.started_s >= since_s
+            has_failed = self._failures.steps.get("probe") not in (None, failure)
+            return is_fresh or has_failed or self._failures.is_failing("upload")
+
+        while not is_over():
+            # A probe that is already running may be too old. It clears the request when it ends.
+            self._wanted.set()
+            await self._replica.waiters.until(lambda: is_over() or self._is_idle())
+
+    def _is_idle(self) -> bool:
+        return self._running_since_s is None and not self._wanted.is_set()
+
+    async def run(self) -> None:
+        """Probe until cancelled. The stream goes first, because the RPO depends on it."""
+        stream = self._stream
+        while True:
+            await self._replica.waiters.until(lambda: stream.is_attached and stream.lag_s is not None)
+            self._running_since_s = self.now_s
+            try:
+                await self.probe()
+                self._failures.clear("probe")
+                pause_s = self._interval_s if self._findings and self._findings.is_complete else 0.0
+            except NeumannError as error:
+                self._failures.add("probe", error)
+                stream.note_failure(error)
+                pause_s = _RETRY_S
+            finally:
+                self._running_since_s = None
+            self._wanted.clear()
+            self.changed.set()
+            self._replica.waiters.notify()
+            await wait_for(self._wanted, pause_s)
+
+    async def probe(self) -> None:
+        """Probe once, and look for rivals."""
+        replica, stream, before = self._replica, self._stream, self._findings
+        started = self.now_s, replica.env.clock.wall_ns()
+        commit_index, archived = replica.raft.commit_index, replica.state.archiving.through
+        parts, writes, uploaded = dict(stream.parts), stream.writes, dict(stream.uploaded)
+
+        def read() -> tuple[RepositoryFiles, Findings, bool]:
+            repository, root = self._repository(), replica.paths.root
+            is_inside = self._location.startswith("/") and _is_inside(self._location, root)
+            return repository, probe(repository, self._history, commit_index, before, uploaded), is_inside
+
+        repository, findings, is_inside = await self._calls.run(read, _PATIENCE_S)
+        stream.uploaded = {
+            name: one for name, one in stream.uploaded.items() if uploaded.get(name) is not one
+        }
+        self._findings, capabilities = findings, repository.backend.capabilities
+        self._interval_s = _REMOTE_INTERVAL_S if capabilities.parallel_reads > 1 else _LOCAL_INTERVAL_S
+        if not findings.is_complete:
+            return
+        end = findings.end
+        hole = end + 1 if end < archived or max(findings.segments, default=0) > end else 0
+        fault = None
+        if is_inside:
+            cause = f"{self._location} is inside the data directory, and would be lost with it"
+            fault = Problem("location", cause, log_files.OWN_REPOSITORY)
+        elif index := self._foreign_index(findings):
+            error = log_files.second_writer(repository.backend, self._history.timeline, index)
+            fault, stream.is_attached = Problem("second-writer", error.message, error.remedy), False
+        elif findings.base is not None:
+            stream.garbage |= {name for name in findings.parts if first_index_of(name) <= end}
+            self._check_parts(findings, parts, writes == stream.writes and writes % 2 == 0)
+        self.rivals.higher_backups = findings.higher
+        await self.rivals.look()
+        self.view = View(findings, end, hole, fault, *started)
+
+    def _foreign_index(self, findings: Findings) -> int:
+        """An index at which the repository contradicts this node's log, or 0."""
+        wal = self._replica.wal
+        points = [findings.base.point if findings.base else None, *findings.segments.values()]
+        ends = (point for point in points if point is not None and point.index >= wal.base.index)
+        return next((point.index for point in ends if wal.end_at(point.index) != point), 0)
+
+    def _check_parts(self, findings: Findings, before: dict[str, int], is_idle: bool) -> None:
+        """Compare the parts of the open segment with what the stream had written `before` the probe."""
+        stream = self._stream
+        sealed = max(findings.end, self._replica.archiving.archiver.pushed_through)
+        expected = {name: size for name, size in before.items() if first_index_of(name) > sealed}
+        listed = {name: one.size for name, one in findings.parts.items() if first_index_of(name) > sealed}
+        lost = (name not in listed or listed[name] < size for name, size in expected.items())
+        if findings.has_changed_part or any(lost):
+            self.lost_through = stream.index
+            stream.distrust_parts()
+            stream.is_attached = False
+        elif is_idle and listed != expected:
+            stream.is_attached = False  # another writer: attaching tells whether it has the same log
+
+    async def clean(self) -> None:
+        """Delete the parts that segments have replaced. Runs until cancelled."""
+        garbage = self._stream.garbage
+        while True:
+            await asyncio.sleep(_CLEAN_INTERVAL_S)
+            if not garbage or not self._stream.is_attached:
+                continue
+            going = sorted(garbage)[:_CLEAN_MAX]
+            try:
+                await self._calls.run(partial(self._remove, going), _REMOTE_INTERVAL_S)
+            except NeumannError as error:
+                self._failures.add("cleanup", error)
+                await asyncio.sleep(_RETRY_S)
+            else:
+                garbage.difference_update(going)
+                self._failures.clear("cleanup")
+
+    def _remove(self, parts: list[str]) -> None:
+        self._stream.backend().remove_all(map(key_of, parts))
+
+
+def _is_inside(location: str, directory: str) -> bool:
+    return f"{posixpath.realpath(location)}/".startswith(f"{posixpath.realpath(directory)}/")

@@ -1,0 +1,290 @@
+"""Reads what a restore of `latest` needs from a repository, in about ten requests at any age.
+
+That is the newest complete backup of the timeline, its checks, and the log after it. A listing gives only the
+first index of each segment, so the end of each unknown segment is read once. What was read is cached in the
+record `log/seals-<timeline>`, for the next leader. A file that differs from its cached listing entry is read
+completely. Losing the cache only costs requests. It is not part of `log/headers`, which is too large to
+rewrite every few segments.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from neumann.backends.base import Entry
+from neumann.backends.prefetch import Prefetcher
+from neumann.backup.archive import claim
+from neumann.backup.archive.catalog import NO_END
+from neumann.backup.files.check_records import Check, check_names, read_check
+from neumann.backup.files.losses import read_losses
+from neumann.backup.files.repository import LOG, RepositoryFiles
+from neumann.errors import ColdObject, Corrupt
+from neumann.format import manifest as manifest_format
+from neumann.format import names
+from neumann.format.history import History
+from neumann.format.ids import LogPoint
+from neumann.node.protection import log_files
+from neumann.node.protection.log_files import first_index_of
+
+_CANDIDATES_MAX = 4
+_NEW_CHECKS_MAX = 3
+_NEW_SEGMENTS_MAX = 1000
+_UNSAVED_MAX = 4
+_RESTORE_JUMP = 100_000_000
+"""A restore advances the index by at least ten times as much."""
+
+
+class Base(NamedTuple):
+    """The state that a restore starts from. `backup` is "" for the empty state of a new cluster.
+    `is_changed`: one of its table files has changed since the backup was last checked."""
+
+    backup: str
+    point: LogPoint
+    time_ns: int
+    is_changed: bool = False
+
+
+@dataclass(slots=True)
+class Findings:
+    """What a probe found. The next probe takes it as its cache.
+
+    start         the index of the base, or without one, where the timeline begins
+    segments      the last point of each segment after the base, by first index; None if it is corrupt
+    checks        the newest checks of this timeline's backups by record name, newest first
+    higher        backups with an index above this timeline's, which another timeline has stored
+    uses_parent   the timeline has had no backup since its restore, and the files of its ancestors reach it
+    is_complete   False if there were too many unknown segments for one probe
+    read_files    how many log files this leader's probes had to read
+    """
+
+    base: Base | None = None
+    start: int = 0
+    segments: dict[int, LogPoint | None] = field(default_factory=dict)
+    log_bytes: int = 0
+    parts: dict[str, Entry] = field(default_factory=dict)
+    has_changed_part: bool = False
+    checks: dict[str, Check] = field(default_factory=dict)
+    higher: tuple[str, ...] = ()
+    uses_parent: bool = False
+    is_complete: bool = True
+    read_files: int = 0
+    cache: dict[str, list[Any]] = field(default_factory=dict)
+    unsaved: int = 0
+
+    @property
+    def end(self) -> int:
+        """The last index that the base and the sealed segments reach without a gap."""
+        index = self.start
+        while (seal := self.segments.get(index + 1)) is not None and seal.index > index:
+            index = seal.index
+        return index
+
+    def last_check(self, backup: str) -> Check | None:
+        """The newest check of a backup."""
+        return next((check for check in self.checks.values() if check.backup == backup), None)
+
+
+def probe(
+    repository: RepositoryFiles,
+    history: History,
+    commit_index: int,
+    before: Findings | None,
+    uploaded: Mapping[str, log_files.Uploaded],
+) -> Findings:
+    """Probe the repository. `before` is the previous result, which stays unchanged. `uploaded` are the
+    segments that the caller has written since then."""
+    log_files.ensure_history(repository.backend, history)
+    repository.backend.probe(repair=True)
+    claim.record_use(repository.backend, history)
+    record = f"seals-{history.timeline}"
+    before = before or Findings(uses_parent=True, cache=repository.read_cache(LOG, record).get("files", {}))
+    known = {
+        name: [one.entry.size, one.entry.version, *one.last.end, one.last.time_ns]
+        for name, one in uploaded.items()
+    }
+    before = replace(before, cache=before.cache | known, unsaved=before.unsaved + len(known))
+    run = _Probe(repository, history, before)
+    backups = sorted(filter(None, map(names.parse_snapshot, run.backend.list(names.SNAPSHOTS))), reverse=True)
+    highest = commit_index + _RESTORE_JUMP
+    own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] < highest]
+    run.find_base(own)
+    run.read_log()
+    run.findings.higher = tuple(names.snapshot_name(*one) for one in backups if one[0] >= highest)
+    if before.uses_parent and run.findings.base is None and not run.findings.checks:
+        run.findings.uses_parent = _ancestors_reach(repository, history, backups)
+    if run.findings.unsaved > _UNSAVED_MAX:
+        repository.write_record(LOG, record, {"files": run.findings.cache})
+        run.findings.unsaved = 0
+    return run.findings
+
+
+def _ancestors_reach(repository: RepositoryFiles, history: History, backups: list[tuple[int, int]]) -> bool:
+    """Whether a backup of an ancestor, and unbroken log after it, lead to the beginning of this timeline. The
+    restore that created it may have read another repository, or the log of a node."""
+    while len(history.records) > 1:
+        fork_index = history.records[-1].fork_index
+        history = History(history.cluster_id, history.records[:-1])
+        cache = repository.read_cache(LOG, f"seals-{history.timeline}").get("files", {})
+        run = _Probe(repository, history, Findings(cache=cache))
+        own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] <= fork_index]
+        try:
+            run.find_base(own)
+        except ColdObject:  # the first backup of this timeline does not need those files
+            return False
+        run.read_log(fork_index)
+        if run.end_of_parts() < fork_index:
+            return False
+        if (base := run.findings.base) is not None:
+            check = run.findings.last_check(base.backup)
+            return check is None or not check.error
+    return False
+
+
+class _Probe:
+    def __init__(self, repository: RepositoryFiles, history: History, before: Findings) -> None:
+        self.backend = repository.backend
+        self.findings = Findings(unsaved=before.unsaved, read_files=before.read_files)
+        self._repository = repository
+        self._history = history
+        self._before = before
+        self._suspects: set[str] = set()
+
+    def _remember(self, key: str, value: list[Any], *, is_urgent: bool = False) -> None:
+        self.findings.cache[key] = value
+        if self._before.cache.get(key) != value:
+            self.findings.unsaved += _UNSAVED_MAX + 1 if is_urgent else 1
+
+    # --- the base backup ---------------------------------------------------------------------------
+
+    def find_base(self, backups: list[str]) -> None:
+        """Choose as a restore does: the newest complete backup, or else the empty state."""
+        history, pool = self._history, None
+        for backup in backups[:_CANDIDATES_MAX]:
+            directory = f"{names.SNAPSHOTS}/{backup}"
+            try:
+                stored = self.backend.read(f"{directory}/{names.MANIFEST}")
+                manifest = manifest_format.decode(stored.data, directory) if stored else None
+            except Corrupt:
+                continue
+            if manifest is None or manifest.history != history:
+                continue
+            wanted = [names.table_name(ref.digest) for ref in manifest.tables]
+            files = self._entries(directory) if wanted else {}
+            if any(name not in files for name in wanted):
+                pool = self._entries(names.TABLES) if pool is None else pool
+                files = pool | files
+            if all(name in files for name in wanted):
+                check = self._read_checks(backups, backup)
+                is_changed = self._have_changed(f"{backup} {check}", dict(files[name] for name in wanted))
+                self.findings.base = Base(backup, manifest.point, manifest.time_ns, is_changed)
+                return
+        if not history.base.index:
+            self.findings.base = Base("", history.base, 0)
+        self._read_checks(backups, "")
+
+    def _entries(self, directory: str) -> dict[str, tuple[str, Entry]]:
+        return {name: (f"{directory}/{name}", entry) for name, entry in self.backend.list(directory).items()}
+
+    def _have_changed(self, check: str, tables: Mapping[str, Entry]) -> bool:
+        """Compare table files with their first listing after the backup's last check."""
+        if cold := [key for key, entry in tables.items() if entry.is_cold]:
+            raise self.backend.cold_error(cold)
+        now = [[entry.size, entry.version] for entry in tables.values()]
+        first = self._before.cache.get(check, now)
+        self._remember(check, first, is_urgent=True)
+        return first != now
+
+    def _read_checks(self, backups: list[str], base: str) -> str:
+        """Read a few more checks than last time. Returns the record name of the base's last one."""
+        own = [(name, backup) for name, backup in check_names(self._repository) if backup in backups]
+        last_of_base = next((name for name, backup in own if backup == base), "")
+        unread = [name for name, _ in own if name not in self._before.checks][:_NEW_CHECKS_MAX]
+        for name, _ in own:
+            check = self._before.checks.get(name)
+            if check is None and (name in unread or name == last_of_base):
+                check = read_check(self._repository, name)
+            if check is not None and check.timeline in ("", str(self._history.timeline)):
+                self.findings.checks[name] = check
+        return last_of_base
+
+    # --- the log -----------------------------------------------------------------------------------
+
+    def read_log(self, last_index: int = NO_END) -> None:
+        """Find the segments and parts after the base that begin at `last_index` or before it."""
+        findings = self.findings
+        findings.start = (findings.base.point if findings.base is not None else self._history.base).index
+        listed = log_files.list_log(self.backend, self._history.timeline, findings.start)
+        own = {name: index for name in listed if (index := first_index_of(name)) <= last_index}
+        findings.parts = {name: listed[name] for name in own if name.endswith(names.PART)}
+        findings.has_changed_part = any(
+            old.size == new.size and old.version != new.version
+            for name, old in self._before.parts.items()
+            if (new := findings.parts.get(name)) is not None
+        )
+        segments = {name: listed[name] for name in own if name not in findings.parts}
+        findings.log_bytes = sum(entry.size for entry in segments.values())
+        # A check records its result with a backup. Without one, only its list of losses shows what it found.
+        # The same holds if a later check of that backup passed without reading the log.
+        failed = {check.backup for check in findings.checks.values() if check.error}
+        needs_losses = findings.base is not None and findings.base.backup in {"", *failed}
+        try:
+            lost = read_losses(self._repository).segments if needs_losses else []
+        except Corrupt:  # a failed probe would stop the backup that repairs this, and every check reports it
+            lost = []
+        reported = [name for one in lost for name in (one, one + names.PART) if name in own]
+        for name in reported:
+            self._remember(f"reported {name}", [])
+        self._suspects = {name for name in reported if f"reported {name}" not in self._before.cache}
+        findings.has_changed_part |= not self._suspects.isdisjoint(findings.parts)
+        for name, end in self._read_ends(segments):
+            findings.segments[own[name]] = LogPoint(*end[:3]) if end else None
+
+    def end_of_parts(self) -> int:
+        """The last index that the segments, and the parts after them, reach without a gap."""
+        index = self.findings.end
+        parts = {name: one for name, one in self.findings.parts.items() if first_index_of(name) > index}
+        for name, end in sorted(self._read_ends(parts)):
+            if end and first_index_of(name) <= index + 1:
+                index = max(index, end[0])
+        return index
+
+    def _read_ends(self, files: Mapping[str, Entry]) -> Iterator[tuple[str, list[int]]]:
+        """[index, term, chain, time] of the last frame of each file; [] if it is corrupt."""
+        cache = self._before.cache
+        unknown = [name for name, one in files.items() if cache.get(name, [])[:2] != [one.size, one.version]]
+        unknown += sorted(self._suspects.intersection(files).difference(unknown))
+        self.findings.is_complete &= len(unknown) <= _NEW_SEGMENTS_MAX
+        unknown = unknown[:_NEW_SEGMENTS_MAX]
+        self.findings.read_files += len(unknown)
+        threads = min(self.backend.capabilities.parallel_reads, len(unknown) // _UNSAVED_MAX + 1)
+        with contextlib.closing(Prefetcher(self._repository.files, threads)) as fetcher:
+            ends = fetcher.each(lambda _, name: self._read_end(name, files[name]), unknown)
+            read = dict(zip(unknown, ends, strict=True))
+        for name, entry in files.items():
+            end = read[name] if name in read else cache[name][2:] if name in cache else None
+            if end is not None:
+                self._remember(name, [entry.size, entry.version, *end], is_urgent=not end)
+            yield name, [] if end is None or entry.is_cold else end
+
+    def _read_end(self, name: str, entry: Entry) -> list[int] | None:
+        """None if the file cannot be read now, although the repository can."""
+        try:
+            if name.endswith(names.PART):
+                last = (log_files.read_part(self.backend, name) or (None,))[0]
+            elif (name in self._before.cache or name in self._suspects) and not log_files.is_intact(
+                self.backend, name
+            ):
+                last = None
+            else:
+                last = log_files.read_seal(self.backend, name, entry)
+        except (ColdObject, FileNotFoundError):
+            return None
+        except OSError as error:
+            if error.errno not in (errno.EIO, errno.EACCES):
+                raise
+            return None
+        return [*last.end, last.time_ns] if last else []

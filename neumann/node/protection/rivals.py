@@ -1,0 +1,204 @@
+"""Finds out whether a restore of `latest` means the leader's timeline.
+
+A *look* lists wal/, without the bulk of the log. It vouches for what was uploaded before it began: a restore
+that it does not see yet either has those writes, or conflicts with them (archive/timelines.py). The verdict
+comes from the code that restores use, and is kept while the files of the other timelines stay the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from neumann.backends.base import Backend, Entry
+from neumann.backup.archive.catalog import NO_END
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.standing import Standing, standing_of
+from neumann.errors import NeumannError, Unavailable
+from neumann.format import names
+from neumann.format.ids import LogPoint, Timeline
+from neumann.node.protection import log_files, seen_rivals
+from neumann.node.protection.failures import Failures
+from neumann.node.protection.hedging import Calls
+from neumann.node.protection.log_files import PAGE, after_index
+from neumann.node.protection.stream import Stream
+from neumann.node.replica.replica import Replica
+
+_NAMES_PER_TIMELINE = 50
+_PATIENCE_S = 3.0
+_DECISION_PATIENCE_S = 20.0
+_RETRY_S = 1.0
+_CONFLICT_AGAIN_S = 60.0
+
+
+class _Others(NamedTuple):
+    """What listings show of other timelines.
+
+    markers    their history files, and the markers of retired timelines
+    log_ends   the last segment of each of them, and the parts after it
+    backups    backups with an index above this timeline's
+    """
+
+    markers: Mapping[str, Entry]
+    log_ends: Mapping[Timeline, Mapping[str, Entry]]
+    backups: tuple[str, ...]
+
+
+_NO_OTHERS = _Others({}, {}, ())
+
+
+class Rivals:
+    """`standing` is the result of the last look, which vouches for the log through `index`. It is None before
+    the first one. The probe sets `higher_backups`."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        repository: Callable[[], RepositoryFiles],
+        stream: Stream,
+        calls: Calls,
+        failures: Failures,
+    ) -> None:
+        self.standing: Standing | None = None
+        self.index = 0
+        self.higher_backups: tuple[str, ...] = ()
+        self._replica = replica
+        self._history = replica.manifest.history
+        self._repository = repository
+        self._stream = stream
+        self._calls = calls
+        self._failures = failures
+        self._others = _NO_OTHERS
+        self._decided_ns = 0
+        self._lock = asyncio.Lock()
+        self._wanted = asyncio.Event()
+        self._wanted_index = 0
+        self._started = 0
+        self._finished = 0
+
+    def request(self, index: int) -> None:
+        """Have `run` look for rivals, unless a look already vouches for this uploaded index."""
+        self._wanted_index = max(self._wanted_index, index)
+        self._wanted.set()
+
+    async def run(self) -> None:
+        """Serve requests and repeat failed looks, until cancelled."""
+        while True:
+            await self._wanted.wait()
+            self._wanted.clear()
+            if "timelines" in self._failures.steps:
+                await asyncio.sleep(_RETRY_S)
+                await self.look()
+            elif self.index < self._wanted_index:
+                await self.look()
+
+    async def look(self) -> None:
+        """Wait for a look that begins after this call. Concurrent callers share it. If it fails, the step
+        "timelines" has the error."""
+        earlier = self._started
+        async with self._lock:
+            if self._finished > earlier:
+                return
+            self._started += 1
+            try:
+                await self._look()
+            except NeumannError as error:
+                self._failures.add("timelines", error)
+                self._wanted.set()
+            else:
+                self._failures.clear("timelines")
+            self._finished = self._started
+
+    async def _look(self) -> None:
+        index = self._stream.index
+        pushed = self._replica.archiving.archiver.pushed_through
+        backend, others, seals = await self._calls.run(lambda: self._read(pushed), _PATIENCE_S)
+        wal = self._replica.wal
+        for seal in seals:
+            # A copy of this directory has sealed a segment, which hides the parts that this node uploads.
+            if seal.index >= wal.base.index and wal.end_at(seal.index) != seal:
+                self._stream.is_attached = False
+                raise log_files.second_writer(backend, self._history.timeline, seal.index)
+        if others == _NO_OTHERS:
+            self.standing = Standing()
+        elif not self._is_decided(others, index):
+            self.standing = await self._calls.run(self._decide, _DECISION_PATIENCE_S)
+            self._decided_ns = self._replica.env.clock.elapsed_ns()
+        self._others = others
+        self.index = index
+
+    def _is_decided(self, others: _Others, index: int) -> bool:
+        standing = self.standing
+        if standing is None:
+            return False
+        if standing.problem is None:
+            return others == self._others
+        if standing.has_writes:
+            return others == self._others and index == self.index
+        # A rival that keeps writing changes nothing about a conflict, and each decision reads its log.
+        age_s = (self._replica.env.clock.elapsed_ns() - self._decided_ns) / 1e9
+        is_same = others.markers == self._others.markers and others.backups == self._others.backups
+        return (
+            is_same and others.log_ends.keys() == self._others.log_ends.keys() and age_s < _CONFLICT_AGAIN_S
+        )
+
+    def _decide(self) -> Standing:
+        """Blocks. Rivals are on the disk before anybody is told of them."""
+        standing = standing_of(self._repository(), self._history.timeline)
+        if standing.rivals:
+            seen_rivals.record(self._replica.env.disk, self._replica.paths, standing.rivals)
+        return standing
+
+    def _read(self, pushed: int) -> tuple[Backend, _Others, list[LogPoint]]:
+        """Blocks. Also returns the ends of this timeline's segments after the index `pushed`."""
+        backend = self._stream.backend()
+        own = self._history.timeline
+        markers: dict[str, Entry] = {}
+        log_ends: dict[Timeline, dict[str, Entry]] = {}
+        seals: list[LogPoint] = []
+        for name, entry in sorted(self._list(backend, pushed).items()):
+            if (segment := names.parse_segment(name)) is not None:
+                timeline, first_index = segment
+                log_ends[timeline] = {name: entry}
+                is_new = timeline == own and first_index > pushed
+                if is_new and (seal := log_files.read_seal(backend, name, entry)) is not None:
+                    seals.append(seal.end)
+            elif (part := names.parse_part(name)) is not None:
+                log_ends.setdefault(part.timeline, {})[name] = entry
+            elif names.parse_history(name) is not None:
+                markers[name] = entry
+            elif (retired := names.parse_retired(name)) is not None:
+                markers[name] = entry
+                log_ends.pop(retired, None)
+        log_ends.pop(own, None)
+        if markers.pop(names.history_name(own), None) is None:
+            self._stream.is_attached = False  # attaching finds out what is left, and uploads the rest again
+            raise Unavailable(f"the history file of timeline {own} has vanished from {backend.location}")
+        return backend, _Others(markers, log_ends, self.higher_backups), seals
+
+    def _list(self, backend: Backend, pushed: int) -> dict[str, Entry]:
+        """List wal/. A page that ends in old log, or in this timeline's parts, skips the rest of those."""
+        own = self._history.timeline
+        log_ends = self._others.log_ends
+        listed: dict[str, Entry] = {}
+        after = ""
+        short_page = min(PAGE, _NAMES_PER_TIMELINE * len(self._history.records))
+        limit = short_page
+        while True:
+            page = backend.list(names.WAL, after=after, limit=limit)
+            listed |= page
+            if len(page) < limit:
+                return listed
+            after = max(page)
+            timeline, first_index = log_files.parse_name(after) or (None, 0)
+            limit = PAGE
+            if timeline == own and first_index <= pushed:
+                after = after_index(own, pushed)
+                limit = short_page
+            elif timeline == own and after.endswith(names.PART):
+                after = after_index(own, NO_END)
+            elif timeline is not None and timeline in log_ends:
+                last_start = log_files.first_index_of(min(log_ends[timeline]))
+                after = max(after, after_index(timeline, last_start - 1))
+                limit = short_page

@@ -1,0 +1,219 @@
+"""`Protection`: carries out `[backup] protect` for a node. It reaches the node directly, never by a port."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from dataclasses import replace
+
+from neumann.backup.files.access import backends_of
+from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
+from neumann.format.status import Problem, ProtectionStatus
+from neumann.node import status
+from neumann.node.node import Node
+from neumann.node.protection.copy_watch import CopyWatch
+from neumann.node.protection.hedging import Calls
+from neumann.node.protection.leadership import Leadership
+from neumann.node.replica.context import Context
+from neumann.node.replica.replica import Replica
+
+_log = logging.getLogger("neumann.protection")
+_RELOAD_CHECK_S = 2.0
+_WARM_UP_PATIENCE_S = 3600.0
+_RETRY_S = 0.25
+
+
+class Protection:
+    """Works from `start` until the node stops. Without `protect` it only waits for a reload that sets it.
+
+    It is the node's `Protector` (replica/archiving.py), so the node's status and shutdown include it.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._calls = Calls(node.env, node.host.waiters.notify)  # a call may change what is protected
+        self._leadership: Leadership | None = None
+        self._copy_watch = CopyWatch(node, self._calls, self._current)
+        self._is_leading = False
+        self._tasks: list[asyncio.Task[None]] = []
+        self._is_closed = False
+        self._confirms_last_upload = False
+        self._retries_last_upload = False
+        self._known_index = 0
+        self._hurried_through: float = 0
+        self._last_error = "the repository did not respond in time"
+
+    def start(self) -> None:
+        """Attach to the node. `Node.stop` archives the tail of the log and then closes this."""
+        self._node.host.protector = self
+        loops = self._supervise(), self._warm_up(), self._copy_watch.run()
+        self._tasks = [asyncio.get_running_loop().create_task(loop) for loop in loops]
+
+    async def close(self) -> None:
+        """Stop all work. The node calls this."""
+        self._is_closed = True
+        await self._end_leadership()
+        self._calls.close()
+
+    async def _supervise(self) -> None:
+        while True:
+            if (leadership := self._current()) is not None:
+                leadership.stream.is_hurried = leadership.stream.index < self._hurried_through
+            if self._node.config.backup.protect:
+                await self._node.host.waiters.until(self._needs_update)
+            else:
+                await asyncio.sleep(_RELOAD_CHECK_S)  # a waiter would cost the writes of every such store
+
+    def _needs_update(self) -> bool:
+        """Whether the leader's work has to start, end or change its pace."""
+        replica = self._replica_to_protect()
+        if self._leadership is None or not self._is_leading:
+            return replica is not None and replica.leads
+        stream = self._leadership.stream
+        must_hurry = stream.index < self._hurried_through
+        return not self._leadership.is_current(replica) or stream.is_hurried != must_hurry
+
+    async def _warm_up(self) -> None:
+        """Load an object store's client on followers too. After an election, that would add to the RPO."""
+        while not (location := self._node.config.backup.protect):
+            await asyncio.sleep(_RELOAD_CHECK_S)
+
+        def connect() -> None:
+            backend = backends_of(self._node.env).backend(location)
+            if not backend.capabilities.directories:
+                backend.probe()
+
+        try:
+            await self._calls.run(connect, _WARM_UP_PATIENCE_S)
+        except NeumannError as error:
+            _log.warning("this node cannot reach the repository of [backup] protect: %s", error)
+
+    def _replica_to_protect(self) -> Replica | None:
+        replica = self._node.replica
+        if replica is None or replica.has_ended or replica.raft.role != "leader" or self._is_closed:
+            return None
+        return replica if self._node.config.backup.protect and replica.archiving.is_active else None
+
+    def _current(self) -> Leadership | None:
+        """Start or end the leader's work as the node's role and configuration require."""
+        replica = self._replica_to_protect()
+        old = self._leadership
+        if old is not None and self._is_leading:
+            if old.is_current(replica):
+                return old
+            self._is_leading = False
+            self._tasks = [task for task in (*self._tasks, *old.cancel()) if not task.done()]
+        if replica is None or not replica.leads:
+            return None
+        self._is_leading = True
+        self._leadership = Leadership(self._node, replica, self._calls)
+        return self._leadership
+
+    async def _end_leadership(self) -> None:
+        self._current()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    # --- the last upload of a node without peers ---------------------------------------------------
+
+    def expect_last_upload(self, known_index: int, *, retries: bool) -> None:
+        """Make `finish` confirm its upload, and with `retries` try until its deadline. An earlier run has
+        protected the writes through `known_index`."""
+        self._confirms_last_upload = True
+        self._retries_last_upload = retries
+        self._known_index = known_index
+
+    def uploaded_index(self, replica: Replica) -> int:
+        """The last entry that is known to have reached the repository."""
+        streamed = self._leadership.stream.index if self._leadership is not None else 0
+        return max(streamed or self._known_index, replica.state.archiving.through)
+
+    def obstacle(self) -> Problem | None:
+        """What is known to keep uploaded writes out of a restore of `latest`."""
+        return self._leadership.obstacle() if self._leadership is not None else None
+
+    def missing_writes(self, replica: Replica) -> str:
+        """Why a restore of `latest` may lack client writes of this halted replica; "" if it has them all."""
+        if (obstacle := self.obstacle()) is not None:
+            return obstacle.cause
+        if self._is_confirmed(replica):
+            return ""
+        return status.HELD if replica.archiving.archiver.is_held else self._last_error
+
+    def _is_confirmed(self, replica: Replica) -> bool:
+        """A run without writes needs no confirmation, so it can end during an outage."""
+        if self._lacks_log(replica):
+            return False
+        written = replica.applier.lag.last_write_index
+        if written <= self._known_index:
+            return True
+        return self._leadership is not None and self._leadership.reaches(written)
+
+    def _lacks_log(self, replica: Replica) -> bool:
+        index, clock = self.uploaded_index(replica), self._node.env.clock
+        if not replica.wal.base.index <= index <= replica.raft.last.index:  # beyond it is another writer's
+            return True
+        return replica.applier.lag.age_after_ns(index, clock.wall_ns(), clock.monotonic_ns()) > 0
+
+    # --- Protector ---------------------------------------------------------------------------------
+
+    async def upload(self, path: str, name: str) -> None:
+        if (leadership := self._current()) is None:
+            raise Unavailable("this node does not lead")
+        await leadership.upload(path, name)
+
+    def status(self) -> ProtectionStatus | None:
+        if (leadership := self._current()) is None:
+            return None
+        return replace(leadership.status(), copy=self._copy_watch.status())
+
+    async def refresh(self, index: int = 0) -> None:
+        if (leadership := self._current()) is not None:
+            await leadership.refresh(index)
+
+    def unprotected(self, index: int) -> str:
+        leadership = self._current()
+        return leadership.unprotected(index) if leadership is not None else "the upload has not begun"
+
+    async def refresh_copy(self) -> None:
+        await self._copy_watch.refresh()
+
+    def hurry(self, through: int) -> None:
+        self._hurried_through = max(self._hurried_through, through)
+        self._node.host.waiters.notify()
+
+    def request_backup(self) -> bool:
+        if (leadership := self._current()) is not None:
+            leadership.request_backup()
+        return leadership is not None
+
+    async def flush(self) -> None:
+        self._hurried_through = math.inf
+        if (leadership := self._current()) is not None:
+            await leadership.flush()
+
+    def needs_overtime(self) -> bool:
+        leadership = self._current()
+        return self._retries_last_upload and leadership is not None and leadership.needs_overtime()
+
+    async def finish(self, replica: Context, through: int) -> None:
+        assert isinstance(replica, Replica)
+        await self._end_leadership()
+        last = self._leadership
+        if last is None or not last.serves(replica):
+            last = self._leadership = Leadership(self._node, replica, self._calls)
+            await asyncio.gather(*last.cancel(), return_exceptions=True)
+        while True:
+            try:
+                await last.finish(through)
+                if self._confirms_last_upload:
+                    await last.confirm()
+                return
+            except NeumannError as error:
+                self._last_error = error.message
+                is_final = isinstance(error, WrongHistory | ArchiveGap) or not self._retries_last_upload
+                if is_final or self._is_confirmed(replica):
+                    raise
+            await asyncio.sleep(_RETRY_S)

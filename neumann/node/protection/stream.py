@@ -1,0 +1,286 @@
+"""Uploads the leader's own log: committed frames as parts, and each sealed segment as a whole.
+
+The stream first *attaches*: it finds the end of the log in the repository and checks that this is a point in
+its own log. A point includes a checksum of all entries up to it, so that proves the repository's log to be a
+prefix. Then it appends to the part there, or creates the next one. Both fail if another writer came first,
+and after any failure the stream attaches again. So an old leader does no harm, and a copy of the cluster is
+refused.
+
+A new leader reads only the last part. It cannot know whether earlier ones are intact, so it seals the open
+segment, whose upload makes all of them unnecessary. A part that is lost later is repaired in the same way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from neumann.backends.base import Backend
+from neumann.backup.archive import claim
+from neumann.env.files import read_file
+from neumann.errors import ArchiveGap, Corrupt, NeumannError, Unavailable, WrongHistory
+from neumann.format import names
+from neumann.format.frame import FrameHeader
+from neumann.node.protection import log_files
+from neumann.node.protection.failures import Failures
+from neumann.node.protection.hedging import Calls
+from neumann.node.protection.log_files import first_index_of, key_of
+from neumann.node.replica.archiving import read_part
+from neumann.node.replica.replica import Replica
+
+_STEP_S = 0.05
+"""The period of the stream. It collects frames into one upload, and an idle step keeps `lag_s` exact."""
+_RETRY_S = 0.5
+_CONFLICT_RETRY_S = 15.0
+_PATIENCE_S = 3.0
+_SEGMENT_PATIENCE_S = 10.0
+_BYTES_MAX, _FRAMES_MAX = 4 * 1024 * 1024, 8192
+_PARTS_MAX = 900
+"""More parts would not fit in one page of a listing, so the segment is sealed."""
+_FINISH_ATTEMPTS = 3
+
+
+class Stream:
+    """The upload of one leader, and how far it has come.
+
+    index, time_ns   the last entry in the repository, and its log time (0 while that is unknown)
+    parts            the size of each part of the open segment, as a listing must show it
+    garbage          parts that an uploaded segment has replaced
+    uploaded         segments that the probe has not seen yet, and need not read
+    unconfirmed_index   until this index is archived, a part may be missing
+    backend          returns the open repository, and blocks the first time
+    writes           counts the starts and ends of writes, so it is odd during one
+    """
+
+    def __init__(
+        self, replica: Replica, backend: Callable[[], Backend], calls: Calls, failures: Failures
+    ) -> None:
+        self.index = self.time_ns = self.uploaded_ns = self.unconfirmed_index = self.writes = 0
+        self.is_attached = self.is_hurried = False
+        self.parts: dict[str, int] = {}
+        self.garbage: set[str] = set()
+        self.uploaded: dict[str, log_files.Uploaded] = {}
+        self._replica = replica
+        self._history = replica.manifest.history
+        self._clock = replica.env.clock
+        self.backend = backend
+        self._calls = calls
+        self._failures = failures
+        self._open_part = ""
+        self._interval_s = 0.0
+        self._has_written = self._wrote_last = False
+        self._is_use_recorded = False
+        self._segments: list[tuple[int, FrameHeader]] = []
+        self._seal_index = 0
+        self._covered_ns: int | None = None
+        self._goal_index = 0
+        self._goal_ns = 0
+
+    @property
+    def lag_s(self) -> float | None:
+        """At most how long ago the oldest entry was committed that the repository lacks. None until the
+        stream has caught up once."""
+        if self._covered_ns is None:
+            return None
+        if self.index >= self._replica.raft.commit_index:
+            return 0.0
+        return (self._clock.elapsed_ns() - self._covered_ns) / 1e9
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the parts are known to continue the archived segments without a gap."""
+        return self._replica.state.archiving.through >= self.unconfirmed_index
+
+    def distrust_parts(self) -> None:
+        """A part may be missing: replace all of them by a sealed segment."""
+        self.unconfirmed_index = max(self.unconfirmed_index, self.index)
+
+    def note_failure(self, error: NeumannError) -> None:
+        """Attach again. Corrupt may mean that the data key was replaced: recent uploads are then listed as
+        before, but cannot be read."""
+        self.is_attached = False
+        if isinstance(error, Corrupt):
+            self.unconfirmed_index = max(self.unconfirmed_index, self._replica.raft.commit_index)
+            self.uploaded.clear()
+
+    async def run(self) -> None:
+        """Upload until cancelled."""
+        while True:
+            started_ns = self._clock.monotonic_ns()
+            try:
+                has_more = await self._step(self._replica.raft.commit_index)
+            except NeumannError as error:
+                self.note_failure(error)
+                self._failures.add("upload", error)
+                await asyncio.sleep(_CONFLICT_RETRY_S if isinstance(error, WrongHistory) else _RETRY_S)
+                continue
+            self._failures.clear("upload")
+            self._seal_if_needed()
+            if not has_more:
+                await self._pause(started_ns if self._wrote_last else None)
+
+    async def _pause(self, written_ns: int | None) -> None:
+        """Wait for more frames. The interval between uploads limits the number of requests."""
+        await asyncio.sleep(_STEP_S)
+        while written_ns is not None and not self.is_hurried:
+            interval_s = self._replica.config.backup.upload_interval or self._interval_s
+            if self._clock.monotonic_ns() - written_ns >= interval_s * 1e9:
+                return
+            await asyncio.sleep(_STEP_S)
+
+    async def finish(self, through: int) -> None:
+        """Upload through this index, after `run` has ended. A new leader may be writing the same frames."""
+        if isinstance(conflict := self._failures.error("upload"), WrongHistory):
+            raise conflict
+        self.is_attached &= self.writes % 2 == 0
+        failures = 0
+        while self.index < through:
+            try:
+                await self._step(through, is_final=True)
+                if self.index < self._replica.wal.base.index:
+                    raise ArchiveGap(f"this node's log begins after index {self.index + 1}")
+            except NeumannError:
+                self.is_attached, failures = False, failures + 1
+                if failures == _FINISH_ATTEMPTS:
+                    raise
+
+    async def _step(self, commit_index: int, *, is_final: bool = False) -> bool:
+        """Upload one run of frames. True if it was not all."""
+        replica = self._replica
+        if self.index >= self._goal_index or not self._goal_ns:
+            self._goal_index = commit_index
+            self._goal_ns = self._clock.elapsed_ns()
+        was_attached = self.is_attached
+        if not was_attached:
+            await self._attach(commit_index if is_final else None)
+        self._skip_archived()
+        reached = min(commit_index, replica.wal.synced.point.index)  # R6, R16
+        self._wrote_last = replica.wal.base.index <= self.index < reached
+        if self._wrote_last:
+            await self._write(reached)
+        if self.index >= self._goal_index:
+            self._covered_ns = self._goal_ns
+        if self._wrote_last or not was_attached:
+            replica.waiters.notify()
+        return self._wrote_last and self.index < reached
+
+    async def _attach(self, enough: int | None) -> None:
+        """Continue at the end of the repository's log. A stopping node is done if that reaches `enough`."""
+        replica, archived = self._replica, self._replica.state.archiving.through
+
+        def find() -> tuple[Backend, log_files.LogEnd]:
+            backend = self.backend()
+            end = log_files.find_end(backend, self._history, archived)
+            if end.last is not None:
+                self._record_use(backend)
+            return backend, end
+
+        backend, end = await self._calls.run(find, _PATIENCE_S)
+        index = end.last.last_index if end.last else archived
+        is_comparable = index >= replica.wal.base.index and (enough is None or index < enough)
+        if end.last and is_comparable and replica.wal.end_at(index) != end.last.end:
+            raise log_files.second_writer(backend, self._history.timeline, index)
+        # The open part has just been read, and a failed append may have taken effect there.
+        is_unchanged = all(end.parts.get(n) == size or n == end.open_part for n, size in self.parts.items())
+        is_intact = self._covered_ns is not None and index >= self.index and is_unchanged
+        if index < self.index:
+            self._covered_ns = None
+        self.index, self.time_ns = index, end.last.time_ns if end.last else 0
+        self.parts, self._open_part = end.parts, end.open_part
+        self._interval_s = backend.append_interval_s
+        self.is_attached, self._has_written = True, False
+        if end.parts and not is_intact:
+            self.distrust_parts()
+        if archived <= self._history.base.index:  # only then does the log say that the history file exists
+            self.unconfirmed_index = max(self.unconfirmed_index, archived + 1)
+
+    def _record_use(self, backend: Backend) -> None:
+        """Blocks. Log counts as uploaded only after this, or its loss would look like an unused claim."""
+        if not self._is_use_recorded:
+            claim.record_use(backend, self._history)
+            self._is_use_recorded = True
+
+    def _skip_archived(self) -> None:
+        """Skip what the archiver has uploaded, or has declared lost."""
+        for first_index, seal in self._segments:
+            self.garbage |= {n for n in self.parts if first_index <= first_index_of(n) <= seal.last_index}
+            if first_index - 1 <= self.index < seal.last_index:
+                self.index, self.time_ns = seal.last_index, seal.time_ns
+        self._segments.clear()
+        archived = self._replica.state.archiving.through
+        if archived > self.index:
+            self.index, self.time_ns = archived, self._replica.applier.lag.archived_time_ns
+        if self.parts and (self.garbage or first_index_of(min(self.parts)) <= archived):
+            self.parts = {
+                name: size
+                for name, size in self.parts.items()
+                if name not in self.garbage and first_index_of(name) > archived
+            }
+
+    async def _write(self, reached: int) -> None:
+        replica, history = self._replica, self._history
+        after = replica.wal.end_at(self.index)
+        assert after is not None
+        segment = next(one for one in reversed(replica.wal.segments()) if one.first_index <= after.index + 1)
+        run = replica.raft.log.run_after(after.index, _BYTES_MAX, _FRAMES_MAX)
+        last = min(reached, segment.last_index, run.last_index)
+        name, offset = self._open_part, self.parts.get(self._open_part, 0)
+        if not offset or first_index_of(name) < segment.first_index:
+            name, offset = names.segment_name(history.timeline, after.index + 1) + names.PART, 0
+
+        def write() -> tuple[Backend, int, int]:
+            backend = self.backend()
+            header, frames = read_part(replica, after, last)
+            data = b"".join([b"" if offset else header, *(frame.data for frame in frames)])
+            if not offset and backend.capabilities.directories:
+                log_files.ensure_history(backend, history)
+            backend.append(key_of(name), data, offset)
+            self._record_use(backend)
+            return backend, offset + backend.stored_size(key_of(name), data), frames[-1].header.time_ns
+
+        self.writes += 1
+        try:
+            backend, self.parts[name], self.time_ns = await self._calls.run(write, _PATIENCE_S, run.run_bytes)
+        except Corrupt as error:
+            self.writes += 1
+            if not replica.has_ended:
+                await replica.repair.repair_file(error)  # this node's own log: a peer may have an intact copy
+            raise
+        except NeumannError:
+            self.writes += 1
+            raise
+        self.writes += 1
+        self.index, self.uploaded_ns, self._has_written = last, self._clock.wall_ns(), True
+        self._open_part = name if backend.capabilities.append else ""
+
+    def _seal_if_needed(self) -> None:
+        replica = self._replica
+        sealed = max(replica.wal.sealed_through, replica.wal.base.index, self._seal_index)
+        is_crowded = len(self.parts) >= _PARTS_MAX and sealed <= replica.state.archiving.through
+        if (self.unconfirmed_index > sealed or is_crowded) and replica.leads and replica.state.pause is None:
+            self._seal_index = replica.duties.propose_marker(seal=True)
+            replica.pump()
+
+    async def upload_segment(self, path: str, name: str) -> None:
+        """Upload a sealed segment. It would hide another writer's parts, so this waits until the stream has
+        shown that it is the only writer."""
+        replica, first_index = self._replica, first_index_of(name)
+        own = replica.wal.sealed_end(first_index)
+
+        def is_only_writer() -> bool:
+            if self.is_attached and (self._has_written or own is None or self.index >= own.index):
+                return True
+            if (error := self._failures.error("upload")) is not None:
+                raise Unavailable(error.message, remedy=error.remedy)
+            return False
+
+        await replica.waiters.until(is_only_writer)
+
+        def upload() -> log_files.Uploaded:
+            data = read_file(replica.env.disk, path)
+            return log_files.put_segment(self.backend(), self._history, name, data, path)
+
+        done = await self._calls.run(upload, _SEGMENT_PATIENCE_S, replica.config.wal.segment_bytes_max // 8)
+        self._segments.append((first_index, done.last))
+        self.uploaded[name] = done
+        self.uploaded_ns = self._clock.wall_ns()

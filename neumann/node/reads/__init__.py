@@ -1,0 +1,11 @@
+"""The reads that a node serves beyond a single row.
+
+queries.py       scans, SQL and exact counts
+finding.py       `find` and `count`
+transactions.py  validates what a transaction has read
+views.py         pinned views, on which transactions run after a conflict
+watching.py      watches
+offers.py        offers each due job to one worker at a time; queue_head.py has a queue's first keys
+job_counter.py   counts the jobs of each queue
+log_reads.py     the log for wal-receive, and its restore points
+"""

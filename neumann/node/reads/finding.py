@@ -1,0 +1,144 @@
+"""`find` and `count` on this node. Any node serves them from its own indexes, after a read barrier."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from neumann.errors import BadInput
+from neumann.format.command import row_key
+from neumann.format.find import END, Query, key_at, parse_query
+from neumann.node.reads.queries import LocalReads, Scans
+from neumann.node.replica.index import get_some
+from neumann.node.replica.replica import Replica
+from neumann.storage.store.field_index import FieldIndex
+from neumann.storage.store.view import View
+
+T = TypeVar("T")
+
+LIMIT_MAX = 10_000
+WAIT_S_MAX = 30.0
+"""It is less than indexes.IN_USE_S, so the index of a waiting call is in use."""
+_PAGE_BYTES = 8 * 1024 * 1024
+
+
+class Freshness(NamedTuple):
+    """A repeated call passes the `since` of `NotReady`, and so keeps its place among the waiting calls."""
+
+    stale: bool
+    since: int | None
+    wait_s: float
+
+
+class NotReady(Exception):
+    """The index has `rows` so far. Any state that includes the log index `since` can serve the call."""
+
+    def __init__(self, since: int, rows: int) -> None:
+        self.since = since
+        self.rows = rows
+
+
+class Finding:
+    """A query without fields needs no index: it is a scan."""
+
+    def __init__(self, reads: LocalReads, scans: Scans) -> None:
+        self._reads = reads
+        self._scans = scans
+
+    async def respond(self, method: str, params: Sequence[Any]) -> Any:
+        """The RPC methods. A map as the result means that the client has to repeat its request."""
+        try:
+            match method, params:
+                case "find", (query, int() as limit, *rest):
+                    return await self.page(parse_query(query), limit, _parse_freshness(rest))
+                case "count", (query, *rest):
+                    return await self.count(parse_query(query), _parse_freshness(rest))
+        except NotReady as progress:
+            return {"since": progress.since, "rows": progress.rows}
+        raise BadInput("the params of find begin with a query and a limit, and those of count with a query")
+
+    async def page(self, query: Query, limit: int, freshness: Freshness) -> tuple[list[Any], bytes]:
+        """Return rows as a scan does, and the position of the last one if more follow."""
+        if not 0 < limit <= LIMIT_MAX:
+            raise BadInput(f"limit {limit}", remedy=f"1 to {LIMIT_MAX}; use the cursor for more")
+        if not query.fields:
+            return await self._scan(query, limit, freshness.stale)
+        replica, positions, view = await self._select(
+            query, lambda entries: entries.select(query, limit + 1), freshness
+        )
+        keys = [key_at(position) for position in positions[:limit]]
+        addresses = [row_key(query.table, key) for key in keys]
+        if view is None:
+            versions = await _read_current(replica, addresses)
+        else:
+            versions = await replica.applier.indexes.read(partial(get_some, view, addresses, _PAGE_BYTES))
+        rows = []
+        for key, version in zip(keys, versions, strict=False):
+            assert version is not None, "the index and the rows are of the same state"
+            rows.append((key, *version))
+        return rows, positions[len(rows) - 1] if len(positions) > len(rows) else b""
+
+    async def count(self, query: Query, freshness: Freshness) -> int:
+        if not query.fields:
+            return await self._scans.count_table(query.table, freshness.stale)
+        _, count, _ = await self._select(query, lambda entries: entries.count(query), freshness)
+        return count
+
+    async def _select(
+        self, query: Query, select: Callable[[FieldIndex], T], freshness: Freshness
+    ) -> tuple[Replica, T, View | None]:
+        """Call `select` on the index. Without a view, the result matches the store until the next await."""
+        if freshness.stale:
+            await asyncio.sleep(0)  # A caller in a loop must not starve the node.
+        else:
+            await self._reads.barrier()
+        replica = self._reads.replica()
+        index = replica.applier.indexes.use(query)
+        if index.catch_up():
+            return replica, select(index.entries), None
+        since = replica.applier.applied_index
+        if freshness.since is not None:
+            since = min(since, freshness.since)
+        try:
+            result, view = await index.wait(select, since, min(freshness.wait_s, WAIT_S_MAX))
+        except TimeoutError:
+            raise NotReady(since, index.entries.rows) from None
+        return replica, result, view
+
+    async def _scan(self, query: Query, limit: int, stale: bool) -> tuple[list[Any], bytes]:
+        try:
+            start = key_at(query.low)
+            stop = "" if query.high == END else key_at(query.high)
+        except UnicodeDecodeError:
+            raise BadInput("the cursor does not belong to this query") from None
+        rows, cursor = await self._scans.page(query.table, start, stop, "", limit, query.reverse, stale)
+        if not cursor:
+            return rows, b""
+        key, packed, _, _ = rows[-1]
+        return rows, query.position(key, packed)
+
+
+async def _read_current(replica: Replica, rows: Sequence[str]) -> list[Any]:
+    """Read a page of existing rows as they are now. Unlike a view, the live store fills the row cache."""
+    store = replica.store
+    if (peeked := store.peek_some(rows, _PAGE_BYTES)) is not None:
+        versions, _ = peeked
+        return versions
+    view = store.view()
+    applied = replica.applier.applied_index
+
+    def read() -> list[Any]:
+        live = store.get_some(rows, _PAGE_BYTES)
+        is_unchanged = None not in live and all(revision <= applied for _, revision, _ in filter(None, live))
+        return live if is_unchanged else get_some(view, rows, _PAGE_BYTES)
+
+    return await replica.applier.indexes.read(read)
+
+
+def _parse_freshness(params: Sequence[Any]) -> Freshness:
+    match params:
+        case (bool() as stale, None | int() as since, int() | float() as wait_s) if wait_s >= 0:
+            return Freshness(stale, since, wait_s)
+    raise BadInput("the last params of find and count are stale, since and wait_s")

@@ -1,0 +1,235 @@
+"""Offers each due row of a job queue to one worker at a time, so that the workers' claims do not collide.
+
+An offer is only advice, and exists only in memory: the worker's conditional batch decides who has the job
+(queues/claiming.py). It ends when its row changes, when the worker withdraws, or after a short time. Timers
+are offered like jobs, because only they recover the job of a dead worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from neumann.errors import BadInput, Unavailable
+from neumann.format.job_rows import DUE
+from neumann.format.times import NS_PER_S
+from neumann.node.reads.queries import LocalReads, Scans
+from neumann.node.reads.queue_head import QueueHead
+from neumann.node.reads.watching import WAIT_S_MAX, Slots
+from neumann.node.replica.responses import Version
+
+OFFER_S = 0.5
+"""How long a worker that hangs or dies can delay the row that it was offered."""
+SKIP_S = 60.0
+"""A row that could not be claimed is offered again after this time, and so reported again."""
+_QUEUES_MAX = 1000
+"""With more, those that no worker waits for are forgotten."""
+_NAME_LENGTH_MAX = 255
+_TICK_S = 0.001
+"""The resolution of timers. A shorter wait would spin."""
+
+
+class Offers:
+    """The RPC methods `offer` and `withdraw`. A long poll takes one of the `slots` of the watchers."""
+
+    def __init__(
+        self,
+        reads: LocalReads,
+        scans: Scans,
+        slots: Slots,
+        get: Callable[[str, str, bool], Awaitable[Version | None]],
+    ) -> None:
+        self._reads = reads
+        self._scans = scans
+        self._slots = slots
+        self._get = get
+        self._dispatchers: dict[str, _Dispatcher] = {}
+
+    async def respond(self, method: str, params: Sequence[Any]) -> tuple[str, Version] | None:
+        """Carry out one of the two methods."""
+        match method, params:
+            case "offer", (str() as queue, int() as ticket, int() | float() as wait_s, int() as now_ns):
+                with self._slots.take() if wait_s else nullcontext():
+                    return await self.offer(queue, ticket, wait_s, now_ns)
+            case "withdraw", (str() as queue, int() as ticket, str() as skipped):
+                if dispatcher := self._dispatchers.get(queue):
+                    dispatcher.withdraw(ticket, skipped)
+                return None
+        raise BadInput(
+            "offer takes a queue, a ticket, seconds and a time; withdraw takes a queue, a ticket and a key"
+        )
+
+    async def offer(self, queue: str, ticket: int, wait_s: float, now_ns: int) -> tuple[str, Version] | None:
+        """Return the key and version of a row that is due by the worker's clock, or None after `wait_s`.
+
+        Only None needs a barrier, because the claim checks a row anyway."""
+        if not 0 <= wait_s <= WAIT_S_MAX:
+            raise BadInput(f"invalid wait of {wait_s:g} s for a job", remedy=f"0 to {WAIT_S_MAX:g}")
+        dispatcher = self._dispatcher(queue)
+        now_s = asyncio.get_running_loop().time()
+        request = _Request(ticket, now_s, now_s + wait_s, now_ns / NS_PER_S - now_s)
+        is_current = False
+        with dispatcher.serving(request):
+            while not request.is_withdrawn:
+                if row_key := await dispatcher.next_key(request):
+                    if version := await self._get(DUE, row_key, True):
+                        return row_key, version
+                elif is_current:
+                    return None
+                else:
+                    await self._reads.barrier()
+                    is_current = True
+        raise _withdrawn()
+
+    def _dispatcher(self, queue: str) -> _Dispatcher:
+        known = self._dispatchers.get(queue)
+        if known is not None and not known.is_outdated():
+            return known
+        if len(queue) > _NAME_LENGTH_MAX:
+            raise BadInput(f"the name of a queue has at most {_NAME_LENGTH_MAX} bytes")
+        if len(self._dispatchers) >= _QUEUES_MAX:
+            self._dispatchers = {name: one for name, one in self._dispatchers.items() if one.requests}
+        self._dispatchers[queue] = _Dispatcher(queue, self._reads, self._scans)
+        return self._dispatchers[queue]
+
+
+def _withdrawn() -> Unavailable:
+    return Unavailable("this request for a job was withdrawn, or sent again", remedy="try again")
+
+
+@dataclass(slots=True, eq=False)
+class _Request:
+    """A call of `offer`. Times are the event loop's, and the worker's clock is ahead of it by `offset_s`."""
+
+    ticket: int
+    begun_s: float
+    deadline_s: float
+    offset_s: float
+    is_withdrawn: bool = False
+
+
+class _Hold(NamedTuple):
+    """Keeps a row from being offered. `ticket` is that of its worker, or None if it is skipped."""
+
+    ticket: int | None
+    until_s: float
+
+
+class _Dispatcher:
+    """Serves the requests for one queue in their order. One task does that, so a new job wakes only one."""
+
+    def __init__(self, queue: str, reads: LocalReads, scans: Scans) -> None:
+        self.requests: dict[int, _Request] = {}
+        self._reads = reads
+        self._changes = reads.replica().applier.changes
+        self._head = QueueHead(queue, scans, self._changes, self._release)
+        self._holds: dict[str, _Hold] = {}
+        self._waiting: dict[_Request, asyncio.Future[str]] = {}
+        self._loop = asyncio.get_running_loop()
+        self._woken: asyncio.Future[None] = self._loop.create_future()
+        self._task: asyncio.Task[None] | None = None
+
+    def is_outdated(self) -> bool:
+        """Return whether an install has replaced the rows that the head was read from."""
+        return self._reads.replica().applier.changes is not self._changes
+
+    @contextmanager
+    def serving(self, request: _Request) -> Iterator[None]:
+        """Register a request while the block runs. One that is sent again replaces its first copy."""
+        self.withdraw(request.ticket)
+        self.requests[request.ticket] = request
+        try:
+            yield
+        except BaseException:  # This includes the end of the worker's connection.
+            if not request.is_withdrawn:
+                self.withdraw(request.ticket)
+            raise
+        finally:
+            if not request.is_withdrawn:
+                del self.requests[request.ticket]
+
+    def next_key(self, request: _Request) -> asyncio.Future[str]:
+        """Return a future for the key that is offered to this request, or for "" if there is none in time."""
+        result: asyncio.Future[str] = self._loop.create_future()
+        self._waiting[request] = result
+        if self._task is None or self._task.done():
+            self._task = self._loop.create_task(self._run())
+        self._wake()
+        return result
+
+    def withdraw(self, ticket: int, skipped: str = "") -> None:
+        """End the request and the offer of this ticket. `skipped` is a key that could not be claimed."""
+        if request := self.requests.pop(ticket, None):
+            request.is_withdrawn = True
+            self._fail(request, _withdrawn())
+        for row_key in [row_key for row_key, hold in self._holds.items() if hold.ticket == ticket]:
+            self._release(row_key)
+        if skipped and skipped in self._head:
+            self._holds[skipped] = _Hold(None, self._loop.time() + SKIP_S)
+        self._wake()
+
+    async def _run(self) -> None:
+        try:
+            while self._waiting:
+                if self.is_outdated():
+                    raise Unavailable("this node has installed a snapshot meanwhile", remedy="try again")
+                self._woken = self._loop.create_future()
+                next_s = await self._dispatch()
+                if self._waiting:
+                    await self._head.wait(next_s - self._loop.time(), self._woken)
+        except Exception as error:
+            for request in list(self._waiting):
+                self._fail(request, error)
+
+    async def _dispatch(self) -> float:
+        """Answer the requests that need not wait, and return when to look at the others again."""
+        now_s = self._loop.time()
+        self._holds = {row_key: hold for row_key, hold in self._holds.items() if hold.until_s > now_s}
+        while self._waiting:
+            row_key, due_s = await self._head.first(self._holds)
+            now_s = self._loop.time()
+            request = next((one for one in self._waiting if due_s - one.offset_s <= now_s), None)
+            if request is None:
+                return self._time_out(due_s, now_s)
+            self._holds[row_key] = _Hold(request.ticket, now_s + OFFER_S)
+            self._answer(request, row_key)
+        return math.inf
+
+    def _time_out(self, due_s: float, now_s: float) -> float:
+        """End the overdue requests, and return the time of the next event. The next row is due at `due_s`.
+
+        A row on offer may come back. So even a request that does not wait outlasts the offers before it."""
+        is_undecided = any(
+            hold.ticket is not None and row_key in self._head for row_key, hold in self._holds.items()
+        )
+        next_s = min((hold.until_s for hold in self._holds.values()), default=math.inf)
+        for request in list(self._waiting):
+            deadline_s = request.deadline_s
+            if is_undecided:
+                deadline_s = max(deadline_s, request.begun_s + OFFER_S)
+            if deadline_s <= now_s:
+                self._answer(request, "")
+            else:
+                next_s = min(next_s, deadline_s, due_s - request.offset_s)
+        return max(next_s, now_s + _TICK_S)
+
+    def _answer(self, request: _Request, row_key: str) -> None:
+        result = self._waiting.pop(request, None)
+        if result is not None and not result.done():
+            result.set_result(row_key)
+
+    def _fail(self, request: _Request, error: Exception) -> None:
+        result = self._waiting.pop(request, None)
+        if result is not None and not result.done():
+            result.set_exception(error)
+
+    def _release(self, row_key: str) -> None:
+        self._holds.pop(row_key, None)
+
+    def _wake(self) -> None:
+        if not self._woken.done():
+            self._woken.set_result(None)

@@ -1,0 +1,54 @@
+"""The node's part of a transaction (transactions/attempt.py): the RPC methods `write_if` and `validate`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from neumann.errors import BadInput
+from neumann.node.reads.queries import LocalReads
+from neumann.node.replica.ranges import Budget, RangedCommand, Ranges
+from neumann.node.replica.responses import Version
+
+_ROWS_PER_TURN = 1000
+
+
+class Transactions:
+    """Checks what transactions have read against this node's history."""
+
+    def __init__(self, reads: LocalReads, get: Callable[[str, str, bool], Awaitable[Version | None]]) -> None:
+        self._reads = reads
+        self._get = get
+        self._budget = Budget()
+
+    async def ranged(self, raw: bytes, since: int, spans: Sequence[Any]) -> RangedCommand:
+        """The command with its ranges, to be submitted like any write. The leader's proposer decides."""
+        command = RangedCommand(raw)
+        command.ranges = Ranges(since, spans)
+        await command.ranges.catch_up(self._reads.replica().applier.changes, self._budget)
+        return command
+
+    async def validate(self, since: int, spans: Sequence[Any], rows: Sequence[Any]) -> bool:
+        """Whether at one index during this call the ranges were as at `since`, and each (table, key,
+        revision) held; revision 0 is an absent row. After the barrier, any node can tell."""
+        ranges = Ranges(since, spans)
+        replica = self._reads.replica()
+        await self._reads.barrier()
+        before = replica.applier.applied_index
+        changes = replica.applier.changes
+        for count, row in enumerate(rows, 1):
+            match row:
+                case (str() as table, str() as key, int() as revision):
+                    _, current, _ = await self._get(table, key, True) or (None, 0, 0)
+                    if revision != current:
+                        return False
+                case _:
+                    raise BadInput("a row to validate is an array of table, key and revision")
+            if count % _ROWS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        points = Ranges(before, [(table, key, key + "\x01") for table, key, _ in rows])  # read one by one
+        for each in (points, ranges):
+            if not await each.catch_up(changes, self._budget):
+                return False
+        return self._reads.replica() is replica  # an install replaces the history

@@ -1,0 +1,111 @@
+"""Serves watches: the changes to a table after an index, as a long poll.
+
+Any node serves them. Before it reports that nothing has changed, it confirms with the leader that it is up to
+date, so a partitioned node fails its watchers instead of keeping them waiting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from neumann.config import LimitsConfig
+from neumann.errors import BackPressure, BadInput, TimelineChanged
+from neumann.format.command import SEPARATOR
+from neumann.node.reads.queries import LocalReads
+from neumann.node.replica.recent_changes import Page, RecentChanges
+
+WAIT_S_MAX = 60.0
+
+
+class Slots:
+    """Limits the number of concurrent watchers. `key` is the limit in the configuration."""
+
+    def __init__(self, most: int, key: str) -> None:
+        self._most = most
+        self._key = key
+        self._taken = 0
+
+    @contextmanager
+    def take(self) -> Iterator[None]:
+        """Hold a slot while the block runs. BackPressure if all are taken."""
+        if self._taken >= self._most:
+            text = f"too many watchers on this node: limits.{self._key} is {self._most}"
+            raise BackPressure(text, remedy="use another node, or raise the limit")
+        self._taken += 1
+        try:
+            yield
+        finally:
+            self._taken -= 1
+
+
+class Watching:
+    """The watchers of one node. `streams` are those over HTTP, of which each holds a connection."""
+
+    def __init__(self, reads: LocalReads, limits: LimitsConfig) -> None:
+        self.streams = Slots(limits.streams_max, "streams_max")
+        self.calls = Slots(limits.watchers_max, "watchers_max")
+        self._reads = reads
+
+    async def respond(self, params: Sequence[Any]) -> Page:
+        """The RPC method `watch`: changes, and the index up to which they are complete."""
+        match params:
+            case (
+                str() as table,
+                str() as prefix,
+                None | int() as since,
+                int() | float() as wait_s,
+                str() as timeline,
+            ):
+                if since is None:  # it does not wait, and a client's writes may be waiting for it
+                    return await self.read(table, prefix, since, wait_s, timeline)
+                with self.calls.take():
+                    return await self.read(table, prefix, since, wait_s, timeline)
+        raise BadInput(
+            "the params of watch are table, prefix, since or nil, seconds, and timeline or an empty text"
+        )
+
+    async def read(
+        self, table: str, prefix: str, since: int | None, wait_s: float, timeline: str = ""
+    ) -> Page:
+        """The changes after index `since`, and the index up to which they are complete. Waits up to `wait_s`
+        for one, but returns an empty page early if there is much log to search: continue from its index.
+
+        Without `since`, only the index from which one can watch now. TimelineChanged if the caller knew
+        another `timeline`, or if it changes during the wait.
+        """
+        if not table or SEPARATOR in table:
+            raise BadInput(f"invalid table name {table!r}")
+        if not 0 <= wait_s <= WAIT_S_MAX:
+            raise BadInput(f"invalid wait of {wait_s:g} s for a watch", remedy=f"0 to {WAIT_S_MAX:g}")
+        replica = self._reads.replica()
+        timeline = timeline or str(replica.identity.timeline)
+        self._recent(timeline)
+        if since is None:
+            return Page((), await self._reads.barrier())
+        if since > replica.applier.applied_index and since > (newest := await self._reads.barrier()):
+            raise BadInput(f"since {since} is in the future: the newest index is {newest}")
+        await self._reads.replica().watch_history.load(since)
+        recent = self._recent(timeline)
+        changes, through = recent.read(table, prefix, since)
+        if not wait_s or through < recent.applied:
+            return Page(changes, through)
+        if not changes:
+            through = await recent.wait(table, prefix, through, wait_s)
+            changes, through = self._recent(timeline).read(table, prefix, through)
+        if not changes:
+            await self._reads.barrier()
+            return self._recent(timeline).read(table, prefix, through)
+        if changes[-1].key == prefix and changes[-1].value is None:
+            return Page(changes, through)  # a lock's waiter: there is nothing to batch with this delete
+        await recent.turn()
+        return self._recent(timeline).read(table, prefix, changes[0].revision - 1)
+
+    def _recent(self, timeline: str) -> RecentChanges:
+        """What this node has applied lately. An install replaces it."""
+        replica = self._reads.replica()
+        own = str(replica.identity.timeline)
+        if own != timeline:
+            raise TimelineChanged(f"the cluster is on timeline {own} now, and the watcher knew {timeline}")
+        return replica.applier.changes

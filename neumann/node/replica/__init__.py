@@ -1,0 +1,24 @@
+"""A replica: what happens to every write, from the client's bytes to a row and the archive.
+
+replica.py     joins the parts, and enforces the order of durability
+proposer.py    turns client commands into frames
+log_time.py    the timestamp of the next frame
+peers.py       sends and receives the messages of other members
+durability.py  writes vote, log and sync mark
+applier.py     applies committed frames and replies to clients
+reader.py      linearizable reads
+leader.py      what a leader starts automatically: markers, seals, membership changes
+expiry.py      deletes expired rows; ages.py measures their age
+expiry_note.py notes the rows that expire first, so that a start need not read all of them
+recent_changes.py  the changes for watches; watch_history.py keeps them across a restart
+ranges.py      whether a transaction's ranges were written to; written.py sorts a frame's writes for that
+indexes.py     the indexes of `find`; index.py builds one and keeps it current
+archiving.py   the leader's side of the archive
+snapshots.py   takes and publishes snapshots, and drops old log segments
+scrub.py       reads all files to detect corruption; repair.py fetches intact copies from peers
+space.py       watches free disk space
+opening.py     opens a data directory and checks it
+waiters.py     wakes the tasks that wait for a state of the replica
+responses.py     delivers responses
+context.py     what the parts share; metrics.py what they count
+"""

@@ -1,0 +1,469 @@
+"""Applies committed frames, in order, on the event loop: they become rows and replies.
+
+`ArchiveLag` measures how far the archive is behind the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from neumann.errors import Corrupt, FormatTooNew, Unavailable
+from neumann.format import command as command_format
+from neumann.format import special
+from neumann.format.frame import Frame, FrameHeader, Kind
+from neumann.format.special import Marker, Pause, Special
+from neumann.node.replica.ages import EntryAges
+from neumann.node.replica.context import Context
+from neumann.node.replica.indexes import Indexes
+from neumann.node.replica.proposer import Proposer
+from neumann.node.replica.recent_changes import RecentChanges
+from neumann.node.replica.repair import Repair
+from neumann.node.replica.responses import Sink, Version, as_version
+from neumann.storage.machine.apply import apply_data, needed_rows, rows_of_batches, unusual
+from neumann.storage.machine.state import apply_special
+from neumann.storage.store.store import COLD
+from neumann.storage.wal import SegmentInfo
+
+_SECOND_NS = 1_000_000_000
+BACKLOG_STOPS_APPLY = 16
+"""With this many unflushed memtables, nothing is applied."""
+_TAIL_BYTES_MAX = 64 * 1024 * 1024
+_ENTRIES_PER_TURN = 20_000
+_READ_BACK_BYTES_MAX = 4 * 1024 * 1024
+_READ_BACK_FRAMES_MAX = 4096
+_LAG_SAMPLE_NS = 200_000_000
+_LAG_SAMPLES_MAX = 100_000
+
+
+class Applier:
+    """Applies committed frames to the replica's state and the store's memtable, and replies to clients.
+
+    It never blocks the event loop. An I/O thread reads the rows that a condition needs if they are not in
+    memory, and reads frames back from the log if they no longer are. If the store's flushes are too far
+    behind, it waits. So a slow node falls behind, but does not diverge.
+
+    `ages` knows how long ago it applied an entry. `expiring` has the new records of rows that expire, for the
+    leader: when on the clock that never jumps, address and revision (replica/expiry.py).
+
+    `unsealed_entries` counts the entries of the open segment. During a pause of writes, no client entry
+    follows `pause_index`.
+    """
+
+    def __init__(
+        self, context: Context, repair: Repair, proposer: Proposer, lag: ArchiveLag, unsealed_entries: int
+    ) -> None:
+        state = context.state
+        self.lag = lag
+        self.unsealed_entries = unsealed_entries
+        self.pause_index = state.applied.index if state.pause is not None else 0
+        self.visible_index = state.applied.index
+        """For other threads: the memtable has all rows up to here. `applied_index` rises before them."""
+        self.ages = EntryAges()
+        self.changes = RecentChanges(state.applied.index, context.config.limits.watch_bytes_max)
+        self.indexes = Indexes(context, repair)
+        self.expiring: list[tuple[int, str, int]] = []
+        self.rows_since_snapshot = 0
+        self.bytes_since_snapshot = 0
+        self._context = context
+        self._repair = repair
+        self._proposer = proposer
+        self._state = state
+        self._store = context.store
+        self._clock = context.env.clock
+        self._metrics = context.metrics
+        self._commit_index = state.applied.index
+        self._tail: dict[int, Frame] = {}
+        self._tail_bytes = 0
+        self._truncations = 0
+        self._busy = False
+        self._scheduled = False
+        self._stopped = False
+
+    @property
+    def applied_index(self) -> int:
+        """Index of the last applied entry."""
+        return self._state.applied.index
+
+    def appended(self, frames: Sequence[Frame], truncate_after: int | None) -> None:
+        """Keep frames in memory until they are applied, within _TAIL_BYTES_MAX."""
+        if truncate_after is not None:
+            self._truncations += 1
+            for first in [f for f in self._tail if f > truncate_after]:
+                self._tail_bytes -= len(self._tail.pop(first).data)
+        for frame in frames:
+            if self._tail_bytes < _TAIL_BYTES_MAX:
+                self._keep(frame)
+
+    def committed(self, index: int, *, soon: bool) -> None:
+        """Apply entries up to this index: now, or `soon`, after what the event loop already has to do."""
+        if index > self._commit_index:
+            self._commit_index = index
+            if soon:
+                self._schedule()
+            else:
+                self._run()
+
+    def apply_now(self, frame: Frame) -> None:
+        """`appended` and `committed` for one frame, which skips the queue unless earlier ones still wait."""
+        first_index, last_index = frame.header[:2]
+        if self._busy or first_index != self._state.applied.index + 1:
+            self._keep(frame)
+            self.committed(last_index, soon=False)
+            return
+        self._commit_index = last_index
+        started_ns = self._clock.monotonic_ns()
+        touched: dict[Sink, None] = {}
+        if self._apply(frame, touched):
+            self._applied(touched, started_ns)
+
+    def wake(self) -> None:
+        """Continue: the store has flushed a memtable."""
+        self._run()
+
+    def stop(self) -> None:
+        """Apply nothing more."""
+        self._stopped = True
+        self.indexes.stop()
+
+    def _run(self) -> None:
+        """Apply what is committed, unless a frame waits for a read. The end of that read continues."""
+        self._scheduled = False
+        if not self._busy:
+            try:
+                self._apply_committed()
+            except Exception as error:
+                self._context.fail(error)
+                raise
+
+    def _apply_committed(self) -> None:
+        budget = _ENTRIES_PER_TURN
+        started_ns = self._clock.monotonic_ns()
+        state = self._state
+        applied_before = state.applied.index
+        touched: dict[Sink, None] = {}
+        while state.applied.index < self._commit_index and not self._stopped:
+            if budget <= 0:
+                self._schedule()
+                break
+            if self._store.backlog >= BACKLOG_STOPS_APPLY:
+                break
+            frame = self._tail.get(state.applied.index + 1)
+            if frame is None:
+                self._read_back()
+                break
+            if not self._apply(frame, touched):
+                break
+            budget -= frame.header.last_index - frame.header.first_index + 1
+        if state.applied.index > applied_before:
+            self._applied(touched, started_ns)
+
+    def _applied(self, touched: dict[Sink, None], started_ns: int) -> None:
+        self._metrics.apply_seconds.observe_ns(self._clock.monotonic_ns() - started_ns)
+        for sink in touched:
+            sink.flush()
+        self._context.applied(self._state.applied.index)
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._run)
+
+    def _apply(self, frame: Frame, touched: dict[Sink, None]) -> bool:
+        """Apply one frame. False if it must wait: for rows that its conditions need, or for ever, because
+        the replica has ended."""
+        header = frame.header
+        if header.kind is not Kind.DATA:
+            self._forget(frame)
+            entry = special.decode(frame)
+            if isinstance(entry, Marker) and not self._supports(header, entry):
+                return False
+            self._count_unsealed(header, entry)
+            if isinstance(entry, Pause):
+                self.pause_index = header.first_index
+            apply_special(self._state, header, entry)
+            self.lag.note(header, self._clock.monotonic_ns())
+            self._reply_to_special(header)
+            self._context.special_applied(header, entry)
+            return True
+        waiting = self._proposer.pending.get(header.first_index)
+        is_own = waiting is not None and waiting.term == header.term
+        commands: Sequence[Any] | None
+        commands = waiting.commands if waiting and is_own else command_format.decode_body(frame.body)
+        rows: dict[str, Version | None] = {}
+        if suspects := unusual(commands):
+            cold = [row for row in needed_rows(suspects) if not self._peek(row, rows)]
+            self.rows_since_snapshot += rows_of_batches(suspects)
+            self._note_expiring(header, commands or ())
+            if cold:
+                self._read_cold(frame, commands, rows, cold)
+                return False
+        self._apply_data(frame, commands, rows, touched)
+        return True
+
+    def _note_expiring(self, header: FrameHeader, commands: Sequence[Any]) -> None:
+        """Remember when rows of this leadership expire."""
+        raft, now_ns = self._context.raft, self._clock.elapsed_ns()
+        if raft.role == "leader" and header.term == raft.term:
+            expiring = _expiring(header.first_index, commands)
+            self.expiring += [(now_ns + round(s * _SECOND_NS), row, index) for s, row, index in expiring]
+
+    def _supports(self, header: FrameHeader, marker: Marker) -> bool:
+        """False if the cluster has raised its feature level above this node's. That ends the replica."""
+        try:
+            special.check_level(marker.feature_level, f"the marker at index {header.first_index}")
+        except FormatTooNew as error:
+            self._context.fail(error)
+            return False
+        return True
+
+    def _peek(self, row: str, rows: dict[str, Version | None]) -> bool:
+        peeked = self._store.peek(row)
+        if peeked is COLD:
+            return False
+        rows[row] = as_version(peeked)
+        return True
+
+    def _apply_data(
+        self,
+        frame: Frame,
+        commands: Sequence[Any] | None,
+        rows: dict[str, Version | None],
+        touched: dict[Sink, None],
+    ) -> None:
+        header = frame.header
+        index, last_index, term = header[:3]
+        if self._tail:
+            self._forget(frame)
+        self.lag.note(header, self._clock.monotonic_ns())
+        if (page := self._context.page) is not None:
+            page.note(commands or ())
+        memtable = self._store.active
+        written = memtable.rows if rows or memtable.is_read else None
+        result = apply_data(self._state, header, commands, written, rows.get)
+        skipped = result.skipped
+        memtable.note(frame, skipped, is_written=written is not None)
+        self.visible_index = last_index
+        self.changes.add(frame, skipped)
+        if self.indexes.by_table:
+            self.indexes.applied(frame, commands, skipped)
+        self.ages.note(last_index, self._clock.elapsed_ns())
+        entries = last_index - index + 1
+        self.unsealed_entries += entries
+        self.bytes_since_snapshot += header.body_bytes
+        self.rows_since_snapshot += entries
+        waiting = self._proposer.take_pending(index)
+        if waiting is None or waiting.term != term:
+            return
+        outcomes, position = result.outcomes, 0
+        for sink, ids in waiting.slices:
+            count = len(ids)
+            own_outcomes = outcomes and outcomes[position : position + count]
+            if result.repeats:
+                _reply_singly(sink, ids, index + position, own_outcomes or (), result.repeats)
+            else:
+                sink.wrote(ids, index + position, own_outcomes)
+            touched[sink] = None
+            position += count
+        self._metrics.proposals["ok"] += position
+        self._metrics.put_seconds.observe_ns(self._clock.monotonic_ns() - waiting.created_ns, position)
+
+    def _reply_to_special(self, header: FrameHeader) -> None:
+        entry = self._proposer.pending_specials.pop(header.first_index, None)
+        if entry is not None:
+            term, future = entry
+            if not future.done() and term == header.term:
+                future.set_result(header.first_index)
+
+    def _count_unsealed(self, header: FrameHeader, entry: Special | None) -> None:
+        if isinstance(entry, Marker) and entry.seal:
+            self.unsealed_entries = 0
+        elif holds_content(header.kind):
+            self.unsealed_entries += 1
+
+    def _keep(self, frame: Frame) -> None:
+        if frame.header.first_index not in self._tail:
+            self._tail[frame.header.first_index] = frame
+            self._tail_bytes += len(frame.data)
+
+    def _forget(self, frame: Frame) -> None:
+        if self._tail.pop(frame.header.first_index, None) is not None:
+            self._tail_bytes -= len(frame.data)
+
+    # --- reads in an I/O thread ------------------------------------------------------------------
+
+    def _read_cold(
+        self,
+        frame: Frame,
+        commands: Sequence[Any] | None,
+        rows: dict[str, Version | None],
+        cold: list[str],
+    ) -> None:
+        self._busy = True
+
+        def done(versions: Any, error: BaseException | None) -> None:
+            self._busy = False
+            if error is not None:
+                self._context.fail(error)
+                return
+            if self._stopped:
+                return
+            rows.update(zip(cold, map(as_version, versions), strict=True))
+            touched: dict[Sink, None] = {}
+            with self._context.fail_on_error:
+                self._apply_data(frame, commands, rows, touched)
+                for sink in touched:
+                    sink.flush()
+                self._context.applied(self.applied_index)
+            self._run()
+
+        self._repair.submit(
+            self._context.io_threads.read, lambda: [self._store.get(row) for row in cold], done
+        )
+
+    def _read_back(self) -> None:
+        after = self.applied_index
+        run = self._context.raft.log.run_after(after, _READ_BACK_BYTES_MAX, _READ_BACK_FRAMES_MAX)
+        last = min(self._commit_index, run.last_index)
+        truncations = self._truncations
+        self._busy = True
+
+        def read() -> Sequence[Frame]:
+            return self._context.wal.read_frames(after, last)
+
+        def done(frames: Any, error: BaseException | None) -> None:
+            self._busy = False
+            if isinstance(error, Unavailable) and truncations != self._truncations:
+                self._run()  # a truncation, behind these frames, blocked the read: try again
+                return
+            if error is not None or not frames:
+                missing = Corrupt(f"committed entries after {after} can't be read back from the log")
+                self._context.fail(error or missing)
+                return
+            for frame in frames:
+                self._keep(frame)
+            self._run()
+
+        self._repair.submit(self._context.io_threads.read, read, done)
+
+
+def _reply_singly(
+    sink: Sink, ids: Sequence[int], first_index: int, outcomes: Sequence[int], repeats: Mapping[int, int]
+) -> None:
+    """Reply to commands of which some are repetitions: these have the index of their first copy."""
+    for index, (call_id, outcome) in enumerate(zip(ids, outcomes, strict=True), first_index):
+        sink.wrote((call_id,), repeats.get(index, index), (outcome,))
+
+
+def _expiring(first_index: int, commands: Sequence[Any]) -> Iterator[tuple[float, str, int]]:
+    """(seconds, address, revision) of the new records of expiring rows, which are at the end of a batch. What
+    is malformed has no effect."""
+    for index, command in enumerate(commands, first_index):
+        try:
+            if command[0] != command_format.BATCH:
+                continue
+            for op, table, key, _, packed in reversed(command[6]):
+                if op != command_format.PUT or table != command_format.EXPIRY_TABLE:
+                    break
+                if record := command_format.read_expiry_record(packed):
+                    yield record.seconds, command_format.row_key(table, key), index
+        except (TypeError, ValueError, IndexError, KeyError):
+            continue
+
+
+def holds_content(kind: Kind) -> bool:
+    """Whether an entry is worth sealing a segment for. Those that only manage the log are not."""
+    return kind not in (Kind.NOOP, Kind.ARCHIVED, Kind.MARKER)
+
+
+class ArchiveLag:
+    """How far the archive is behind, in seconds and in client entries.
+
+    For seconds, it samples the times of client entries every 0.2 s. The number of entries is recorded at each
+    special entry. A segment ends with one, so the count is exact wherever an archive can end.
+
+    When there are too many samples, it merges each two neighbours. So the oldest unarchived entry stays known
+    through a long outage.
+
+    The age counts from when this node applied the entry, on a clock that never jumps. For an entry from
+    before this start, log time says how old it was at first.
+    """
+
+    def __init__(self) -> None:
+        self.break_index = 0
+        self.last_write_index = 0
+        """The last client entry, unless it was archived and in a snapshot before this start."""
+        self.archived_time_ns = 0
+        self._samples: deque[_Sample] = deque()
+        self._entries = 0
+        self._entries_at: deque[tuple[int, int]] = deque()
+
+    def note(self, header: FrameHeader, applied_ns: int = 0) -> None:
+        """Count a frame. `applied_ns` is the monotonic time when it was applied, 0 for one found at start."""
+        if header.kind is Kind.DATA:
+            self.last_write_index = header.last_index
+            samples = self._samples
+            self._entries += header.last_index - header.first_index + 1
+            newest = samples[-1] if samples else None
+            if (
+                newest is None
+                or max(header.time_ns - newest.time_ns, applied_ns - newest.applied_ns) >= _LAG_SAMPLE_NS
+            ):
+                if len(samples) >= _LAG_SAMPLES_MAX:
+                    self._halve_samples()
+                self._samples.append(_Sample(header.time_ns, applied_ns, header.last_index))
+            else:
+                newest.through = header.last_index
+            return
+        if header.kind is Kind.BREAK:
+            self.break_index = header.first_index
+        if not self._entries_at or self._entries_at[-1][1] != self._entries:
+            if len(self._entries_at) >= _LAG_SAMPLES_MAX:
+                self._entries_at = deque(islice(self._entries_at, 0, None, 2))
+            self._entries_at.append((header.last_index, self._entries))
+
+    def _halve_samples(self) -> None:
+        """Merge each two neighbours into one."""
+        samples = list(self._samples)
+        for sample, follower in zip(samples[::2], samples[1::2], strict=False):
+            sample.through = follower.through
+        self._samples = deque(samples[::2])
+
+    def archived(self, segments: Sequence[SegmentInfo], through: int) -> None:
+        """Everything through this index is archived. The time of that comes from the log's segments, if they
+        still have it."""
+        for segment in segments:
+            if segment.last_index == through:
+                self.archived_time_ns = segment.last_time_ns
+
+    def age_after_ns(self, index: int, wall_ns: int, monotonic_ns: int) -> int:
+        """Age of the oldest client entry after `index`; 0 if there is none. Forgets earlier entries."""
+        samples = self._samples
+        while samples and samples[0].through <= index:
+            samples.popleft()
+        if not samples:
+            return 0
+        oldest = samples[0]
+        oldest.applied_ns = oldest.applied_ns or monotonic_ns - max(0, wall_ns - oldest.time_ns)
+        return monotonic_ns - oldest.applied_ns
+
+    def entries_after(self, index: int) -> int:
+        """Number of client entries after `index`, an end of a segment. Forgets earlier entries."""
+        known = self._entries_at
+        while len(known) > 1 and known[1][0] <= index:
+            known.popleft()
+        return self._entries - (known[0][1] if known and known[0][0] <= index else 0)
+
+
+@dataclass(slots=True)
+class _Sample:
+    """The client entries of 0.2 s: log time of the first frame, monotonic time when it was applied here (0 if
+    before this start), and the last index."""
+
+    time_ns: int
+    applied_ns: int
+    through: int

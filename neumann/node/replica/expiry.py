@@ -1,0 +1,356 @@
+"""The leader deletes the rows that have expired.
+
+A row that expires has a record in the table `neumann_expiry`, written by the same batch: the row, its
+revision, and how many seconds it has. So replicas, backups and watchers need to know nothing of it: a row
+goes by an ordinary delete, on the condition that it still has that revision. A later write has another one,
+and stays.
+
+Each node measures the time on a monotonic clock, from when it applied the record. So a new leader
+knows it too. Only for records from before the start of its process does log time say how old they were, and
+then each row keeps at least ten seconds, or its whole time if that is shorter: clocks may have been wrong.
+A node without any port has no such grace period: its program may run for less than ten seconds each time.
+A node that was behind counts from when it caught up: never early, but late.
+The time between a backup and an operator's restore of it does not count. With `restore_if_missing` it does,
+as if the directory had been kept.
+
+Rows that are due together are deleted in batches. A row that is rewritten at the last moment fails its whole
+batch, whose rows are then deleted one by one.
+
+A write that keeps the expiry replaces the record by one that names the first record as its origin, and the
+time counts from there. A stream of such writes would fail every conditional delete. So before it deletes such
+a row alone, the leader writes a fence, whose absence they require. The fence expires by itself, in case the
+leader fails.
+
+In memory are the records of the next ten minutes. The table is read again before that is over, and when many
+records in memory were replaced by later ones. A node without ports deletes overdue rows before it serves, so
+it starts from a note instead (expiry_note.py). Later passes never use the note, because its log times say
+nothing about the monotonic clock.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from neumann.errors import BadInput, NeumannError, TooLarge
+from neumann.format import command
+from neumann.format.command import EXPIRY_TABLE, REVISION, row_key, table_end
+from neumann.format.expiry_note import Lifetime, Note, lifetime_of
+from neumann.format.history import History
+from neumann.node.replica.applier import Applier
+from neumann.node.replica.context import Context
+from neumann.node.replica.expiry_note import NoteFile
+from neumann.node.replica.log_time import LogTime
+from neumann.node.replica.proposer import Proposer
+from neumann.node.replica.repair import Repair
+from neumann.node.replica.responses import Version
+from neumann.storage.machine.outcome import Outcome
+from neumann.storage.store.view import View
+
+log = logging.getLogger(__name__)
+
+_SECOND_NS = 1_000_000_000
+_PAGE_ROWS = 1000
+_AT_ONCE = 1000
+_BATCH_ROWS = 100
+_OPERATIONS_PER_ROW_MAX = 3
+_AGAIN_NS = _SECOND_NS
+"""When to try again what was refused, as during a pause of writes."""
+_AHEAD_NS = 600 * _SECOND_NS
+_REPLACED_MAX = 100_000
+_AFTER_START_NS = 10 * _SECOND_NS
+_FENCE_S = 1
+_Operations = list[command.Operation]
+_Rows = list[tuple[str, Version]]
+
+
+class _Due(NamedTuple):
+    """A record or its origin, and when its row expires on the clock that never jumps."""
+
+    at_ns: int
+    address: str
+    revision: int
+
+
+class _Deletion(NamedTuple):
+    """The operations that expire one row, and the key of its fence if writes have kept its expiry."""
+
+    due: _Due
+    operations: _Operations
+    fence: str | None
+
+
+def _deletion(view: View, due: _Due) -> _Deletion | None:
+    """How to expire a row, unless its record is gone or was replaced by one with another origin.
+
+    `command.is_expiry` must recognize these operations."""
+    packed, revision, _ = view.get(due.address) or (None, 0, 0)
+    record = command.read_expiry_record(packed)
+    if record is None or due.revision not in (revision, record.origin and record.origin[0]):
+        return None
+    _, key = command.split_row_key(due.address)
+    operations: _Operations = [(command.DELETE, EXPIRY_TABLE, key, (REVISION, revision), None)]
+    fence = command.fence_key(key) if record.origin else None
+    if fence is not None:
+        operations.append((command.DELETE, EXPIRY_TABLE, fence, None, None))
+    value, row_revision, _ = view.get(row_key(record.table, record.key)) or (None, 0, 0)
+    if value is not None and row_revision == (record.revision or revision):
+        operations.append((command.DELETE, record.table, record.key, (REVISION, row_revision), None))
+    return _Deletion(due, operations, fence)
+
+
+class Expiry:
+    """One replica's expiring rows. Only a leader calls `check`. It is the Sink of its own deletes."""
+
+    def __init__(
+        self,
+        context: Context,
+        history: History,
+        repair: Repair,
+        applier: Applier,
+        proposer: Proposer,
+        log_time: LogTime,
+    ) -> None:
+        self._history = history
+        self._context = context
+        self._repair = repair
+        self._applier = applier
+        self._proposer = proposer
+        self._log_time = log_time
+        self._clock = context.env.clock
+        self._start_index = context.raft.last.index
+        self._log_ahead_ns: int | None = None
+        self._due: list[_Due] = []
+        self._due_max = _REPLACED_MAX
+        self._sent: dict[int, list[_Deletion]] = {}
+        self._next_id = 0
+        self._read_at_ns = 0
+        self._is_reading = False
+        self._is_portless = not (context.config.node.listen or context.config.node.admin_listen)
+        self._has_failed = False
+        self._note_file = NoteFile(context, history) if self._is_portless else None
+        self._has_tried_note = False
+
+    def flushed(self) -> None:
+        """The store has adopted the next manifest."""
+        if self._note_file is not None:
+            self._note_file.flushed()
+
+    def became_leader(self) -> None:
+        """Forget what an earlier leadership knew."""
+        self._due, self._sent, self._read_at_ns, self._is_reading = [], {}, 0, False
+
+    def check(self) -> None:
+        """Delete what has expired. Called at each tick of a leader."""
+        now_ns = self._clock.elapsed_ns()
+        records, self._applier.expiring = self._applier.expiring, []
+        for record in records:
+            if record[0] <= now_ns + _AHEAD_NS:
+                heapq.heappush(self._due, _Due(*record))
+        if self._is_reading or self._context.write_gate() is not None:
+            return
+        if now_ns >= self._read_at_ns or len(self._due) > self._due_max:
+            self._begin_reading()
+            return
+        ripe: list[_Due] = []
+        while self._due and self._due[0].at_ns <= now_ns and len(ripe) < _AT_ONCE:
+            ripe.append(heapq.heappop(self._due))
+        if ripe:
+            self._look_at(ripe)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether due records wait for a later `check`. Meaningful only on a leader."""
+        return bool(self._due) and self._due[0].at_ns <= self._clock.elapsed_ns()
+
+    async def catch_up(self) -> None:
+        """On a node without ports, wait until the rows that are overdue now are deleted.
+
+        Returns early if that is impossible, as while writes are paused: the store must open for reads."""
+        context = self._context
+        now_ns = self._clock.elapsed_ns()
+
+        def can_delete() -> bool:
+            return not context.has_ended and context.raft.role == "leader" and context.write_gate() is None
+
+        while self._is_portless:
+            await context.wait_until(lambda: not (self._is_reading or self._sent) or not can_delete())
+            has_overdue = bool(self._due) and self._due[0].at_ns <= now_ns
+            if not can_delete() or self._has_failed or (self._read_at_ns and not has_overdue):
+                return
+            self.check()
+
+    # --- reading, in an I/O thread ---------------------------------------------------------------
+
+    def _begin_reading(self) -> None:
+        self._is_reading = True
+        if self._note_file is not None:
+            if not self._has_tried_note:
+                self._read_note(self._note_file)
+                return
+            self._note_file.begin_pass()
+        self._read_table(self._context.store.view(), Note(self._applier.applied_index), [], "")
+
+    def _read_note(self, note_file: NoteFile) -> None:
+        """Take the records of the next minutes from the note, and postpone the first pass over the table."""
+        self._has_tried_note = True
+        term = self._context.raft.term
+
+        def done(note: Note | None) -> None:
+            if self._context.raft.term != term:
+                return
+            self._end_reading()
+            now_ns = self._clock.elapsed_ns()
+            log_now_ns = now_ns + self._log_ahead(now_ns)
+            if note is None or note.horizon_ns <= log_now_ns:
+                return
+            for address, lifetime in note.lifetimes.items():
+                if lifetime[0] <= log_now_ns + _AHEAD_NS:
+                    heapq.heappush(self._due, self._due_of(address, lifetime, now_ns))
+            self._read_at_ns = now_ns + min(_AHEAD_NS, note.horizon_ns - log_now_ns) // 2
+
+        note_file.read(self._applier.applied_index, done)
+
+    def _read_table(self, view: View, note: Note, due_rows: list[_Due], after: str) -> None:
+        """Read the records as they were at `note.index`, page by page, and keep those of the next minutes."""
+        term = self._context.raft.term
+        start = row_key(EXPIRY_TABLE, after)
+
+        def done(rows: _Rows, error: BaseException | None) -> None:
+            if self._context.raft.term != term:
+                return
+            if error is not None:
+                self._failed_to_read(error)
+                self._read_at_ns = self._clock.elapsed_ns() + _AGAIN_NS
+                self._end_pass(None)
+                return
+            now_ns = self._clock.elapsed_ns()
+            for address, version in rows:
+                if lifetime := lifetime_of(version, self._history):
+                    note.put(address, lifetime)
+                    due = self._due_of(address, lifetime, now_ns)
+                    if due.at_ns <= now_ns + _AHEAD_NS:
+                        due_rows.append(due)
+            if len(rows) == _PAGE_ROWS:
+                _, _, last = rows[-1][0].partition(command.SEPARATOR)
+                self._read_table(view, note, due_rows, last + "\0")
+                return
+            self._end_reading()
+            self._due = due_rows + [due for due in self._due if due.revision > note.index]
+            heapq.heapify(self._due)
+            self._due_max = 2 * len(self._due) + _REPLACED_MAX
+            self._read_at_ns = now_ns + _AHEAD_NS // 2
+            self._end_pass(note)
+
+        def read() -> _Rows:
+            return view.scan(start, table_end(EXPIRY_TABLE), _PAGE_ROWS)
+
+        self._repair.submit(self._context.io_threads.read, read, done)
+
+    def _end_pass(self, note: Note | None) -> None:
+        if self._note_file is not None:
+            self._note_file.end_pass(note)
+
+    def _log_ahead(self, now_ns: int) -> int:
+        """Log time minus monotonic time. Clock steps after the first call are ignored."""
+        if self._log_ahead_ns is None:
+            self._log_ahead_ns = self._log_time.now_ns() - now_ns
+        return self._log_ahead_ns
+
+    def _due_of(self, address: str, lifetime: Lifetime, now_ns: int) -> _Due:
+        """When the row of this record expires."""
+        log_ends_ns, revision, has_ns = lifetime
+        applied_ns = now_ns - self._applier.ages.of(revision, now_ns)
+        if revision > self._start_index:
+            return _Due(applied_ns + has_ns, address, revision)
+        ends_ns = log_ends_ns - self._log_ahead(now_ns)
+        if self._is_portless:
+            return _Due(ends_ns, address, revision)
+        return _Due(max(ends_ns, applied_ns + min(has_ns, _AFTER_START_NS)), address, revision)
+
+    def _failed_to_read(self, error: BaseException) -> None:
+        log.warning("expiring rows can't be read, and stay for now: %s", error)
+        self._has_failed = True
+        self._end_reading()
+
+    def _end_reading(self) -> None:
+        self._is_reading = False
+        self._context.waiters.notify()
+
+    def _look_at(self, ripe: list[_Due]) -> None:
+        """Delete the rows whose record is still the same, or continues it."""
+        self._is_reading = True
+        term = self._context.raft.term
+        view = self._context.store.view()
+
+        def read() -> list[_Deletion]:
+            # A record that keeps an expiry can be due twice: by its own revision and by its origin.
+            deletions = {due.address: deletion for due in ripe if (deletion := _deletion(view, due))}
+            return list(deletions.values())
+
+        def done(deletions: list[_Deletion], error: BaseException | None) -> None:
+            if self._context.raft.term != term:
+                return
+            if error is not None:
+                self._failed_to_read(error)
+                for each in ripe:
+                    self._try_again(each)
+                return
+            self._end_reading()
+            rows_max = self._context.config.limits.batch_rows_max // _OPERATIONS_PER_ROW_MAX
+            size = max(1, min(_BATCH_ROWS, rows_max))
+            for start in range(0, len(deletions), size):
+                self._expire(deletions[start : start + size])
+
+        self._repair.submit(self._context.io_threads.read, read, done)
+
+    # --- deletes ---------------------------------------------------------------------------------
+
+    def _expire(self, deletions: list[_Deletion]) -> None:
+        """Send one batch. Fences wait until a row is sent alone, because most rows are no longer written."""
+        if len(deletions) == 1 and (fence := deletions[0].fence):
+            *_, own_record = command.expiry_record(EXPIRY_TABLE, fence, _FENCE_S)
+            self._submit([(command.PUT, EXPIRY_TABLE, fence, None, own_record)], [])
+        self._submit([operation for deletion in deletions for operation in deletion.operations], deletions)
+
+    def _submit(self, batch: _Operations, deletions: list[_Deletion]) -> None:
+        self._next_id += 1
+        self._sent[self._next_id] = deletions
+        try:
+            encoded = command.encode_batch(batch)
+        except TooLarge as error:
+            self.failed((self._next_id,), error)
+        else:
+            self._proposer.submit(self, (self._next_id,), (encoded,))
+
+    def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
+        """A condition that failed means that a row was written again, and perhaps its record too."""
+        for each, outcome in zip(ids, outcomes or (0,) * len(ids), strict=True):
+            deletions = self._sent.pop(each, [])
+            if outcome == Outcome.APPLIED:
+                continue
+            for deletion in deletions:
+                if outcome != Outcome.CONDITION_FAILED:  # as by a pause of writes
+                    self._try_again(deletion.due)
+                elif len(deletions) > 1:
+                    self._expire([deletion])
+                else:  # the record may be left over, or a new one may continue it
+                    heapq.heappush(self._due, deletion.due)
+
+    def failed(self, ids: Sequence[int], error: NeumannError) -> None:
+        """If this node leads no more, the next leader does it. An invalid delete is not repeated."""
+        for each in ids:
+            deletions = self._sent.pop(each, [])
+            for deletion in deletions:
+                if not isinstance(error, BadInput | TooLarge):
+                    self._try_again(deletion.due)
+                elif len(deletions) > 1:
+                    self._expire([deletion])
+
+    def _try_again(self, due: _Due) -> None:
+        heapq.heappush(self._due, due._replace(at_ns=self._clock.elapsed_ns() + _AGAIN_NS))
+
+    def flush(self) -> None:
+        """Nothing is buffered."""

@@ -1,0 +1,123 @@
+"""The expiry records that end first, noted in `raft/expiry`, so that `open` need not read all of them.
+
+Records are keyed by hash, so only a pass over the whole table finds those that are overdue. Each such pass
+leaves a note, and each snapshot adds its flush to it. The next start adds the memtables, and is up to date.
+
+The note is a cache, and is not synced. If it is missing, corrupt or outdated, the start reads the table.
+It has only log times, so it does not depend on the clock at the time when it was written.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+
+from neumann.env.files import read_file
+from neumann.errors import Corrupt, FormatTooNew
+from neumann.format import names
+from neumann.format.command import EXPIRY_TABLE, row_key, table_end
+from neumann.format.expiry_note import Note, decode, encode
+from neumann.format.history import History
+from neumann.node.replica.context import Context
+from neumann.storage.store.merge import BLOCKS_PER_READ
+from neumann.storage.store.table_reader import Table
+from neumann.storage.store.view import View
+
+log = logging.getLogger(__name__)
+
+_RANGE = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
+
+
+class NoteFile:
+    """Maintains one replica's note. Only the thread `io` touches the file, so updates stay in order."""
+
+    def __init__(self, context: Context, history: History) -> None:
+        self._context = context
+        self._history = history
+        self._disk = context.env.disk
+        self._path = context.paths.expiry
+        self._manifest = context.store.manifest
+        self._flushes_during_pass: list[Callable[[], None]] | None = None
+
+    def read(self, index: int, done: Callable[[Note | None], None]) -> None:
+        """Call `done` with the note of the current state, which is at `index`, or with None if none fits."""
+
+        def ended(note: Note | None, error: BaseException | None) -> None:
+            if error is not None:
+                log.warning("%s can't be read, so all expiring rows are read instead: %s", self._path, error)
+            done(note)
+
+        store = self._context.store
+        work = partial(self._with_memtables, store.view(), store.manifest.point.index, index)
+        self._context.io_threads.io.submit(work, ended)
+
+    def begin_pass(self) -> None:
+        """A pass over the table begins. It will not see what is written from now on."""
+        self._flushes_during_pass = []
+
+    def end_pass(self, note: Note | None) -> None:
+        """Replace the file with the result of the pass, unless that failed."""
+        if note is not None:
+            self._update(partial(self._save, note))
+            for add_flush in self._flushes_during_pass or ():
+                self._update(add_flush)
+        self._flushes_during_pass = None
+
+    def flushed(self) -> None:
+        """The store has adopted the next manifest. Only its newest table file can hold the flush."""
+        store = self._context.store
+        before = self._manifest
+        self._manifest = store.manifest
+        new_tables = [table for table in store.tables[:1] if table.ref not in before.tables]
+        add_flush = partial(self._add_flush, new_tables, before.point.index, store.manifest.point.index)
+        self._update(add_flush)
+        if self._flushes_during_pass is not None:
+            self._flushes_during_pass.append(add_flush)
+
+    def _update(self, work: Callable[[], None]) -> None:
+        def ended(_: object, error: BaseException | None) -> None:
+            if error is not None:
+                log.warning("%s can't be updated, so the next start may take longer: %s", self._path, error)
+
+        if not self._context.has_ended:
+            self._context.io_threads.io.submit(work, ended)
+
+    # --- in the I/O thread -----------------------------------------------------------------------
+
+    def _with_memtables(self, view: View, flushed_index: int, index: int) -> Note | None:
+        note = self._load(flushed_index, index)
+        if note is not None:
+            note.advance(index, view.unflushed(*_RANGE), self._history)
+        return note
+
+    def _add_flush(self, tables: list[Table], after_index: int, index: int) -> None:
+        note = self._load(after_index, index)
+        if note is not None:
+            runs = (run for table in tables for run in table.chunks(*_RANGE, blocks_per_read=BLOCKS_PER_READ))
+            note.advance(index, runs, self._history)
+            self._save(note)
+
+    def _load(self, index_min: int, index_max: int) -> Note | None:
+        """The saved note, if it is of this timeline and between these indexes."""
+        try:
+            timeline, note = decode(read_file(self._disk, self._path), self._path)
+        except FileNotFoundError:
+            return None
+        except (Corrupt, FormatTooNew) as error:  # expected after a power failure or a downgrade
+            log.info("the note of expiring rows will be rebuilt: %s", error.message)
+            return None
+        return note if timeline == self._history.timeline and index_min <= note.index <= index_max else None
+
+    def _save(self, note: Note) -> None:
+        note.trim()
+        data = encode(self._history.timeline, note)
+        temporary = self._path + names.TEMPORARY
+        if self._disk.exists(temporary):
+            self._disk.unlink(temporary)
+        file = self._disk.open(temporary, write=True, create=True)
+        try:
+            file.pwrite(data, 0)
+        finally:
+            file.close()
+        self._disk.rename(temporary, self._path)

@@ -1,0 +1,459 @@
+"""What a leader does automatically: markers, seals, the end of a pause, and membership changes."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from typing import Any
+
+from neumann.errors import Unavailable
+from neumann.format.ids import LEARNER, VOTER, Configuration, Member
+from neumann.format.limits import FEATURE_LEVEL, PAUSE_MAX_S
+from neumann.format.special import Marker, Pause, Publish, Resume
+from neumann.node.replica.applier import Applier
+from neumann.node.replica.context import Context
+from neumann.node.replica.peers import Peers, PeerState
+from neumann.node.replica.proposer import Proposer
+from neumann.node.replica.snapshots import Snapshots
+from neumann.raft.quorum import majority, next_promotion
+from neumann.remedy import admin_command
+
+log = logging.getLogger(__name__)
+
+_SECOND_NS = 1_000_000_000
+_TIME_SEAL_AGAIN_NS = 10 * _SECOND_NS
+_TRUE_TIME_LEVEL = 2
+"""From this feature level on, markers say how true log time is."""
+
+
+class Duties:
+    """Proposes the special entries that are due.
+
+    `check` runs at each tick of the leader and after each change of the log. `became_leader` resets the state
+    at the start of each leadership.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        proposer: Proposer,
+        applier: Applier,
+        peers: Peers,
+        membership: Membership,
+        snapshots: Snapshots,
+    ) -> None:
+        self._context = context
+        self._clock = context.env.clock
+        self._raft = context.raft
+        self._state = context.state
+        self._proposer = proposer
+        self._log_time = proposer.log_time
+        self._applier = applier
+        self._peers = peers
+        self._membership = membership
+        self._snapshots = snapshots
+        self._pause_ends_ns = 0
+        if context.state.pause is not None:
+            self.pause_applied(context.state.pause)
+        self.became_leader()
+
+    def became_leader(self) -> None:
+        """This node became leader: none of its entries is outstanding yet."""
+        self._marker_index = 0
+        self._resume_index = 0
+        self._publish_ns = 0
+        self._membership.became_leader()
+        self._log_time.became_leader()
+        self._log_time.watch()  # so that a step before the first tick is noticed
+        self._time_sealed_ns = self._clock.monotonic_ns() - _TIME_SEAL_AGAIN_NS
+        self._sealed_ns = self._clock.monotonic_ns()
+        self._snapshot_ns = self._clock.monotonic_ns()
+
+    def timeline_ended(self) -> None:
+        """The last entry of this timeline is applied. One seal follows it, by each leader."""
+        self._marker_index = 0
+
+    def check(self, *, ticked: bool = False) -> None:
+        """Propose what is due. What depends on time alone is checked only at a tick. Call it only on a
+        leader."""
+        if self._state.ended is not None:
+            if not self._marker_index:  # so the archive gets the end too
+                self.propose_marker(seal=True)
+            return
+        if ticked:
+            self._log_time.watch()
+            self._end_pause()
+            self._membership.check()
+        if self._marker_index <= self._applier.applied_index:
+            self._propose_due_marker(ticked)
+
+    def is_due(self) -> bool:
+        """Whether `check` would do something now, between two ticks. Each put calls it."""
+        if self._state.ended is not None:
+            return not self._marker_index
+        return self._marker_index <= self._state.applied.index and self._snapshot_due()
+
+    # --- markers ---------------------------------------------------------------------------------
+
+    def _propose_due_marker(self, ticked: bool) -> None:
+        """Called only when the last marker is applied, so the decision rests on a state that includes it."""
+        if self._state.pause is not None:
+            return
+        if self._snapshot_due():
+            self.propose_marker(snapshot=True)
+        elif ticked and (self._seal_due() or self._time_seal_due()):
+            self.propose_marker(seal=True)
+
+    def propose_marker(
+        self, *, snapshot: bool = False, seal: bool = False, name: str = "", asked: bool = False
+    ) -> int:
+        """Create a marker's frame now, and return its index. `asked`: a client requested this snapshot."""
+        publish = Publish.NO
+        if snapshot:
+            due_ns = self._context.config.snapshot.publish_interval_s * _SECOND_NS
+            published_ns = max(self._publish_ns, self._snapshots.published_ns)
+            is_due = self._clock.monotonic_ns() - published_ns >= due_ns or self._snapshots.published is None
+            is_due = is_due or self._unpublished_bytes() > self._context.config.wal.retain_bytes_max
+            publish = Publish.REQUESTED if asked else Publish.PERIODIC if is_due else Publish.NO
+        paused = self._state.pause is not None
+        reported = self._peers.majority_snapshot(self._snapshots.newest, self._raft.configuration)
+        marker = Marker(
+            seal=seal or publish is not Publish.NO or self._must_record_time(),
+            snapshot=snapshot,
+            name=name,
+            reported_index=reported[0],
+            reported_digest=reported[1],
+            publish=publish,
+            compaction=self._snapshots.checkpointer.installable_compaction if snapshot and not paused else 0,
+            feature_level=self._feature_level(),
+        )
+        if self._state.feature_level >= _TRUE_TIME_LEVEL:
+            marker = self._log_time.annotate(marker)
+        now = self._clock.monotonic_ns()
+        if snapshot:
+            self._snapshot_ns = now
+        if marker.publish:
+            self._publish_ns = now
+        if marker.seal:
+            self._sealed_ns = now
+        self._marker_index = self._proposer.propose_now(marker)
+        return self._marker_index
+
+    def _unpublished_bytes(self) -> int:
+        """The log after the newest published snapshot. No node can drop it before another is published."""
+        published = self._snapshots.published_index
+        return sum(one.bytes for one in self._context.wal.segments() if one.first_index > published)
+
+    def _feature_level(self) -> int:
+        """The cluster's feature level. It rises when all members support a higher one and were heard within
+        the last second."""
+        current, now = self._state.feature_level, self._clock.monotonic_ns()
+        levels = [FEATURE_LEVEL]
+        for member in self._raft.configuration.members:
+            if member.node_id != self._raft.node_id:
+                state = self._peers.states.get(member.node_id)
+                is_recent = state is not None and now - state.heard_ns <= _SECOND_NS
+                levels.append(state.status.feature_level if state is not None and is_recent else 0)
+        level = max(current, min(levels))
+        if level > current:
+            log.info("all members support feature level %d: upgrading the cluster to it", level)
+        return level
+
+    def _snapshot_due(self) -> bool:
+        own, applier = self._context.config.snapshot, self._applier
+        if self._snapshots.published is None and not self._snapshots.in_progress:
+            return True  # without one, no node can join or catch up
+        if applier.rows_since_snapshot >= own.interval_entries:
+            return True
+        if applier.bytes_since_snapshot >= own.interval_bytes:
+            return True
+        aged = self._clock.monotonic_ns() - self._snapshot_ns >= own.interval_s * _SECOND_NS
+        return aged and applier.rows_since_snapshot > 0
+
+    def _seal_due(self) -> bool:
+        if self._context.wal.open_segment_bytes >= self._context.config.wal.segment_bytes_max:
+            return True
+        if not self._state.archiving.on:
+            return False
+        idle_ns = self._clock.monotonic_ns() - self._sealed_ns
+        if self._applier.unsealed_entries:
+            is_due = 0 < self._context.config.wal.archive_timeout * _SECOND_NS <= idle_ns
+        else:
+            is_due = idle_ns >= self._context.config.wal.archive_idle_interval_s * _SECOND_NS
+        return is_due and not self._waits_for_archive()
+
+    def _time_seal_due(self) -> bool:
+        """Not soon again: the error may be about as large as the bound."""
+        now = self._clock.monotonic_ns()
+        if not self._must_record_time() or now - self._time_sealed_ns < _TIME_SEAL_AGAIN_NS:
+            return False
+        self._time_sealed_ns = now
+        return True
+
+    def _must_record_time(self) -> bool:
+        """Whether the next marker says something new about log time. It ends a segment then: a restore looks
+        only at the ends of segments."""
+        return self._state.feature_level >= _TRUE_TIME_LEVEL and self._log_time.must_record()
+
+    def _waits_for_archive(self) -> bool:
+        """Whether a sealed segment still waits for the archive. Then no other one is sealed for its age.
+
+        It would only wait behind the first one, and cost one more run of archive_command. So a slow archive
+        gets larger segments, and its lag stays below archive_timeout plus the time of two runs. The open
+        segment is sealed anyway when it reaches archive_backlog_bytes_max, because only sealed segments count
+        for that limit.
+        """
+        archiving, bound = self._state.archiving, self._context.config.wal.archive_backlog_bytes_max
+        if 0 < bound <= self._context.wal.open_segment_bytes:
+            return False
+        return archiving.on and self._context.wal.sealed_through > max(
+            archiving.through, self._context.wal.base.index
+        )
+
+    # --- the end of a pause ----------------------------------------------------------------------
+
+    def pause_applied(self, pause: Pause) -> None:
+        """Writes are paused, on this member too. It measures the rest of the time, so a clock that is set
+        does not end the pause, and does not prolong it."""
+        rest_ns = min(pause.until_ns - self._log_time.last_ns, int(PAUSE_MAX_S) * _SECOND_NS)
+        self._pause_ends_ns = self._clock.elapsed_ns() + rest_ns
+
+    def pause_until_ns(self) -> int:
+        """When the pause ends, on this node's wall clock."""
+        return self._clock.wall_ns() + self._pause_ends_ns - self._clock.elapsed_ns()
+
+    def _end_pause(self) -> None:
+        pause = self._state.pause
+        if pause is None or self._resume_index > self._applier.applied_index:
+            return
+        if self._clock.elapsed_ns() >= self._pause_ends_ns:
+            log.warning("the pause by %s has reached its limit; writes resume", pause.owner)
+            self._resume_index = self._proposer.propose_now(Resume("expired"))
+
+
+class Membership:
+    """The leader's changes of the configuration: it takes in, replaces and promotes members.
+
+    It makes one change at a time, and only after an entry of its own term is committed (the core's
+    `configuration_pending`). It remembers nothing beyond a leadership. Each decision rests on members that
+    have acknowledged this leadership. So a member that gives its state up (lifecycle/rejoin.py) counts for
+    nothing from then until its next start: it closes first, and asks the leader after that.
+
+    **A member that returns with an empty disk.** The configuration still has this voter with the lost
+    storage. The new storage must catch up before it may replace the old one. Until then, the old one is the
+    voter, in case it comes back.
+
+    - The configuration does not list both. Node ids name members everywhere, from the core to the metrics, so
+      two members of one name would not work. It is not needed either: both storages have one address, so only
+      one of them can run there.
+    - The core replicates to the storage that replies at the address. Votes and acknowledgements of another
+      storage than the configured one don't count (`counts` in raft/progress.py). So the new storage is a
+      learner without any entry.
+    - When the old storage has been silent for SILENT_TIMEOUTS election timeouts, and the new one has caught
+      up, two entries follow. The first makes the voter a learner with the new storage. The second, after the
+      first is committed, makes that learner a voter, with `auto_promote` or without.
+    - Each entry changes one server, if a server is a (node id, storage id). So the proof in section 4.1 of
+      the Raft thesis covers both. The first costs no availability: without the silent voter, a majority is
+      as many nodes as before, or fewer.
+    - Between the two entries, the configuration lists the member in `replaced`. So any later leader can
+      finish the replacement.
+
+    Two kinds of members are replaced at once: learners, because they have no vote, and members that
+    `member-add` named and that were never heard. The latter have an empty storage id.
+    """
+
+    def __init__(self, context: Context, peers: Peers, proposer: Proposer) -> None:
+        self._context = context
+        self._clock = context.env.clock
+        self._raft = context.raft
+        self._peers = peers
+        self._proposer = proposer
+        self.became_leader()
+
+    def became_leader(self) -> None:
+        """This node became leader: it has not heard the other members yet."""
+        self._commits: deque[tuple[int, int]] = deque()
+        self._caught_up_since_ns: int | None = None
+        self._peers.became_leader()
+
+    def check(self) -> None:
+        """Propose the next change, if one is due and none is pending."""
+        now = self._clock.monotonic_ns()
+        self._note_commit(now)
+        if self._raft.configuration_pending:
+            self._caught_up_since_ns = None
+        elif not (self._correct_address() or self._finish_replacement() or self._begin_replacement(now)):
+            self._promote(now)
+
+    def _correct_address(self) -> bool:
+        """The only member may have moved. Others could not join it at its old address."""
+        own, configuration = self._context.config.node, self._raft.configuration
+        member = configuration.member(own.id)
+        is_alone = len(configuration.members) == 1
+        if not is_alone or member is None or member.address == own.advertise:
+            return False
+        if member.address and not own.peers:  # a store that was created without a port has no address yet
+            return False
+        log.info("this node has moved from %s to %s", member.address, own.advertise)
+        self._proposer.propose_now(configuration.with_member(member._replace(address=own.advertise)))
+        return True
+
+    # --- taking in -------------------------------------------------------------------------------
+
+    async def announce(self, node_id: str, storage_id: bytes, address: str) -> dict[str, Any]:
+        """Reply to a node without state that wants to join: `accepted` and the term, or the reason in `text`.
+
+        If the configuration has to change for it, the change is committed when this returns.
+        """
+        configuration = self._raft.configuration
+        known = configuration.member(node_id)
+        refused, remedy = self._refusal(known, node_id, storage_id, address)
+        if refused:
+            return {"accepted": False, "text": refused, "remedy": remedy, "term": 0}
+        wanted = Member(node_id, storage_id, address, LEARNER)
+        if known is None or (known.role == LEARNER and known != wanted):
+            await self._change(configuration.with_member(wanted))
+            log.info("added %s at %s as a learner", node_id, address)
+        return {"accepted": True, "text": "", "term": self._raft.term}
+
+    async def move(self, member: Member, address: str) -> None:
+        """A member gives its state up at another address, and its membership waits for it there. A voter is a
+        learner until it has caught up."""
+        configuration = self._raft.configuration
+        if member.role == VOTER:
+            configuration = configuration.replacing(member.node_id, b"")
+        await self._change(configuration.with_member(Member(member.node_id, b"", address, LEARNER)))
+        log.info("%s has moved from %s to %s", member.node_id, member.address, address)
+
+    def _refusal(
+        self, known: Member | None, node_id: str, storage_id: bytes, address: str
+    ) -> tuple[str, str]:
+        """Why this node may not join, and what to do; ("", "") if it may."""
+        here = f"on {self._raft.node_id}"
+        again = f"{admin_command('member-add', f'{node_id}={address}')} {here}"
+        if node_id in self._raft.configuration.removed:
+            return f"{node_id} was removed by an operator", again
+        configured = self._context.config.node.peers.get(node_id)
+        if known is None:
+            listed = configured == address
+            return ("", "") if listed else (f"the leader's `peers` have no {node_id} at {address}", again)
+        if known.address != address and not (known.role == LEARNER and configured == address):
+            text = f"{node_id} is a member at {known.address}, and this node is at {address}"
+            return text, f"{admin_command('member-remove', node_id)} {here}; {again}"
+        if known.role == VOTER and known.storage_id != storage_id and not self._peers.is_silent(node_id):
+            return (
+                f"{node_id} is a voter with the storage {known.storage_id.hex()}, heard "
+                f"{self._peers.silent_ns(node_id) / 1000000000.0:.1f} s ago: it can be replaced once that "
+                f"has been silent for {self._peers.silence_ns / 1000000000.0:g} s"
+            ), "wait"
+        return "", ""
+
+    def check_may_change(self) -> None:
+        """Unavailable while a change is pending. The only member's new address comes before any other."""
+        if self._raft.configuration_pending or self._correct_address():
+            raise Unavailable("another membership change is in progress", remedy="try again")
+
+    async def _change(self, configuration: Configuration) -> None:
+        self.check_may_change()
+        await self._proposer.submit_change(configuration)
+
+    # --- replacing -------------------------------------------------------------------------------
+
+    def _begin_replacement(self, now_ns: int) -> bool:
+        """Propose the first entry: the storage that replies replaces the silent one."""
+        configuration = self._raft.configuration
+        for node_id, state in self._peers.successors.items():
+            member = configuration.member(node_id)
+            if member is None or (member.storage_id and not self._peers.is_silent(node_id)):
+                continue
+            if member.role == VOTER and not self._caught_up(node_id, state, now_ns):
+                continue
+            log.warning(
+                "%s comes back with another disk: storage %s replaces %s",
+                node_id,
+                state.storage_id.hex(),
+                member.storage_id.hex() or "none",
+            )
+            if member.role == VOTER:
+                change = configuration.replacing(node_id, state.storage_id)
+            else:
+                change = configuration.with_member(member._replace(storage_id=state.storage_id))
+            self._proposer.propose_now(change)
+            return True
+        return False
+
+    def _finish_replacement(self) -> bool:
+        """Propose the second entry: the successor becomes a voter. That needs no `auto_promote`, because no
+        operator took the vote away."""
+        configuration = self._raft.configuration
+        for member in configuration.members:
+            if member.node_id in configuration.replaced and self.has_caught_up(member.node_id):
+                self._proposer.propose_now(configuration.with_member(member._replace(role=VOTER)))
+                return True
+        return False
+
+    # --- promoting -------------------------------------------------------------------------------
+
+    def _promote(self, now_ns: int) -> None:
+        """Make learners that have caught up voters, in pairs."""
+        configuration = self._raft.configuration
+        caught_up = {n for n in configuration.learners if self.has_caught_up(n)}
+        if not caught_up or not self._context.config.raft.auto_promote:
+            self._caught_up_since_ns = None
+            return
+        if self._caught_up_since_ns is None:
+            self._caught_up_since_ns = now_ns
+        promoted = next_promotion(configuration, caught_up, (now_ns - self._caught_up_since_ns) // 1_000_000)
+        if promoted and (member := configuration.member(promoted)):
+            self._proposer.propose_now(configuration.with_member(member._replace(role=VOTER)))
+
+    def unpaired_learner(self) -> str | None:
+        """Return the learner that has caught up and is the last of an even number of peers, if there is one.
+        Promotion in pairs leaves it without a vote."""
+        config = self._context.config
+        configuration = self._raft.configuration
+        count = len(config.node.others) + 1
+        if count % 2 or len(configuration.voters) != count - 1 or not config.raft.auto_promote:
+            return None
+        return next(filter(self.has_caught_up, configuration.learners[:1]), None)
+
+    def has_caught_up(self, node_id: str) -> bool:
+        """Whether this member has what was committed a second ago, and was heard within the last second."""
+        state = self._peers.states.get(node_id)
+        return state is not None and self._caught_up(node_id, state, self._clock.monotonic_ns())
+
+    def has_all(self, node_id: str) -> bool:
+        """Whether this voter is up and has everything committed on its disk."""
+        raft = self._raft
+        if node_id == raft.node_id:
+            return raft.durable_index >= raft.commit_index
+        return self.has_caught_up(node_id) and raft.progress[node_id].match_index >= raft.commit_index
+
+    def is_behind(self, node_id: str) -> bool:
+        """Whether another member lacks something that was committed a second ago."""
+        progress = self._raft.progress.get(node_id)
+        if node_id == self._raft.node_id or progress is None:
+            return False
+        return bool(self._commits) and progress.match_index < self._commits[0][1]
+
+    def spares(self) -> list[str]:
+        """Members that may stop: without any one of them, a majority of the voters is up and has caught
+        up."""
+        configuration = self._raft.configuration
+        good = {v for v in configuration.voters if v == self._raft.node_id or self.has_caught_up(v)}
+        needed = majority(len(configuration.voters))
+        return [m.node_id for m in configuration.members if len(good - {m.node_id}) >= needed]
+
+    def _caught_up(self, node_id: str, state: PeerState, now_ns: int) -> bool:
+        progress = self._raft.progress.get(node_id)
+        if progress is None or progress.incarnation is None or now_ns - state.heard_ns > _SECOND_NS:
+            return False
+        is_same_storage = progress.incarnation.storage_id == state.storage_id
+        return is_same_storage and bool(self._commits) and progress.match_index >= self._commits[0][1]
+
+    def _note_commit(self, now_ns: int) -> None:
+        """Record the commit index. The first record is always the one of a second ago."""
+        commits = self._commits
+        commits.append((now_ns, self._raft.commit_index))
+        while len(commits) > 1 and commits[1][0] <= now_ns - _SECOND_NS:
+            commits.popleft()

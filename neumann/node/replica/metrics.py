@@ -1,0 +1,125 @@
+"""What a node counts about itself: plain integers and histograms.
+
+It counts once for each batch, never for each entry. server/metrics.py gives the metrics their public names.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from neumann.backup.restore.swap import tree_bytes
+from neumann.env import Disk
+from neumann.format import names
+from neumann.format.names import Paths
+
+SECONDS_BOUNDS = (
+    0.0001,
+    0.00025,
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    10.0,
+)
+
+
+@dataclass(slots=True)
+class Protected:
+    """What this node has seen in the repository of `[backup] protect` while it led. A time of 0 means never.
+
+    `proven_by` is the kind of the newest check that passed, and `proven_ns` its time. `failures` counts the
+    failed attempts of each step.
+    """
+
+    backup_ns: int = 0
+    proven_ns: int = 0
+    proven_by: str = ""
+    failures: Counter[str] = field(default_factory=Counter)
+
+
+class Metrics:
+    """One node's metrics since the start of the process."""
+
+    def __init__(self) -> None:
+        self.put_seconds = Histogram()
+        self.get_seconds = Histogram()
+        self.stale_get_seconds = Histogram()
+        self.fsync_seconds = Histogram()
+        self.apply_seconds = Histogram()
+        self.snapshot_seconds = Histogram()
+        self.compaction_seconds = Histogram()
+        self.loop_stall_seconds = Histogram()
+        self.proposals: dict[str, int] = {"ok": 0, "refused": 0, "unknown": 0}
+        self.leader_changes = 0
+        self.snapshot_failures = 0
+        self.snapshot_files_missing = 0
+        self.compaction_written_bytes = 0
+        self.usage = Usage(0, 0, 0)
+        self.snapshot_last_success_ns = 0
+        self.divergence = 0
+        self.index_builds = 0
+        self.index_failures = 0
+        self.scrub_last_success_ns = 0
+        self.corruption: Counter[tuple[str, str]] = Counter()
+        self.rejected_peers: dict[str, int] = {}
+        self.protected = Protected()
+        self.rejected_last_ns: dict[str, int] = {}
+        """Reason -> monotonic time of the last refusal."""
+
+    def count_corruption(self, kind: str, outcome: str) -> None:
+        """Count a corrupt file by its kind and the outcome: repaired, dropped and so on."""
+        self.corruption[kind, outcome] += 1
+
+    def reject_peer(self, reason: str, now_ns: int) -> None:
+        """Count a refused message of a peer."""
+        self.rejected_last_ns[reason] = now_ns
+        self.rejected_peers[reason] = self.rejected_peers.get(reason, 0) + 1
+
+
+class Histogram:
+    """Counts of observations between the bounds in seconds. The last bucket has no upper bound."""
+
+    __slots__ = ("buckets", "total")
+
+    def __init__(self) -> None:
+        self.buckets = [0] * (len(SECONDS_BOUNDS) + 1)
+        self.total = 0.0
+
+    def observe(self, seconds: float, times: int = 1) -> None:
+        """Count `times` observations of the same value."""
+        self.buckets[bisect_left(SECONDS_BOUNDS, seconds)] += times
+        self.total += seconds * times
+
+    def observe_ns(self, nanoseconds: int, times: int = 1) -> None:
+        """The same for a duration in nanoseconds."""
+        seconds = nanoseconds / 1e9
+        self.buckets[bisect_left(SECONDS_BOUNDS, seconds)] += times
+        self.total += seconds * times
+
+
+class Usage(NamedTuple):
+    """Disk usage. `published` counts published snapshots. `pinned_bytes` are in files that only these use, so
+    pruning would free them."""
+
+    published: int
+    pinned_bytes: int
+    aside_bytes: int
+
+
+def usage_of(disk: Disk, paths: Paths) -> Usage:
+    """The present disk usage. Raises OSError if a file is removed concurrently."""
+    live: set[int] = set()
+    tree_bytes(disk, paths.store, live)
+    published = sum(names.parse_snapshot(name) is not None for name in disk.list(paths.snapshots))
+    return Usage(published, tree_bytes(disk, paths.snapshots, live), tree_bytes(disk, paths.aside))

@@ -1,0 +1,452 @@
+"""Opens a data directory that has a vote, and refuses one whose parts don't fit together.
+
+`open_replica` runs in an I/O thread before the node serves anything:
+
+1. Make both slots of the vote and of the sync mark equal, and count this start durably.
+2. Open the newest manifest and the log after it, and check that they meet.
+
+It cuts off only a torn batch above the sync mark, and corruption that a voting floor makes safe (R8,
+`LogLoss`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import ExitStack
+from typing import NamedTuple
+
+from neumann.backup.restore import swap
+from neumann.backup.restore.consistency import check_lineage, is_own
+from neumann.config import Config
+from neumann.env import Disk, Env, IoThread
+from neumann.env.files import naming, read_file, remove_temporaries
+from neumann.errors import Corrupt, NotFound, RefusedByState
+from neumann.format import frame as frame_format
+from neumann.format import node_files, special
+from neumann.format.frame import FrameHeader, Kind
+from neumann.format.ids import Candidate, Configuration, LogPoint
+from neumann.format.manifest import Manifest, layout_digest
+from neumann.format.names import Paths
+from neumann.format.node_files import Identity, Skipped, SyncMark, Vote
+from neumann.format.special import Marker, Publish
+from neumann.node.replica.applier import ArchiveLag, holds_content
+from neumann.node.replica.metrics import Metrics
+from neumann.node.replica.repair import Repair, is_of_table
+from neumann.node.replica.watch_history import read_skipped
+from neumann.raft import FrameLog, InitialState
+from neumann.storage.snapshot import publish
+from neumann.storage.store.manifests import check_usable, load_newest, write_manifest
+from neumann.storage.store.store import LsmTree
+from neumann.storage.wal import Expected, Log, LogFiles, Loss, Recovery, ShortOfManifest, TwoSlotFile
+
+log = logging.getLogger(__name__)
+
+_RESTORE_REMEDY = (
+    "nothing was changed; this is the only voter, so no peer can supply it: run neumann-admin restore "
+    "to restore it from the archive"
+)
+
+
+async def open_with_repair(
+    env: Env, io_thread: IoThread, paths: Paths, config: Config, metrics: Metrics, peers: list[str]
+) -> DurableState:
+    """Run `open_replica` in the I/O thread. Replace corrupt tables with copies from `peers`, which are
+    addresses."""
+    repair = Repair(env, paths, metrics, peers)
+    files = ExitStack()
+
+    def open_files() -> DurableState:
+        opened = open_replica(env.disk, paths, config, env.clock.wall_ns())
+        for file in (opened.vote_file, opened.mark_file, opened.wal):
+            files.callback(file.close)
+        return opened
+
+    try:
+        while True:
+            try:
+                opened: DurableState = await io_thread.run(open_files)
+                return opened
+            except Corrupt as error:
+                if not await repair.repair_file(error):
+                    raise
+    except asyncio.CancelledError:  # the thread goes on, and nobody takes its result
+        await io_thread.run(files.close)
+        raise
+    finally:
+        await repair.stop()
+
+
+def open_replica(disk: Disk, paths: Paths, config: Config, now_ns: int) -> DurableState:
+    """Open a data directory that has a vote.
+
+    If it raises Corrupt or RefusedByState, it has closed all files and left the state as it was.
+    """
+    with ExitStack() as closed_on_error:
+        opened = _open_replica(disk, paths, config, now_ns, closed_on_error)
+        closed_on_error.pop_all()
+    return opened
+
+
+class DurableState(NamedTuple):
+    """The durable state of a replica, opened and checked."""
+
+    identity: Identity
+    vote: Vote
+    vote_file: TwoSlotFile[Vote]
+    mark: SyncMark
+    mark_file: TwoSlotFile[SyncMark]
+    manifest: Manifest
+    manifest_digest: bytes
+    store: LsmTree
+    wal: Log
+    initial_state: InitialState
+    last_time_ns: int
+    unsealed_entries: int
+    lag: ArchiveLag
+    published: Manifest | None
+    corruption: tuple[tuple[str, str], ...]
+    """(kind, outcome) of each corruption found, for the metric corruption_total."""
+    skipped_segments: tuple[str, ...]
+    """Segments before the log's base. Corruption separates them from the log."""
+    skipped_entries: Skipped
+
+
+def _open_replica(
+    disk: Disk, paths: Paths, config: Config, now_ns: int, closed_on_error: ExitStack
+) -> DurableState:
+    with naming(paths.identity):
+        identity = node_files.decode_identity(_read_required(disk, paths.identity), paths.identity)
+    if identity.node_id != config.node.id:
+        raise RefusedByState(
+            f"{paths.root} belongs to node {identity.node_id!r}, and this node is {config.node.id!r}",
+            remedy="start it with its own node id, or give this node another data directory",
+        )
+    vote_file = TwoSlotFile(disk, paths.vote, node_files.encode_vote_slot, node_files.decode_vote)
+    mark_file = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark)
+    closed_on_error.callback(vote_file.close)
+    closed_on_error.callback(mark_file.close)
+    _, vote = vote_file.read()
+    _, mark = mark_file.read()
+    mark_file.write(mark._replace(clean=False))
+    vote = vote._replace(start_number=vote.start_number + 1)
+    vote_file.write(vote)
+    remove_temporaries(disk, paths.store)
+    manifest = _newest_manifest(disk, paths, identity, mark)
+    check_lineage(disk, identity, manifest, mark, paths)
+    newest = manifest.point.index
+    known = identity.node_id, manifest.configuration, newest
+    log_loss = LogLoss(*known, vote, vote_file, mark, mark_file)
+    lost = mark.manifest_index if newest < mark.manifest_index else 0
+    try:
+        wal, recovery = _open_log(disk, paths, config, identity, manifest, log_loss, now_ns, lost)
+    except ShortOfManifest as error:
+        manifest = _manifest_before(disk, paths, manifest, error)
+        try:
+            wal, recovery = _open_log(disk, paths, config, identity, manifest, log_loss, now_ns, newest)
+        except Corrupt as again:
+            raise Corrupt(error.message, remedy=again.remedy) from again
+    closed_on_error.callback(wal.close)
+    headers, vote = recovery.headers, log_loss.vote
+    initial_state = _initial_state(vote, wal, headers, manifest)
+    store = LsmTree.open(disk, paths.store, manifest, config.store.cache_bytes_max)
+    _finish_publishing(disk, paths, manifest, wal)
+    return DurableState(
+        identity,
+        vote,
+        vote_file,
+        log_loss.mark._replace(clean=False),
+        mark_file,
+        manifest,
+        layout_digest(manifest),
+        store,
+        wal,
+        initial_state,
+        max([manifest.time_ns, *(h.time_ns for h in headers[-1:])]),
+        _unsealed_entries(wal, headers, manifest.point.index),
+        _lag(headers, manifest),
+        _newest_published(disk, paths, manifest, wal),
+        _corruption(recovery, log_loss),
+        recovery.before,
+        read_skipped(disk, paths, manifest, headers, config.limits.watch_bytes_max),
+    )
+
+
+def _corruption(recovery: Recovery, log_loss: LogLoss) -> tuple[tuple[str, str], ...]:
+    events = [("log", "set_aside")] * len(log_loss.losses)
+    if recovery.before:
+        events.append(("log", "passed_over"))
+    return (*events, *[("segment", "repaired")] * len(recovery.repaired))
+
+
+def _finish_publishing(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -> None:
+    """Publish the newest snapshot if a crash or an install left it unpublished.
+
+    That needs a segment to begin right after the snapshot, because the log of a joining node begins with a
+    segment. After an install, the log does not tell whether a client requested the snapshot. It is then kept
+    as a requested one, because the reply to that request may name this node.
+    """
+    point = manifest.point
+    if point == wal.base:
+        if wal.segments()[0].first_index == point.index + 1:
+            publish.publish(disk, paths, manifest, asked=point.index > 0)
+        return
+    (marker,) = wal.read_frames(wal.point_before(point.index).index, point.index)
+    entry = special.decode(marker)
+    if isinstance(entry, Marker) and entry.publish:
+        publish.publish(disk, paths, manifest, asked=entry.publish is Publish.REQUESTED)
+
+
+def _newest_published(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -> Manifest | None:
+    """The newest complete published snapshot that this log continues. Installs on other nodes begin with it.
+
+    The directory may also have snapshots that users put there: older, newer, or of other timelines.
+    """
+    for published in publish.list_published(disk, paths.snapshots):
+        candidate = published.manifest
+        if published.path != f"{paths.snapshots}/{published.id}" or not published.complete:
+            continue
+        if candidate is None or candidate.history != manifest.history or candidate.point > manifest.point:
+            continue
+        if wal.end_at(candidate.point.index) == candidate.point:
+            return candidate
+    return None
+
+
+def _manifest_before(disk: Disk, paths: Paths, manifest: Manifest, error: ShortOfManifest) -> Manifest:
+    """The manifest before the newest, for a log that is corrupt exactly where the newest one ends.
+
+    Nothing tells how the log continues there. A leader supplies the entries after the older manifest again,
+    under a floor, and the marker among them makes the newer snapshot again. Raises `error` if there is no
+    older manifest of the same history.
+    """
+    try:
+        before = load_newest(disk, paths.store, below=manifest.point.index)
+    except Corrupt:
+        before = None
+    if before is None or before.history != manifest.history:
+        raise error
+    log.error(
+        "%s: the node falls back from snapshot %s to %s, and rebuilds the newer one",
+        error.message,
+        manifest.snapshot_id,
+        before.snapshot_id,
+    )
+    return before
+
+
+def _read_required(disk: Disk, path: str) -> bytes:
+    try:
+        return read_file(disk, path)
+    except FileNotFoundError:
+        raise Corrupt(
+            f"{path} is missing, but a vote file exists",
+            remedy="neumann-admin rejoin sets this state aside and joins the cluster as new",
+        ) from None
+
+
+def _newest_manifest(disk: Disk, paths: Paths, identity: Identity, mark: SyncMark) -> Manifest:
+    """The store's newest manifest.
+
+    If it is corrupt, its published copy replaces it, or an older manifest, which the log continues. If
+    the store has none, the newest published snapshot is put back. Corrupt for a missing table, because a peer
+    may have it.
+    """
+    manifest, corruption = None, None
+    try:
+        manifest = load_newest(disk, paths.store)
+        if manifest is not None and manifest.point.index < mark.manifest_index:
+            check_usable(disk, paths.store, mark.manifest_index, mark.manifest_term)
+    except Corrupt as error:
+        if is_of_table(paths, error):
+            raise
+        corruption = error
+    if manifest is not None and corruption is None:
+        return manifest
+    complete = [p for p in publish.list_published(disk, paths.snapshots) if p.complete and p.manifest]
+    own = [p for p in complete if p.manifest and is_own(p.manifest, identity)]
+    published = next(iter(own or complete), None)
+    if published is None or published.manifest is None:
+        if manifest is None:
+            raise corruption or NotFound(
+                f"{paths.store} holds no snapshot, and {paths.snapshots} none either",
+                remedy="neumann-admin rejoin sets this state aside and joins the cluster as new",
+            )
+    elif manifest is None or manifest.point < published.manifest.point:
+        why = corruption.message if corruption else "store/ has no manifest"
+        log.warning("%s: rebuilt from the published snapshot %s", why, published.id)
+        publish.put_back(disk, paths, published)
+        write_manifest(disk, paths.store, published.manifest)
+        return published.manifest
+    log.error("%s: the node resumes from snapshot %s and its log", corruption, manifest.snapshot_id)
+    return manifest
+
+
+def _open_log(
+    disk: Disk,
+    paths: Paths,
+    config: Config,
+    identity: Identity,
+    manifest: Manifest,
+    log_loss: LogLoss,
+    now_ns: int,
+    durable_index: int = 0,
+) -> tuple[Log, Recovery]:
+    point = manifest.point
+    wal, recovery = Log.recover(
+        LogFiles(disk, paths.wal, identity.cluster_id, identity.timeline),
+        Expected(log_loss.mark, point, durable_index),
+        config.wal.segment_bytes_max,
+        f"{paths.aside}/{swap.new_aside_id(disk, paths, now_ns)}",
+        log_loss,
+    )
+    if recovery.cut is not None:
+        what = "corrupt data" if log_loss.losses else "a torn batch"
+        log.warning("cut %s off the log: %s", what, recovery.cut)
+    if recovery.before:
+        log.error(
+            "the log is corrupt before the newest snapshot, %s: resuming after entry %d; the %d earlier "
+            "files will be repaired from a peer",
+            manifest.snapshot_id,
+            wal.base.index,
+            len(recovery.before),
+        )
+    for path in recovery.repaired:
+        log.error("%s: its header was corrupt and has been rewritten", path)
+    for name in recovery.strays:
+        log.warning("set aside %s: it does not belong to this log", name)
+    assert wal.end_at(point.index) == point, "classify.py has a row for this"
+    return wal, recovery
+
+
+def _unsealed_entries(wal: Log, headers: list[FrameHeader], through: int) -> int:
+    first = wal.segments()[-1].first_index
+    return sum(first <= h.first_index <= through and holds_content(h.kind) for h in headers)
+
+
+def _lag(headers: list[FrameHeader], manifest: Manifest) -> ArchiveLag:
+    samples = ArchiveLag()
+    for header in headers:
+        is_break = header.kind is Kind.BREAK
+        if (is_break or manifest.archiving.through < header.last_index) and (
+            header.last_index <= manifest.point.index
+        ):
+            samples.note(header)
+    return samples
+
+
+def _initial_state(vote: Vote, wal: Log, headers: list[FrameHeader], manifest: Manifest) -> InitialState:
+    frames = FrameLog(wal.base)
+    for header in headers:
+        frames.append(header)
+    return InitialState(
+        term=vote.term,
+        voted_for=Candidate(vote.voted_for, vote.voted_storage),
+        log=frames,
+        configuration=manifest.configuration,
+        configuration_index=manifest.point.index,
+        commit_index=manifest.point.index,
+        applied_index=manifest.point.index,
+        later_configurations=_later_configurations(wal, headers, manifest.point),
+        floor=(vote.floor_term, vote.floor_index),
+    )
+
+
+def _later_configurations(
+    wal: Log, headers: list[FrameHeader], point: LogPoint
+) -> tuple[tuple[int, Configuration], ...]:
+    configurations = []
+    for header in headers:
+        if header.kind is Kind.CONFIGURATION and header.first_index > point.index:
+            frame = frame_format.decode(wal.read(header.first_index - 1, header.last_index))
+            entry = special.decode(frame)
+            if isinstance(entry, Configuration):
+                configurations.append((header.first_index, entry))
+    return tuple(configurations)
+
+
+class LogLoss:
+    """Raises the floor when a start finds that the log lost frames that were once durable.
+
+    The log's recovery moves the corrupt part to aside/, and a leader supplies it again by ordinary
+    replication. Until then, this node may lack committed entries that it has acknowledged. So the vote record
+    keeps a **floor**, a (term, index) that the log must reach again. Before that, the node does not campaign,
+    and votes only for candidates whose log reaches the floor.
+
+    - If the last acknowledged frame is known, it is the floor.
+    - If not, the node enters the next term, and that term is the floor. A leader of that term or a later one
+      was elected without this node, so it has everything that was committed. A log with a frame of that term
+      has all of it too. So this node gives no vote until such a leader has supplied it, and never to a
+      candidate that lacks what that leader had.
+    - A sole voter has no peer to supply it, so it refuses to start.
+
+    Recovery calls this before it cuts anything. First the floor becomes durable, then the mark (R16).
+    `configuration` is the newest one outside of the log, from `configuration_index`. `vote` and `mark` are
+    what is on disk afterwards, and `losses` is what was lost.
+    """
+
+    def __init__(
+        self,
+        node_id: str,
+        configuration: Configuration,
+        configuration_index: int,
+        vote: Vote,
+        vote_file: TwoSlotFile[Vote],
+        mark: SyncMark,
+        mark_file: TwoSlotFile[SyncMark],
+    ) -> None:
+        self.vote = vote
+        self.mark = mark
+        self.losses: list[Loss] = []
+        self._node_id = node_id
+        self._configuration = configuration
+        self._configuration_index = configuration_index
+        self._vote_file = vote_file
+        self._mark_file = mark_file
+
+    def __call__(self, loss: Loss) -> None:
+        """Raises Corrupt for a sole voter, and changes nothing then."""
+        if self._voters(loss) == (self._node_id,):
+            raise Corrupt(loss.text, remedy=_RESTORE_REMEDY)
+        self.vote = raise_floor(self.vote, self.mark, loss.tail)
+        self._vote_file.write(self.vote)
+        end = loss.end
+        self.mark = self.mark._replace(
+            segment_first=end.segment_first,
+            offset=end.offset,
+            index=end.point.index,
+            term=end.point.term,
+            chain=end.point.chain,
+            clean=False,
+        )
+        self._mark_file.write(self.mark)
+        self.losses.append(loss)
+        until = (
+            f"its log reaches entry {self.vote.floor_index} of term {self.vote.floor_term} again"
+            if loss.tail is not None
+            else f"a leader of term {self.vote.floor_term} or later has supplied it"
+        )
+        log.error("%s; it is set aside, and this node does not campaign until %s", loss.text, until)
+
+    def _voters(self, loss: Loss) -> tuple[str, ...]:
+        """The voters of the newest configuration that was not lost."""
+        configuration = self._configuration
+        for frame in loss.configurations:
+            entry = special.decode(frame)
+            if isinstance(entry, Configuration) and frame.header.first_index > self._configuration_index:
+                configuration = entry
+        return configuration.voters
+
+
+def raise_floor(vote: Vote, mark: SyncMark, tail: LogPoint | None) -> Vote:
+    """The vote record after a loss. `tail` is the last frame that may have been acknowledged, if known.
+
+    This never lowers an existing floor. LogLoss explains both cases.
+    """
+    floor = (vote.floor_term, vote.floor_index)
+    if tail is not None:
+        term, index = max(floor, (tail.term, tail.index))
+        return vote._replace(floor_term=term, floor_index=index)
+    term = max(vote.term, mark.term) + 1
+    assert floor < (term, 1)
+    return vote._replace(term=term, voted_for="", voted_storage=b"", floor_term=term, floor_index=1)

@@ -1,0 +1,331 @@
+"""Sends messages to the other members, and decides which received messages count.
+
+- Requests go out on a connection that this node dialled to the configured address. Replies count only from
+  there, and only from the (node id, storage id) that the configuration names.
+- One exception, on a leader: a **successor** is another storage that replies at a member's address after the
+  named one has been silent for long. The core does not count its votes and acknowledgements until
+  replica/leader.py has made it the member.
+- Messages of another cluster or timeline are counted, logged once a minute, and dropped (R11).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from neumann.errors import DiskFull, NeumannError
+from neumann.format import message as message_format
+from neumann.format.fields import make
+from neumann.format.ids import Configuration, Incarnation, Member
+from neumann.format.message import (
+    Append,
+    AppendReply,
+    Envelope,
+    MemberReport,
+    Message,
+    VoteReply,
+)
+from neumann.format.status import Problem
+from neumann.node.replica.context import Context
+from neumann.node.replica.repair import Repair
+from neumann.raft.quorum import majority
+
+log = logging.getLogger(__name__)
+
+_CLOCK_KNOWN_NS = 600 * 1_000_000_000
+SILENT_TIMEOUTS = 10
+"""A voter's storage must be silent for this many election timeouts before another may replace it."""
+_LOG_INTERVAL_NS = 60 * 1_000_000_000
+
+
+class Peers:
+    """One replica's connections to the other members, and what they reported last.
+
+    `successors`: node id -> the last report of a storage that may replace the one in the configuration.
+    `problems`: node id -> the problems with that member's files; only the leader asks.
+    `unreachable`: node id -> why the node's last probe of that peer failed.
+    """
+
+    def __init__(self, context: Context, repair: Repair) -> None:
+        self.silence_ns = SILENT_TIMEOUTS * context.config.raft.election_timeout_ms * 1_000_000
+        self.successors: dict[str, PeerState] = {}
+        self.problems: dict[str, list[Problem]] = {}
+        self.unreachable: Mapping[str, Problem] = {}
+        self._context = context
+        self._repair = repair
+        self._identity = context.identity
+        self._raft = context.raft
+        self._wal = context.wal
+        self._net = context.env.net
+        self._clock = context.env.clock
+        self._states: dict[str, PeerState] = {}
+        self._memberships = self._raft.memberships
+        self._states_index = self._memberships.index
+        self._leads_since_ns = 0
+        self._reply_to: dict[str, Callable[[bytes], None]] = {}
+        self._last_append: tuple[Append | None, bytes] = (None, b"")
+        self._reading: dict[str, list[Append]] = {}
+        self._logged_ns: dict[str, int] = {}
+
+    # --- out -------------------------------------------------------------------------------------
+
+    def send(self, node_id: str, message: Message) -> None:
+        """Send without a guarantee that it arrives. The frames of an append come from the log."""
+        if isinstance(message, (AppendReply, VoteReply)):
+            reply = self._reply_to.get(node_id)
+            if reply is not None:
+                reply(message_format.encode(self._envelope(message, self._context.status())))
+            return
+        member = self._memberships.configuration.member(node_id)
+        if member is None:
+            return
+        if isinstance(message, Append):
+            self._send_append(member.address, message)
+        else:
+            self._net.send(member.address, message_format.encode(self._envelope(message)))
+
+    def _send_append(self, address: str, message: Append) -> None:
+        """Send appends in the order of the core.
+
+        While frames are being read from disk for this address, no later frame may overtake them. Otherwise
+        the follower would refuse the later one, and at each heartbeat everything would be read and sent
+        again.
+        """
+        last_append, payload = self._last_append
+        reading = self._reading.get(address)
+        oldest = next((one for one in reading if one.term == message.term), None) if reading else None
+        if message.last_index == message.prev_index:
+            if oldest is not None and oldest.prev_index < message.prev_index:
+                message = _heartbeat_at(message, oldest)
+            self._net.send(address, message_format.encode(self._envelope(message)))
+        elif oldest is None and last_append == message:
+            self._net.send(address, payload)
+        elif oldest is None and self._wal.is_cached(message.prev_index):
+            frames = self._wal.read(message.prev_index, message.last_index)
+            payload = message_format.encode(self._envelope(message), frames)
+            self._last_append = (message, payload)
+            self._net.send(address, payload)
+        else:
+            self._send_cold(address, message)
+
+    def _send_cold(self, address: str, message: Append) -> None:
+        """Read the frames from disk, for a follower far behind. Corruption is repaired first."""
+        reading = self._reading.setdefault(address, [])
+        reading.append(message)
+
+        def read() -> bytes:
+            frames = self._wal.read_frames(message.prev_index, message.last_index)
+            return b"".join(frame.data for frame in frames)
+
+        def done(frames: bytes | None, error: BaseException | None) -> None:
+            reading.remove(message)
+            if error is not None or frames is None:
+                log.warning("entries after %d can't be sent: %s", message.prev_index, error)
+                return
+            self._net.send(address, message_format.encode(self._envelope(message), frames))
+
+        self._repair.submit(self._context.io_threads.send, read, done)
+
+    def _envelope(self, message: Message, status: MemberReport | None = None) -> Envelope:
+        own = self._identity
+        sender = (own.cluster_id, own.timeline, own.node_id, own.storage_id)
+        return make(Envelope, (*sender, message, status))
+
+    # --- in --------------------------------------------------------------------------------------
+
+    def on_message(self, payload: bytes, reply: Callable[[bytes], None], name: str = "") -> None:
+        """Take a request, from a connection that the peer dialled."""
+        if self._context.has_ended:
+            return
+        envelope = self._decode(payload, name)
+        if envelope is None or isinstance(envelope.message, (AppendReply, VoteReply)):
+            return
+        self._reply_to[envelope.node_id] = reply
+        incarnation = make(Incarnation, (envelope.storage_id, 0))
+        self._context.step(envelope.node_id, envelope.message, incarnation)
+
+    def on_reply(self, address: str, payload: bytes, name: str = "") -> None:
+        """Take a reply, from the connection that this node dialled to `address`."""
+        if self._context.has_ended:
+            return
+        envelope = self._decode(payload, name)
+        if envelope is None or not isinstance(envelope.message, (AppendReply, VoteReply)):
+            return
+        node_id, storage_id, status = envelope.node_id, envelope.storage_id, envelope.status
+        member = self._memberships.configuration.member(node_id)
+        is_named = member is not None and member.storage_id == storage_id
+        if (
+            member is None
+            or member.address != address
+            or not (is_named or self._is_successor(member, envelope))
+        ):
+            self._refuse("storage_id", f"{node_id} at {address} is not the member of that name")
+            return
+        if is_named:
+            self.successors.pop(node_id, None)
+        if status is not None:
+            clock = self._clock
+            state = make(PeerState, (status, clock.monotonic_ns(), clock.elapsed_ns(), storage_id))
+            (self.states if is_named else self.successors)[node_id] = state
+        start_number = status.start_number if status is not None else 0
+        self._context.step(node_id, envelope.message, make(Incarnation, (storage_id, start_number)))
+
+    def follows_through(self, reply: Callable[[bytes], None]) -> bool:
+        """Whether the last message of this node's leader came on the connection that `reply` writes to."""
+        return not self._context.has_ended and self._reply_to.get(self._raft.leader) == reply
+
+    def _is_successor(self, member: Member, envelope: Envelope) -> bool:
+        """Whether this leader accepts another storage than the named one at a member's address."""
+        if self._raft.role != "leader" or not isinstance(envelope.message, AppendReply):
+            return False
+        return not member.storage_id or self.is_silent(member.node_id)
+
+    def _decode(self, payload: bytes, name: str) -> Envelope | None:
+        """Decode a message. None if it is malformed, of another cluster or timeline, or if the certificate of
+        the other end belongs to another node (`name`)."""
+        try:
+            envelope = message_format.decode(payload)
+        except NeumannError as error:
+            self._refuse("malformed", str(error))
+            return None
+        if name and name != envelope.node_id:
+            self._refuse(
+                "certificate", f"it calls itself {envelope.node_id}, and has the certificate of {name}"
+            )
+            return None
+        own = self._identity
+        if envelope.cluster_id != own.cluster_id:
+            self._refuse(
+                "cluster",
+                f"{envelope.node_id} is of cluster {envelope.cluster_id.hex()}, this node of "
+                f"{own.cluster_id.hex()}; take one of them out of the other's peers",
+            )
+            return None
+        if envelope.timeline != own.timeline:
+            self._refuse(
+                "timeline",
+                f"{envelope.node_id} is on timeline {envelope.timeline}, this node on {own.timeline}; "
+                "/health of both shows which one continues",
+            )
+            return None
+        return envelope
+
+    def _refuse(self, reason: str, text: str) -> None:
+        now = self._clock.monotonic_ns()
+        self._context.metrics.reject_peer(reason, now)
+        if now - self._logged_ns.get(reason, -_LOG_INTERVAL_NS) >= _LOG_INTERVAL_NS:
+            self._logged_ns[reason] = now
+            log.warning("refused a peer's message: %s", text)
+
+    # --- what they reported ----------------------------------------------------------------------
+
+    def became_leader(self) -> None:
+        """This node leads now: measure the silence of the others from here."""
+        self.successors.clear()
+        self.problems.clear()
+        self._leads_since_ns = self._clock.monotonic_ns()
+
+    @property
+    def states(self) -> dict[str, PeerState]:
+        """Node id -> the last report, only of storages that the configuration names now."""
+        if self._states_index != self._memberships.index:
+            self._states_index = self._memberships.index
+            known = [*self._states.items(), *self.successors.items()]
+            named = {m.node_id: m.storage_id for m in self._raft.configuration.members}
+            self._states = {n: s for n, s in known if named.get(n) == s.storage_id}
+            self.successors = {
+                n: s for n, s in self.successors.items() if n in named and n not in self._states
+            }
+        return self._states
+
+    def silent_ns(self, node_id: str) -> int:
+        """Time since this leader last heard the storage that the configuration names."""
+        state = self.states.get(node_id)
+        since_ns = max(self._leads_since_ns, state.heard_ns if state is not None else 0)
+        return self._clock.monotonic_ns() - since_ns
+
+    def is_silent(self, node_id: str) -> bool:
+        """Whether the named storage has been silent for so long that a successor may replace it."""
+        return self.silent_ns(node_id) >= self.silence_ns
+
+    def voters_clocks(self) -> list[int]:
+        """The voters' wall clocks, in order: the own one, and each other that was heard in the last ten
+        minutes. In a short silence, the own clock must not decide alone."""
+        elapsed, clocks = self._clock.elapsed_ns(), [self._clock.wall_ns()]
+        states = self.states
+        for voter in self._memberships.voters:
+            state = states.get(voter)
+            if state is not None and voter != self._identity.node_id:
+                since_ns = elapsed - state.heard_elapsed_ns
+                if since_ns <= _CLOCK_KNOWN_NS:
+                    clocks.append(state.status.clock_ns + since_ns)
+        clocks.sort()
+        return clocks
+
+    def no_space_error(self, free_bytes_min: int) -> DiskFull | None:
+        """An error if too many voters lack disk space for a majority to take a write, or None.
+
+        Voters that were never heard count as having disk space. SpaceWatch checks this node's own disk.
+        """
+        voters = self._memberships.voters
+        full = self.without_space(free_bytes_min) if len(voters) > 1 else None
+        if not full or len(voters) - len(full) >= majority(len(voters)):
+            return None
+        listed = ", ".join(f"{voter} ({free} bytes free)" for voter, free in sorted(full.items()))
+        return DiskFull(
+            f"no majority of the voters has enough disk space: {listed}, and {free_bytes_min} are kept free",
+            remedy="free disk space there; writes resume automatically",
+        )
+
+    def without_space(self, free_bytes_min: int) -> dict[str, int]:
+        """The other voters that reported fewer free bytes, and how many these are."""
+        states, full = self.states, {}
+        for voter in self._memberships.voters:
+            if (state := states.get(voter)) is not None and state.status.free_bytes < free_bytes_min:
+                full[voter] = state.status.free_bytes
+        return full
+
+    def snapshot_holders(self, index: int, digest: bytes) -> tuple[list[str], list[str]]:
+        """(members that reported exactly this snapshot, members that reported a newer one).
+
+        The second group may have made this snapshot earlier, or may have installed a newer one instead.
+        """
+        newest = {node_id: state.status for node_id, state in self.states.items()}
+        exact = [n for n, s in newest.items() if (s.snapshot_index, s.snapshot_digest) == (index, digest)]
+        return exact, [n for n, s in newest.items() if s.snapshot_index > index]
+
+    def majority_snapshot(self, own: tuple[int, bytes], configuration: Configuration) -> tuple[int, bytes]:
+        """(index, digest) of the newest snapshot that a majority of the voters reported, or (0, b""). `own`
+        is this node's."""
+        needed = majority(len(configuration.voters))
+        reported = [own]
+        for voter in configuration.voters:
+            state = self.states.get(voter)
+            if voter != self._identity.node_id and state is not None:
+                reported.append((state.status.snapshot_index, state.status.snapshot_digest))
+        best = (0, b"")
+        for candidate in reported:
+            if candidate[0] > best[0] and reported.count(candidate) >= needed:
+                best = candidate
+        return best
+
+
+def _heartbeat_at(heartbeat: Append, append: Append) -> Append:
+    """The heartbeat for the point where `append`, of the same term, begins."""
+    return heartbeat._replace(
+        prev_index=append.prev_index,
+        prev_term=append.prev_term,
+        prev_chain=append.prev_chain,
+        last_index=append.prev_index,
+    )
+
+
+class PeerState(NamedTuple):
+    """The last report of a member, its arrival time by both clocks (see interfaces.Clock), and the storage
+    that sent it."""
+
+    status: MemberReport
+    heard_ns: int
+    heard_elapsed_ns: int
+    storage_id: bytes

@@ -1,0 +1,416 @@
+"""Turns client commands into frames, on the leader.
+
+- A command is fully checked before it enters a frame (R3).
+- A frame is created once, for one (index, term), and never taken back (R15).
+- A refused command was not framed. A framed command gets its outcome, or "unknown".
+- A command of a session may be a repetition. If it is refused for any reason, but its first copy is already
+  applied here, the client gets the response to that first copy.
+- A transaction's ranges are checked when its frame is made, because only then its place in the log is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+
+from neumann.errors import BackPressure, ConditionFailed, NeumannError, NotLeader, OutcomeUnknown, Unavailable
+from neumann.format import command as command_format
+from neumann.format import frame as frame_format
+from neumann.format import limits, special
+from neumann.format.command import Command, Limits
+from neumann.format.frame import Frame, Kind
+from neumann.format.ids import Configuration
+from neumann.format.special import Special
+from neumann.node.replica.context import Context
+from neumann.node.replica.log_time import LogTime
+from neumann.node.replica.ranges import RangedCommand, Ranges
+from neumann.node.replica.recent_changes import RecentChanges
+from neumann.node.replica.responses import FutureSink, Sink
+from neumann.node.replica.written import ProposedWrites
+
+BACKLOG_HOLDS_PROPOSALS = 12
+"""With this many unflushed memtables, no further write is framed."""
+_FRAME_BYTES_AIM = 1024 * 1024
+_FRAME_ENTRIES_AIM = 4096
+_FRAME_RANGE_CHECKS_AIM = 256
+"""Each check looks at all earlier commands of the frame, so their cost is quadratic."""
+_FRAME_BYTES_MAX = limits.FRAME_BODY_BYTES_MAX - frame_format.ARRAY_HEADER_BYTES
+_FRAMES_OUTSTANDING_MAX = 1
+"""The next frame takes everything that queued until the last one was committed. Two outstanding frames would
+be smaller, and a frame costs the same at any size: on two cores, throughput fell by 10-40 % and p99
+doubled."""
+_COMMAND_BYTES = 256
+"""Memory that an unanswered command takes besides its own bytes."""
+_RUN_BYTES_MAX = 64 * 1024
+_Slice = tuple[Sink, Sequence[int]]
+_Run = tuple[Sink, Sequence[int], Sequence[bytes]]
+
+
+class Proposer:
+    """The leader's queue of writes. It checks the replica's `write_gate` before it frames client writes.
+
+    There is no timer: a frame takes what queued while the last one was replicated (group commit).
+
+    `[raft] proposal_bytes_max` limits the memory of unanswered commands. Commands above the limit are refused
+    at once. Commands that come together are always taken if no others are unanswered.
+    """
+
+    def __init__(self, context: Context, log_time: LogTime) -> None:
+        config = context.config
+        self._context = context
+        self._raft = context.raft
+        self._clock = context.env.clock
+        self._own = Limits(
+            config.limits.key_bytes_max, config.limits.value_bytes_max, config.limits.batch_rows_max
+        )
+        self._metrics = context.metrics
+        self._unanswered_bytes_max = config.raft.proposal_bytes_max
+        self._queue: deque[_Run] = deque()
+        self._run: tuple[list[int], list[bytes]] = ([], [])
+        self._run_limit_bytes = 0
+        self._unanswered_bytes = 0
+        self._specials: deque[tuple[Special, asyncio.Future[int] | None]] = deque()
+        self._flush_scheduled = False
+        self._outstanding: deque[int] = deque()
+        self._ended: NeumannError | None = None
+        self._range_checks = 0
+        self.changes: RecentChanges
+        self.log_time = log_time
+        self.pending: dict[int, PendingFrame] = {}
+        self.pending_specials: dict[int, tuple[int, asyncio.Future[int]]] = {}
+
+    # --- what callers do -------------------------------------------------------------------------
+
+    def submit(self, sink: Sink, ids: Sequence[int], commands: Sequence[bytes]) -> None:
+        """Queue client commands; each id is completed through its sink exactly once."""
+        cost, unanswered = _cost(commands), self._unanswered_bytes
+        if unanswered and unanswered + cost > self._unanswered_bytes_max:
+            text = f"{unanswered} bytes of writes wait already; the limit is {self._unanswered_bytes_max}"
+            self._refuse(
+                sink, ids, commands, BackPressure(text, remedy="wait for responses before sending more")
+            )
+            return
+        self._unanswered_bytes += cost
+        self._queue.append((sink, ids, commands))
+        if not self._flush_scheduled:
+            self._schedule()
+
+    def submit_one(self, sink: Sink, call_id: int, raw: bytes) -> None:
+        """`submit` for one command. Consecutive small ones of a sink are joined, which makes them cheaper to
+        frame and to reply."""
+        (ids, raws), queue = self._run, self._queue
+        unanswered = self._unanswered_bytes + len(raw) + _COMMAND_BYTES
+        if queue and queue[-1][1] is ids and queue[-1][0] is sink and unanswered <= self._run_limit_bytes:
+            self._unanswered_bytes = unanswered
+            ids.append(call_id)
+            raws.append(raw)
+            return
+        self._run = [call_id], [raw]
+        self._run_limit_bytes = min(self._unanswered_bytes + _RUN_BYTES_MAX, self._unanswered_bytes_max)
+        self.submit(sink, *self._run)
+
+    def frame_now(self, sink: Sink, call_id: int, raw: bytes) -> Frame | None:
+        """Create the frame of one command, which the caller must write and commit. None if the command has
+        to queue, or will be refused: `submit` does both."""
+        context = self._context
+        if self._unanswered_bytes or self._flush_scheduled or self._ended is not None:
+            return None
+        if context.has_stalled or context.write_gate() or context.store.backlog >= BACKLOG_HOLDS_PROPOSALS:
+            return None
+        try:
+            command = command_format.check(raw, self._own)
+            if type(raw) is RangedCommand:
+                self._check_ranges(raw.ranges, None)
+        except NeumannError:
+            return None
+        frame = self._frame(Kind.DATA, [raw])
+        header, now_ns = frame.header, self._clock.monotonic_ns()
+        self._unanswered_bytes = cost = len(raw) + _COMMAND_BYTES
+        slices: list[_Slice] = [(sink, (call_id,))]
+        self.pending[header.first_index] = PendingFrame(header.term, slices, [command], cost, now_ns)
+        return frame
+
+    def submit_first(self, command: bytes) -> asyncio.Future[tuple[int, int]]:
+        """Queue one small command ahead of the others, without back pressure. The future returns (index,
+        outcome). An embedded store renews its locks this way."""
+        sink = FutureSink()
+        self._unanswered_bytes += _cost((command,))
+        self._queue.appendleft((sink, (0,), (command,)))
+        self._schedule()
+        return sink.future
+
+    def submit_special(self, entry: Special) -> asyncio.Future[int]:
+        """Queue a special entry. The future returns its index when it is applied."""
+        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._specials.append((entry, future))
+        self._schedule()
+        return future
+
+    def propose_now(self, entry: Special) -> int:
+        """Create a special entry's frame at once, before everything in the queue. Only for the leader.
+        Returns its index."""
+        return self._create_special(entry, None)
+
+    async def submit_change(self, configuration: Configuration) -> int:
+        """Create a configuration's frame at once, and return its index when it is applied. Only for the
+        leader.
+
+        Raises OutcomeUnknown if the leadership ends before that.
+        """
+        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._create_special(configuration, future)
+        self._context.pump()
+        return await future
+
+    def committed(self, index: int) -> bool:
+        """Frames up to this index are committed, so the next one may be created. Returns whether that is
+        scheduled for this turn of the event loop."""
+        outstanding = self._outstanding
+        while outstanding and outstanding[0] <= index:
+            outstanding.popleft()
+        if self._queue or self._specials:
+            self._schedule()
+        return self._flush_scheduled
+
+    def take_pending(self, first_index: int) -> PendingFrame | None:
+        """The frame that begins at this index is applied. Returns the requests that wait for it, or None if
+        another node created it."""
+        waiting = self.pending.pop(first_index, None)
+        if waiting is not None:
+            self._unanswered_bytes -= waiting.cost
+        return waiting
+
+    def wake(self) -> None:
+        """Try again: the store's backlog has become smaller."""
+        if self._queue or self._specials:
+            self._schedule()
+
+    def lost_leadership(self, error: NeumannError, cause: str) -> None:
+        """The outcome of framed commands is unknown now. Commands in the queue are refused with `error`."""
+        self._outstanding.clear()
+        waiting, self.pending = self.pending, {}
+        unknown = OutcomeUnknown(
+            f"this write was not acknowledged: {cause}",
+            remedy="read the row to see whether it took effect",
+        )
+        for entry in waiting.values():
+            self._unanswered_bytes -= entry.cost
+            for sink, ids in entry.slices:
+                self._metrics.proposals["unknown"] += len(ids)
+                sink.failed(ids, unknown)
+                sink.flush()
+        specials, self.pending_specials = self.pending_specials, {}
+        for _, future in specials.values():
+            if not future.done():
+                future.set_exception(unknown)
+        self._refuse_queue(error)
+
+    def stop(self, error: NeumannError) -> None:
+        """The replica stops. Refuse all queued and later commands with this error."""
+        self._ended = error
+        self.lost_leadership(error, error.message)
+
+    # --- framing ---------------------------------------------------------------------------------
+
+    def _schedule(self) -> None:
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._flush_scheduled = False
+        try:
+            self._frame_queue()
+        except Exception as error:
+            self._context.fail(error)
+            raise
+
+    def _frame_queue(self) -> None:
+        """Create the next frames from the queue, or refuse the queue."""
+        raft = self._raft
+        if self._ended is not None:
+            self._refuse_queue(self._ended)
+            return
+        if raft.role != "leader" or self._context.has_stalled:
+            self._refuse_queue(NotLeader("this node is not the leader", detail={"leader": raft.leader}))
+            return
+        if raft.transferring:
+            text = f"leadership is being handed over to {raft.transferring}"
+            self._refuse_queue(Unavailable(text, remedy="try again"))
+            return
+        while self._specials:
+            entry, future = self._specials.popleft()
+            if future is None or not future.cancelled():
+                self._create_special(entry, future)
+        if self._queue and (refused := self._context.write_gate()) is not None:
+            self._refuse_queue(refused)
+        store, outstanding = self._context.store, self._outstanding
+        while self._queue and len(outstanding) < _FRAMES_OUTSTANDING_MAX:
+            if store.backlog >= BACKLOG_HOLDS_PROPOSALS:
+                break
+            self._create_data()
+        self._context.pump()
+
+    def _refuse_queue(self, error: NeumannError) -> None:
+        queue, self._queue = self._queue, deque()
+        for sink, ids, raws in queue:
+            self._unanswered_bytes -= _cost(raws)
+            self._refuse(sink, ids, raws, error)
+        specials, self._specials = self._specials, deque()
+        for _, future in specials:
+            if future is not None and not future.done():
+                future.set_exception(error)
+
+    def _refuse(self, sink: Sink, ids: Sequence[int], raws: Sequence[bytes], error: NeumannError) -> None:
+        """Reply to each command with the error, or with its first response if its session remembers one."""
+        refused = []
+        sessions = self._context.state.sessions if self._context.serves else None
+        for call_id, raw in zip(ids, raws, strict=True):
+            session, serial = command_format.session_of(raw)
+            response = sessions.response_to(session, serial) if session and sessions is not None else None
+            if response is not None:
+                index, outcome = response
+                self._metrics.proposals["ok"] += 1
+                sink.wrote((call_id,), index, (outcome,))
+            else:
+                refused.append(call_id)
+        if refused:
+            self._metrics.proposals["refused"] += len(refused)
+            sink.failed(refused, error)
+        sink.flush()
+
+    def _create_data(self) -> None:
+        slices: list[_Slice] = []
+        commands: list[Command] = []
+        writes = ProposedWrites(commands)
+        entries: list[bytes] = []
+        size = self._range_checks = 0
+        check, own, queue = command_format.check, self._own, self._queue
+        while queue and size < _FRAME_BYTES_AIM and len(entries) < _FRAME_ENTRIES_AIM:
+            if self._range_checks >= _FRAME_RANGE_CHECKS_AIM and entries:
+                break
+            sink, ids, raws = queue[0]
+            run_bytes = len(raws[0]) if len(raws) == 1 else sum(map(len, raws))
+            too_many = len(entries) + len(raws) > limits.FRAME_ENTRIES_MAX
+            if too_many or size + run_bytes > _FRAME_BYTES_MAX:
+                if entries:
+                    break
+                sink, ids, raws = self._split_front()
+            else:
+                queue.popleft()
+            count = len(commands)
+            try:
+                for raw in raws:
+                    if type(raw) is RangedCommand:
+                        self._check_ranges(raw.ranges, writes)
+                    commands.append(check(raw, own))
+                entries += raws
+                slices.append((sink, ids))
+                size += run_bytes
+            except NeumannError:
+                writes.truncate(count)
+                size += self._take_one_by_one(sink, ids, raws, slices, writes, entries)
+        if entries:
+            frame = self._frame(Kind.DATA, entries)
+            now = self._clock.monotonic_ns()
+            first = frame.header.first_index
+            cost = size + _COMMAND_BYTES * len(entries)
+            self.pending[first] = PendingFrame(frame.header.term, slices, commands, cost, now)
+            self._outstanding.append(frame.header.last_index)
+            self._raft.propose(frame)
+
+    def _check_ranges(self, ranges: Ranges, earlier: ProposedWrites | None) -> None:
+        """Raise if an entry after `ranges.since` may write to them: an applied one, one of a pending frame,
+        or an `earlier` one of the new frame."""
+        self._range_checks += 1
+        if not self._context.leads:  # entries of earlier terms may be neither applied nor pending
+            raise NotLeader("this leader is not ready to check a transaction", remedy="try again")
+        if (
+            ranges.since > self._raft.last.index
+            or not ranges.advance(self.changes)
+            or any(ranges.are_written_by(frame.writes()) for frame in self.pending.values())
+            or (earlier is not None and ranges.are_written_by(earlier))
+        ):
+            raise ConditionFailed(f"a range may have changed after index {ranges.since}; nothing was written")
+
+    def _split_front(self) -> _Run:
+        """Take as many commands of the first run in the queue as fit into one frame."""
+        sink, ids, raws = self._queue.popleft()
+        taken, size = 0, 0
+        for raw in raws:
+            if taken == limits.FRAME_ENTRIES_MAX or (taken and size + len(raw) > limits.COMMAND_BYTES_MAX):
+                break
+            taken, size = taken + 1, size + len(raw)
+        if taken < len(raws):
+            self._queue.appendleft((sink, ids[taken:], raws[taken:]))
+        return sink, ids[:taken], raws[:taken]
+
+    def _take_one_by_one(
+        self,
+        sink: Sink,
+        ids: Sequence[int],
+        raws: Sequence[bytes],
+        slices: list[_Slice],
+        writes: ProposedWrites,
+        entries: list[bytes],
+    ) -> int:
+        """Frame the valid commands of a run and refuse the invalid ones. Returns the size of the valid
+        ones."""
+        size = 0
+        for call_id, raw in zip(ids, raws, strict=True):
+            try:
+                if type(raw) is RangedCommand:
+                    self._check_ranges(raw.ranges, writes)
+                writes.commands.append(command_format.check(raw, self._own))
+            except NeumannError as error:
+                self._unanswered_bytes -= _cost((raw,))
+                self._refuse(sink, (call_id,), (raw,), error)
+                continue
+            entries.append(raw)
+            slices.append((sink, [call_id]))
+            size += len(raw)
+        sink.flush()
+        return size
+
+    def _create_special(self, entry: Special, future: asyncio.Future[int] | None) -> int:
+        kind, body = special.encode(entry)
+        frame = self._frame(kind, [body])
+        index = frame.header.first_index
+        if future is not None:
+            self.pending_specials[index] = (frame.header.term, future)
+        self._raft.propose(frame)
+        return index
+
+    def _frame(self, kind: Kind, entries: list[bytes]) -> Frame:
+        last, time_ns = self._raft.last, self.log_time.next_ns()
+        self.log_time.seen(time_ns)
+        return frame_format.encode(kind, last.index + 1, self._raft.term, time_ns, last.chain, entries)
+
+
+class PendingFrame:
+    """An unanswered frame: its requests in the order of its entries. `cost` is that of `_cost`."""
+
+    __slots__ = ("_writes", "commands", "cost", "created_ns", "slices", "term")
+
+    def __init__(
+        self, term: int, slices: list[_Slice], commands: list[Command], cost: int, created_ns: int
+    ) -> None:
+        self.term = term
+        self.cost = cost
+        self.slices = slices
+        self.commands = commands
+        self.created_ns = created_ns
+        self._writes: ProposedWrites | None = None
+
+    def writes(self) -> ProposedWrites:
+        if self._writes is None:
+            self._writes = ProposedWrites(self.commands)
+        return self._writes
+
+
+def _cost(commands: Sequence[bytes]) -> int:
+    """Approximate memory of unanswered commands, in bytes."""
+    if len(commands) == 1:
+        return len(commands[0]) + _COMMAND_BYTES
+    return sum(map(len, commands)) + _COMMAND_BYTES * len(commands)

@@ -1,0 +1,419 @@
+"""Linearizable reads on any node, served from its own store.
+
+A round gives an index at which all reads that wait for it are linearizable (batched ReadIndex, Raft thesis
+6.4). When this node has applied that index, it serves them. On the leader, the core does the round. On
+another node, the round is one call to the leader (`request_read_index`). The only member needs no round
+(`Context.reads_alone`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from neumann.errors import (
+    BackPressure,
+    NeumannError,
+    NotLeader,
+    OutcomeUnknown,
+    TimelineChanged,
+    Unavailable,
+    WrongHistory,
+)
+from neumann.format.node_files import Identity
+from neumann.node.replica.context import Context
+from neumann.node.replica.metrics import Histogram
+from neumann.node.replica.repair import Repair, as_error
+from neumann.node.replica.responses import ReadSink, Version
+
+READ_INDEX = "leader.read_index"
+LEADER_WAIT_S = 5.0
+_RETRY_S = 0.02
+_READ_BYTES = 256
+"""Memory that a waiting read takes besides its key."""
+_SERVED_BYTES_MAX = 4 * 1024 * 1024
+"""Once the values of one run exceed this size, its other reads are postponed."""
+_REPLY_TIMEOUTS = 2
+"""Wait this many election timeouts for the leader's reply: after that, another node may lead."""
+
+
+class Reader:
+    """One replica's reads.
+
+    Reads that arrive during a round share the next one. A failed round is repeated, because a read changes
+    nothing. A read fails only if no leader confirmed it for LEADER_WAIT_S.
+
+    A stale read needs no round. An I/O thread reads rows that are not in memory, so the event loop never
+    waits for the disk. A read has no task and no future of its own. The memory of waiting reads is limited by
+    `[raft] proposal_bytes_max`. Reads that a sink has no memory for go back to it, so a slow client does not
+    use up that limit.
+    """
+
+    def __init__(self, context: Context, repair: Repair) -> None:
+        self._context = context
+        self._repair = repair
+        self._raft = context.raft
+        self._store = context.store
+        self._clock = context.env.clock
+        self._metrics = context.metrics
+        self._waiting_bytes_max = context.config.raft.proposal_bytes_max
+        self._waiting = _Round()
+        self._waiting_bytes = 0
+        self._rounds: dict[int, _Round] = {}
+        self._confirming = 0
+        self._ready: deque[tuple[int, int]] = deque()
+        self._requesting: asyncio.Task[None] | None = None
+        self._ended: NeumannError | None = None
+        self._token = 0
+        self._scheduled = False
+
+    # --- what callers do -------------------------------------------------------------------------
+
+    def submit(self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str]) -> None:
+        """Read rows linearizably; each id is completed through its sink exactly once."""
+        if self._context.reads_alone:
+            self._submit_now(sink, ids, rows, self._metrics.get_seconds)
+        elif run := self._take(sink, ids, rows, self._metrics.get_seconds):
+            self._waiting.runs.append(run)
+            self._schedule()
+
+    def submit_stale(self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str]) -> None:
+        """Read this node's present state. Only reads from disk wait."""
+        self._submit_now(sink, ids, rows, self._metrics.stale_get_seconds)
+
+    def _submit_now(
+        self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str], seconds: Histogram
+    ) -> None:
+        if self._ended is not None:
+            sink.failed(ids, self._ended)
+            sink.flush()
+            return
+        arrived_ns = self._clock.monotonic_ns()
+        if sink.is_full:
+            sink.postponed(ids, rows)
+        elif (peeked := self._store.peek_some(rows, _SERVED_BYTES_MAX)) is not None:
+            versions, _ = peeked
+            _deliver(sink, ids, rows, versions)
+            sink.flush()
+            seconds.observe_ns(self._clock.monotonic_ns() - arrived_ns, len(versions))
+        elif run := self._take(sink, ids, rows, seconds):
+            self._serve_cold(run)
+
+    def barrier(self) -> asyncio.Future[int]:
+        """A read of no row: when the future is done, this node's state is fresh. It returns the index."""
+        if not self._context.reads_alone:
+            return self._wait(self._waiting.barriers)
+        fresh: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        fresh.set_result(self._context.state.applied.index)
+        return fresh
+
+    def read_index(self) -> asyncio.Future[int]:
+        """For another node: the index that it has to apply so that its reads are linearizable.
+
+        The future raises NotLeader if this node does not lead.
+        """
+        if self._may_confirm():
+            return self._wait(self._waiting.peer_requests)
+        refused: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        refused.set_exception(self._not_leader())
+        return refused
+
+    # --- events of the replica -------------------------------------------------------------------
+
+    def confirmed(self, reads: Sequence[tuple[int, int]]) -> None:
+        """The rounds of these tokens succeeded: serve their reads when the index is applied."""
+        if self._ended is not None:
+            return
+        for token, index in reads:
+            if token == self._confirming:
+                self._confirming = 0
+            for waiter in self._rounds[token].peer_requests:
+                _settle(waiter.future, index)
+        self._ready.extend(reads)
+        self.applied(self._context.state.applied.index)
+
+    def applied(self, index: int) -> None:
+        """Serve the reads that waited for this index."""
+        while self._ready and self._ready[0][1] <= index:
+            token, _ = self._ready.popleft()
+            done = self._rounds.pop(token)
+            for waiter in done.barriers:
+                _settle(waiter.future, index)
+            self._serve(done.runs)
+        waiting = self._waiting
+        if waiting.runs or waiting.barriers or waiting.peer_requests:
+            self._schedule()
+
+    def lost(self, tokens: Sequence[int]) -> None:
+        """The leadership ended before these rounds did. Their reads wait for the next leader."""
+        for token in tokens:
+            if token == self._confirming:
+                self._confirming = 0
+            if token in self._rounds:
+                self._rounds.pop(token).prepend_to(self._waiting)
+        if self._waiting:
+            self._schedule()
+
+    def stop(self, error: NeumannError) -> None:
+        """The replica stops. All outstanding and later reads fail with this error."""
+        self._ended = error
+        if self._requesting is not None:
+            self._requesting.cancel()
+        for token in list(self._rounds):
+            self._fail(self._rounds.pop(token), error)
+        self._ready.clear()
+        waiting, self._waiting = self._waiting, _Round()
+        self._fail(waiting, error)
+
+    def _take(
+        self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str], seconds: Histogram
+    ) -> _Run | None:
+        """Count these reads as waiting. If too many wait already, refuse them and return None.
+
+        Reads that come together are always taken if no others wait.
+        """
+        cost = sum(map(len, rows)) + _READ_BYTES * len(rows)
+        waiting = self._waiting_bytes
+        if not waiting or waiting + cost <= self._waiting_bytes_max:
+            self._waiting_bytes += cost
+            return _Run(sink, ids, rows, self._clock.monotonic_ns(), cost, seconds)
+        text = f"{waiting} bytes of reads wait already; the limit is {self._waiting_bytes_max}"
+        sink.failed(ids, BackPressure(text, remedy="wait for responses before sending more"))
+        sink.flush()
+        return None
+
+    # --- rounds ----------------------------------------------------------------------------------
+
+    def _wait(self, waiters: list[_Waiter]) -> asyncio.Future[int]:
+        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        waiters.append(_Waiter(future, self._clock.monotonic_ns()))
+        self._schedule()
+        return future
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._scheduled = False
+        if self._waiting:
+            with self._context.fail_on_error:
+                self._start_round()
+
+    def _start_round(self) -> None:
+        if (error := self._ended or self._context.timeline_error()) is not None:
+            waiting, self._waiting = self._waiting, _Round()
+            self._fail(waiting, error)
+        elif self._may_confirm():
+            if not self._confirming:
+                self._confirming = token = self._begin()
+                self._raft.read_index(token)
+                self._context.pump()
+        elif self._requesting is None:
+            self._requesting = asyncio.get_running_loop().create_task(self._request_rounds())
+            self._requesting.add_done_callback(self._requests_ended)
+
+    def _may_confirm(self) -> bool:
+        """Whether this replica leads, and may confirm reads itself."""
+        return self._raft.role == "leader" and self._context.serves
+
+    def _begin(self) -> int:
+        """Move everything that waits into a new round, and return its token."""
+        self._token += 1
+        self._rounds[self._token], self._waiting = self._waiting, _Round()
+        return self._token
+
+    async def _request_rounds(self) -> None:
+        """Ask the leader, one round after the other, until nothing waits or this node leads."""
+        while not self._may_confirm():
+            self._refuse_peer_requests()
+            if not self._waiting:
+                return
+            token = self._begin()
+            try:
+                index = await request_read_index(self._context)
+            except (Unavailable, OutcomeUnknown) as error:
+                self._rounds.pop(token).prepend_to(self._waiting)
+                self._fail_expired(error)
+                await asyncio.sleep(_RETRY_S)
+            except NeumannError as error:
+                self._fail(self._rounds.pop(token), error)
+            else:
+                self.confirmed([(token, index)])
+
+    def _requests_ended(self, task: asyncio.Task[None]) -> None:
+        self._requesting = None
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is not None:
+            self._context.fail(error)
+        elif self._waiting:
+            self._schedule()
+
+    def _refuse_peer_requests(self) -> None:
+        """Refuse the calls of other nodes: they have to find the leader themselves."""
+        peer_requests, self._waiting.peer_requests = self._waiting.peer_requests, []
+        for waiter in peer_requests:
+            _settle(waiter.future, self._not_leader())
+
+    def _fail_expired(self, error: NeumannError) -> None:
+        """Fail the reads that have waited for LEADER_WAIT_S."""
+        before_ns = self._clock.monotonic_ns() - int(LEADER_WAIT_S * 1e9)
+        waiting = self._waiting
+        expired = _Round()
+        expired.runs = [run for run in waiting.runs if run.arrived_ns <= before_ns]
+        expired.barriers = [waiter for waiter in waiting.barriers if waiter.arrived_ns <= before_ns]
+        if expired:
+            waiting.runs = waiting.runs[len(expired.runs) :]
+            waiting.barriers = waiting.barriers[len(expired.barriers) :]
+            text = f"no leader confirmed this read within {LEADER_WAIT_S:g} s: {error.message}"
+            self._fail(expired, Unavailable(text, remedy="is a majority of the voters up and connected?"))
+
+    def _not_leader(self) -> NeumannError:
+        if self._ended is not None:
+            return self._ended
+        return NotLeader("this node is not the leader", detail={"leader": self._raft.leader})
+
+    def _fail(self, waiting: _Round, error: NeumannError) -> None:
+        for run in waiting.runs:
+            self._waiting_bytes -= run.cost
+            run.sink.failed(run.ids, error)
+            run.sink.flush()
+        for waiter in (*waiting.barriers, *waiting.peer_requests):
+            _settle(waiter.future, error)
+
+    # --- replies ---------------------------------------------------------------------------------
+
+    def _serve(self, runs: Sequence[_Run]) -> None:
+        unflushed_bytes: dict[ReadSink, int] = {}
+        for run in runs:
+            sink = run.sink
+            if sink.is_full:
+                self._complete(run, [])
+            elif (peeked := self._store.peek_some(run.rows, _SERVED_BYTES_MAX)) is None:
+                self._serve_cold(run)
+            else:
+                versions, size = peeked
+                self._complete(run, versions)
+                unflushed_bytes[sink] = unflushed_bytes.get(sink, 0) + size
+                if unflushed_bytes[sink] > _SERVED_BYTES_MAX:  # only a flush shows whether it is full
+                    del unflushed_bytes[sink]
+                    sink.flush()
+        for sink in unflushed_bytes:
+            sink.flush()
+
+    def _serve_cold(self, run: _Run) -> None:
+        sink = run.sink
+
+        def read() -> list[Version | None]:
+            return [] if sink.is_full else self._store.get_some(run.rows, _SERVED_BYTES_MAX)
+
+        def done(versions: Any, error: BaseException | None) -> None:
+            if error is None:
+                self._complete(run, [] if sink.is_full else versions)
+            else:
+                self._waiting_bytes -= run.cost
+                sink.failed(run.ids, as_error(error))
+            sink.flush()
+
+        self._repair.submit(self._context.io_threads.read, read, done)
+
+    def _complete(self, run: _Run, versions: Sequence[Version | None]) -> None:
+        self._waiting_bytes -= run.cost
+        run.seconds.observe_ns(self._clock.monotonic_ns() - run.arrived_ns, len(versions))
+        _deliver(run.sink, run.ids, run.rows, versions)
+
+
+def _deliver(
+    sink: ReadSink, ids: Sequence[int], rows: Sequence[str], versions: Sequence[Version | None]
+) -> None:
+    """Give the sink the versions of the first rows, and postpone the others."""
+    count = len(versions)
+    if count < len(ids):
+        sink.postponed(ids[count:], rows[count:])
+        ids = ids[:count]
+    sink.got(ids, versions)
+
+
+async def request_read_index(context: Context) -> int:
+    """Ask the leader for an index at which reads are linearizable.
+
+    The leader returns its commit index from when the call came, after a round has confirmed that it
+    still leads. The call names cluster and timeline, because another node may listen at the leader's address
+    now, and must not return it (R11).
+
+    Raises Unavailable if there is no leader or the node called does not lead, OutcomeUnknown if no reply
+    comes.
+    """
+    address = context.leader_elsewhere
+    own = context.identity
+    if not address:
+        raise Unavailable("no leader", remedy="is a majority of the voters up and connected?")
+    timeout_s = _REPLY_TIMEOUTS * context.config.raft.election_timeout_ms / 1000
+    index: Any = await context.env.net.call(
+        address, READ_INDEX, [own.cluster_id, str(own.timeline)], timeout_s
+    )
+    if type(index) is not int:
+        raise Unavailable(f"invalid response from {address} to a read index request: {index!r:.80}")
+    return index
+
+
+def check_asker(own: Identity, cluster_id: bytes, timeline: str) -> None:
+    """Refuse the call of a node of another cluster or timeline."""
+    if cluster_id != own.cluster_id:
+        raise WrongHistory(f"this is cluster {own.cluster_id.hex()}, and the requesting node is of another")
+    if timeline != str(own.timeline):
+        raise TimelineChanged(
+            f"the cluster is on timeline {own.timeline}, and the requesting node on {timeline}"
+        )
+
+
+class _Round:
+    """What one round confirms: reads, barriers, and the calls of other nodes."""
+
+    __slots__ = ("barriers", "peer_requests", "runs")
+
+    def __init__(self) -> None:
+        self.runs: list[_Run] = []
+        self.barriers: list[_Waiter] = []
+        self.peer_requests: list[_Waiter] = []
+
+    def __bool__(self) -> bool:
+        return bool(self.runs or self.barriers or self.peer_requests)
+
+    def prepend_to(self, later: _Round) -> None:
+        """Put these into a later round, before those that came later."""
+        later.runs[:0] = self.runs
+        later.barriers[:0] = self.barriers
+        later.peer_requests[:0] = self.peer_requests
+
+
+class _Run(NamedTuple):
+    """Reads that came together from one sink. `cost`: their memory until they are served, in bytes."""
+
+    sink: ReadSink
+    ids: Sequence[int]
+    rows: Sequence[str]
+    arrived_ns: int
+    cost: int
+    seconds: Histogram
+
+
+class _Waiter(NamedTuple):
+    """A caller that awaits an index."""
+
+    future: asyncio.Future[int]
+    arrived_ns: int
+
+
+def _settle(future: asyncio.Future[int], end: int | NeumannError) -> None:
+    if future.done():
+        return
+    if isinstance(end, NeumannError):
+        future.set_exception(end)
+    else:
+        future.set_result(end)

@@ -1,0 +1,723 @@
+"""One replica: a running node with a vote. It joins the parts and passes events between them.
+
+Writes go through `Replica._handle_ready`, which keeps the order of durability:
+
+    1. Stage what the core returned, in order: vote, truncation, frames.
+    2. Send messages at the same time, so that the followers' disks work in parallel with the leader's.
+    3. Make it durable in one I/O thread: the vote in both slots, then the log, with one fdatasync for all
+       that queued.
+    4. Only then send the replies that promise durability, in order, and tell the core.
+    5. Apply committed frames and reply to clients.
+
+Steps 3 and 4 are in durability.py. `Replica.write_now` does the same for one command when there are no other
+members. A failed write is final (R9): `fail` ends the replica, and it acknowledges nothing after that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Hashable
+from functools import partial
+from types import TracebackType
+from typing import Protocol
+
+from neumann.config import Config
+from neumann.env import Entropy, Env
+from neumann.env.files import is_full, write_durable
+from neumann.errors import Corrupt, DiskFull, NeumannError, NotLeader, Paused, StorageFailed, Unavailable
+from neumann.format import node_files
+from neumann.format.frame import FrameHeader
+from neumann.format.ids import Candidate, Configuration, Incarnation, LogPoint
+from neumann.format.limits import FEATURE_LEVEL, FENCING_LEVEL
+from neumann.format.manifest import Manifest
+from neumann.format.message import MemberReport, Message, SnapshotOffer
+from neumann.format.names import Paths
+from neumann.format.node_files import Diverged, SyncMark
+from neumann.format.special import Archived, Ended, Marker, Noop, Pause, Special
+from neumann.node.replica.applier import Applier
+from neumann.node.replica.archiving import LeaderArchiving, Protector, ReplicaLog
+from neumann.node.replica.context import Context, IoThreads
+from neumann.node.replica.durability import Durability, SyncMarkWriter
+from neumann.node.replica.expiry import Expiry
+from neumann.node.replica.leader import Duties, Membership
+from neumann.node.replica.log_time import LogTime
+from neumann.node.replica.metrics import Metrics
+from neumann.node.replica.opening import DurableState
+from neumann.node.replica.peers import Peers
+from neumann.node.replica.proposer import BACKLOG_HOLDS_PROPOSALS, Proposer
+from neumann.node.replica.reader import Reader
+from neumann.node.replica.repair import ReplicaRepair, SealedSegments
+from neumann.node.replica.responses import Sink, end_all
+from neumann.node.replica.scrub import CorruptFiles, Scrub
+from neumann.node.replica.snapshots import LogRetention, Snapshots
+from neumann.node.replica.space import SpaceWatch
+from neumann.node.replica.waiters import Waiters
+from neumann.node.replica.watch_history import WatchHistory
+from neumann.raft import Raft, RaftConfig, Ready
+from neumann.raft.progress import successor
+from neumann.storage.machine.state import MachineState
+from neumann.storage.store import pair
+from neumann.storage.wal import Synced
+
+log = logging.getLogger(__name__)
+
+_TICK_MS_MIN, _TICK_MS_MAX = 10, 50
+"""A tick is half a heartbeat, within these bounds. Each one wakes an idle node, so it skips every second
+one while nothing happens."""
+_STALLED_TIMEOUTS = 10
+_HOLD_S = 0.005
+"""How long a follower may wait for frames that a majority got at once. If one of that majority is slow, a
+write takes as much longer."""
+_STALL_NS = 1_000_000_000
+"""No restore of a cluster takes less time."""
+
+
+class Replica(Context):
+    """The parts see it as their Context (replica/context.py), which documents its events and questions."""
+
+    def __init__(
+        self,
+        env: Env,
+        config: Config,
+        paths: Paths,
+        opened: DurableState,
+        metrics: Metrics,
+        owner: ReplicaOwner,
+    ) -> None:
+        self.fail_on_error = FailOnError(self)
+        self.waiters = owner.waiters
+        self.env = env
+        self.config = config
+        self.paths = paths
+        self.metrics = metrics
+        self.identity = opened.identity
+        self.wal = opened.wal
+        self.store = opened.store
+        self.state = MachineState.from_manifest(opened.manifest)
+        self.io_threads = IoThreads(*(env.io_thread(name) for name in IoThreads._fields))
+        self.space = SpaceWatch(self)
+        self.raft = make_core(env, config, opened)
+        self.failure: BaseException | None = None
+        self._owner = owner
+        self._files = (opened.vote_file, opened.mark_file)
+        self._is_pumping = False
+        self._was_leader = self._is_stopping = False
+        self._noop_index = 0
+        self._last_leader = ""
+        self._timer: asyncio.TimerHandle | None = None
+        self._held_timer: asyncio.TimerHandle | None = None
+        self._tick_s = tick_ms(config) / 1000
+        self._due_s = 0.0
+        self._ticked_ns = 0
+        self._stalled_index = -1
+
+        # From a command to a committed entry.
+        segments = SealedSegments(self)
+        self.repair = ReplicaRepair(self, segments)
+        self.peers = Peers(self, self.repair)
+        self.log_time = LogTime(self, self.peers)
+        self.log_time.seen(opened.last_time_ns)
+        self.proposer = Proposer(self, self.log_time)
+        self.membership = Membership(self, self.peers, self.proposer)
+        self.sync_mark = SyncMarkWriter(self, opened.mark_file, opened.mark)
+        self.durability = Durability(self, self.peers, self.sync_mark, opened.vote, opened.vote_file)
+
+        # From a committed entry to a row, and reads.
+        opened.lag.archived(self.wal.segments(), opened.manifest.archiving.through)
+        self.applier = Applier(self, self.repair, self.proposer, opened.lag, opened.unsealed_entries)
+        changes = self.proposer.changes = self.applier.changes
+        self.watch_history = WatchHistory(self, self.repair, changes, opened.skipped_entries)
+        self.reader = Reader(self, self.repair)
+
+        # The files, and what a leader starts automatically.
+        self.snapshots = Snapshots(
+            self, self.repair, opened.manifest, opened.manifest_digest, opened.published
+        )
+        self.retention = LogRetention(self, self.snapshots, lambda: changes.known_after)
+        corrupt_files = CorruptFiles(self, self.snapshots, self.retention)
+        is_corrupt = bool(opened.skipped_segments) or not self.wal.oldest().is_intact
+        self.scrub = Scrub(self, self.repair, corrupt_files, is_urgent=is_corrupt)
+        if opened.published is not None:
+            self.raft.snapshot_published(opened.published.point)
+        self.duties = Duties(self, self.proposer, self.applier, self.peers, self.membership, self.snapshots)
+        self.expiry = Expiry(
+            self, opened.manifest.history, self.repair, self.applier, self.proposer, self.log_time
+        )
+        archived_log = ReplicaLog(
+            self, self.repair, self.proposer, self.applier, self.duties, lambda: self.protector
+        )
+        self.archiving = LeaderArchiving(self, archived_log)
+        self._stalls = Stalls(self, self.durability, self.space, self.peers)
+
+    # --- every write -----------------------------------------------------------------------------
+
+    def pump(self) -> None:
+        """Carry out what the core returns until it returns nothing more.
+
+        Call this after each input to the core. A step of `_handle_ready` may itself give the core an input
+        and call `pump` again; the outer call then carries out the result.
+        """
+        if self._is_pumping or self.has_ended:
+            return
+        self._is_pumping = True
+        try:
+            while not self.has_ended and (ready := self.raft.ready()) is not None:
+                self._handle_ready(ready)
+        except (Exception, KeyboardInterrupt, SystemExit) as error:
+            self.fail(error)
+            raise
+        finally:
+            self._is_pumping = False
+        if self.waiters.is_armed:
+            self.waiters.notify()
+        if self._held_timer is None and self.raft.holds_frames:
+            self._held_timer = asyncio.get_running_loop().call_later(_HOLD_S, self._send_held)
+
+    def write_now(self, sink: Sink, call_id: int, command: bytes) -> None:
+        """Submit the command of a lone writer. An idle node with no other member and a fast disk syncs,
+        commits and applies it before this returns, because there is nothing to do in parallel."""
+        frame = None
+        if self.raft.commits_alone and self.durability.can_write_now(len(command)):
+            frame = self.proposer.frame_now(sink, call_id, command)
+        if frame is None:
+            self.proposer.submit(sink, (call_id,), (command,))
+            return
+        try:
+            self.durability.write_now(frame)
+            self.raft.commit_alone(frame.header)
+            self.applier.apply_now(frame)
+        except StorageFailed as error:
+            self.fail(error)  # this responds to the writer
+        except BaseException as error:  # also KeyboardInterrupt: the log may be ahead of the core now
+            self.fail(error)
+            raise
+
+    def _send_held(self) -> None:
+        self._held_timer = None
+        self.raft.send_held()
+        self.pump()
+
+    def _handle_ready(self, ready: Ready) -> None:
+        if ready.diverged:
+            self.diverged(ready.diverged)
+            return
+        if self.page is not None:
+            self.update_page()  # before a new member, or another leader, can hear from this node
+        if ready.frames or ready.truncate_after is not None:
+            self.wal.stage(ready.frames, ready.truncate_after)
+            self.applier.appended(ready.frames, ready.truncate_after)
+            if ready.frames:
+                self.log_time.seen(ready.frames[-1].header.time_ns)
+        self.durability.stage(ready.vote, ready.messages_after_sync, ready.truncations)
+        for node_id, message in ready.messages:
+            self.peers.send(node_id, message)
+        self.durability.write()
+        if ready.role_changed:
+            self._role_changed()
+        # The next frame goes out first, so that followers work on it while this node applies the last one.
+        is_framing = self.proposer.committed(ready.commit_index)
+        self.applier.committed(ready.commit_index, soon=is_framing)
+        if ready.lost_reads:
+            self.reader.lost(ready.lost_reads)
+        if ready.reads:
+            self.reader.confirmed(ready.reads)
+        if ready.need_snapshot is not None:
+            self._owner.needs_snapshot(self.raft.leader, ready.need_snapshot)
+
+    def durable(self, synced: Synced | None, vote: tuple[int, Candidate] | None, truncations: int) -> None:
+        try:
+            if vote is not None:
+                self.raft.vote_persisted(*vote)
+            if synced is not None:
+                self.raft.persisted(synced.point.index, synced.point.term, truncations)
+                if self.snapshots.pending:
+                    self.snapshots.submit_durable()
+        except Exception as error:
+            self.fail(error)
+            raise
+        self.pump()
+
+    # --- life ------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Start the clock of the core and the work on the files."""
+        await self.snapshots.checkpointer.start()
+        if self.has_ended:  # a message may have ended it meanwhile
+            return
+        self._due_s = asyncio.get_running_loop().time()
+        self._ticked_ns = self.env.clock.elapsed_ns()
+        self._tick()
+        self.space.start()
+        self.scrub.start()
+
+    async def hand_over(self) -> None:
+        """If this replica leads, pass the leadership on. Wait at most one election timeout for that."""
+        raft = self.raft
+        if not self._is_stopping:
+            self._is_stopping = True
+            await self._owner.guard.announce_stop(self)
+        if self.has_ended or raft.role != "leader":
+            return
+        next_leader = successor(raft.progress, raft.configuration.voters)
+        if not next_leader:
+            return
+        self.transfer_to(next_leader)
+        await self.wait_until(lambda: raft.role != "leader", self.config.raft.election_timeout_ms / 1000)
+
+    def request_upload(self, index: int) -> None:
+        """On a leader, have the log through this index archived now instead of at the next interval."""
+        if self.config.wal.archive_command:
+            if self.wal.synced.segment_first <= index:
+                self.duties.propose_marker(seal=True)
+                self.pump()
+        elif self.protector is not None:
+            self.protector.hurry(index)
+
+    def transfer_to(self, node_id: str) -> None:
+        """Start to transfer the leadership to this voter."""
+        self.record_activity()
+        self.raft.transfer_to(node_id)
+        self.pump()
+
+    def record_activity(self) -> None:
+        """Log that this term lasted until now. An idle log would look like that of a cluster that was down,
+        which a restore elsewhere fences (discovery/fencing.py).
+
+        The entry is a marker without effect: a Noop would record the idle time as a gap between terms.
+        Nothing waits for its commit, which the next leader completes, so a sole voter's last upload does not
+        include it.
+        """
+        state = self.state
+        if self._has_missed_ticks or self._stalled_index == self.raft.last.index:
+            return  # without peers a stall does not end the term, but the node was not active
+        if self.leads and state.feature_level >= FENCING_LEVEL and not (state.ended or self.space.refusal):
+            self.proposer.propose_now(Marker(feature_level=state.feature_level))
+            self.pump()
+
+    async def stop(self) -> None:
+        """Stop in order, and write a sync mark for the end of the log.
+
+        Raises StorageFailed if the mark can't be written. Everything is closed in any case.
+        """
+        await end_all(self.record_activity, self._close)
+
+    async def _close(self) -> None:
+        archives_tail = not self.has_ended and self.archiving.is_last_resort()
+        if not self.has_ended:
+            self._halt(Unavailable("this node is stopping", remedy="try another node"))
+        await end_all(
+            *(part.stop for part in (self.durability, self.sync_mark, self.scrub, self.repair)),
+            lambda: self.archiving.finish() if archives_tail else None,
+            self.snapshots.checkpointer.close,
+            *(io_thread.close for io_thread in self.io_threads if io_thread is not self.io_threads.wal),
+            self._write_last_mark,
+            *(held.close for held in (self.io_threads.wal, self.wal, *self._files)),
+        )
+
+    async def _write_last_mark(self) -> None:
+        """Only if nothing failed and no batch is being written: otherwise the end of the log is unknown."""
+        if self.failure is None and self.durability.batch is None:
+            synced = self.wal.synced
+            position = SyncMark(synced.segment_first, synced.offset, *synced.point, 0, 0)
+            _, mark_file = self._files
+            await self.io_threads.wal.run(partial(mark_file.write, self.sync_mark.last(position)))
+            token = self.env.entropy.token(8)
+            try:
+                await self.io_threads.wal.run(partial(pair.renew, self.env.disk, self.paths, token))
+            except OSError as error:
+                if not is_full(error):
+                    raise
+
+    def fail(self, error: BaseException) -> None:
+        """The node reports the first failure."""
+        if self.failure is not None or self.has_ended:
+            return
+        cause = error if isinstance(error, Exception) else f"it was interrupted by {type(error).__name__}"
+        text = f"the node stops: {cause}"
+        self.failure = error if isinstance(error, NeumannError) else StorageFailed(text)
+        log.error("%s", text)
+        self._halt(Unavailable(text, remedy="see the node's log"))
+        self.changed()
+
+    def _halt(self, error: NeumannError) -> None:
+        self.has_ended = True
+        if self.page is not None:
+            self.page.invalidate()
+        self.space.stop()
+        if self._timer is not None:
+            self._timer.cancel()
+        self.applier.stop()
+        self.applier.changes.close()
+        self.snapshots.stop()
+        self.snapshots.checkpointer.stop()
+        self.scrub.halt()
+        self.proposer.stop(error)
+        self.reader.stop(error)
+        self.waiters.notify()
+
+    def _tick(self) -> None:
+        if self.has_ended:
+            return
+        loop = asyncio.get_running_loop()
+        now_s = loop.time()
+        self.metrics.loop_stall_seconds.observe(max(0.0, now_s - self._due_s))
+        if self._has_missed_ticks:
+            self._stalled_index = self.raft.last.index
+        has_stalled = self.has_stalled
+        self._ticked_ns = self.env.clock.elapsed_ns()
+        self._due_s = now_s + self._tick_s
+        try:
+            with self.fail_on_error:
+                self._on_tick(has_stalled)
+                is_busy = self._stalls.is_counting or (self.expiry.is_behind and self.leads)
+                if not is_busy and self.raft.skip_tick():
+                    self._due_s += self._tick_s
+        finally:  # also after KeyboardInterrupt
+            if not self.has_ended:
+                self._timer = loop.call_at(self._due_s, self._tick)
+
+    def _on_tick(self, has_stalled: bool) -> None:
+        if has_stalled and self.raft.role == "leader":
+            log.warning("this process stalled for an election timeout: starting a new term")
+            self.raft.step_down("its process stalled")
+        self.raft.tick()
+        if why := self._stalls.tick():
+            log.error("%s: handing over leadership", why)
+            self.raft.step_down(why)
+        if self.leads:
+            self.duties.check(ticked=True)
+            self.expiry.check()
+            self.archiving.break_if_due()
+        self.update_page()
+        self.pump()
+
+    # --- events ----------------------------------------------------------------------------------
+
+    def step(self, sender: str, message: Message, incarnation: Incarnation) -> None:
+        """An error in the core ends the replica; otherwise the network layer would only drop the
+        connection."""
+        try:
+            self.raft.step(sender, message, incarnation)
+        except Exception as error:
+            self.fail(error)
+            raise
+        self.pump()
+
+    def disk_full(self, error: DiskFull) -> None:
+        """A leader steps down: it created frames that it can't write (R15)."""
+        self.space.refusal = error
+        if self.raft.role == "leader":
+            log.error("%s", error)
+            self.raft.step_down("its disk is full")
+            self.pump()
+
+    def _role_changed(self) -> None:
+        leads = self.raft.role == "leader"
+        if leads and not self._was_leader:
+            log.info("leader of term %d after index %d", self.raft.term, self.raft.last.index)
+            self.duties.became_leader()
+            self.expiry.became_leader()
+            self._noop_index = self.proposer.propose_now(Noop())
+        if self._was_leader and not leads:
+            log.info("no longer leader: term is %d now", self.raft.term)
+            self.proposer.lost_leadership(
+                NotLeader("this node is not the leader any more", remedy="try again"),
+                f"this node stopped leading: {self.raft.step_down_reason}",
+            )
+        self._was_leader = leads
+        if self.raft.leader != self._last_leader:
+            self._last_leader = self.raft.leader
+            self.metrics.leader_changes += 1
+        self.changed()
+
+    def special_applied(self, header: FrameHeader, entry: Special | None) -> None:
+        if isinstance(entry, Marker):
+            if entry.snapshot:
+                self.applier.rows_since_snapshot = self.applier.bytes_since_snapshot = 0
+                self.watch_history.save(header.last_index)
+            self.snapshots.on_marker(header, entry, self.state)
+            if entry.seal:
+                self.changed()
+        elif isinstance(entry, Configuration):
+            self.changed()
+        elif isinstance(entry, Pause):
+            self.duties.pause_applied(entry)
+        elif isinstance(entry, Ended):
+            log.warning("%s", self.timeline_error())
+            self.duties.timeline_ended()
+            self.changed()
+        elif isinstance(entry, Archived):
+            self.applier.lag.archived(self.wal.segments(), entry.through)
+            self.changed()
+
+    def applied(self, index: int) -> None:
+        self.raft.applied(index)
+        self.reader.applied(index)
+        if self.waiters.is_armed:
+            self.waiters.notify()
+        if self.raft.role == "leader" and self.duties.is_due() and self.leads:
+            self.duties.check()
+
+    def flushed(self) -> None:
+        self.expiry.flushed()
+        self.applier.wake()
+        self.proposer.wake()
+
+    def snapshot_done(self, manifest: Manifest) -> None:
+        """The log before the snapshot may be dropped now."""
+        self.sync_mark.manifest(manifest.point.index, manifest.point.term)
+        if self.snapshots.published_index == manifest.point.index:
+            self.raft.snapshot_published(manifest.point)
+        self.retention.drop()
+        self.changed()
+
+    def changed(self) -> None:
+        self.update_page()
+        self.waiters.notify()
+        self._owner.replica_changed()
+
+    def update_page(self) -> None:
+        """With `peers`, a restore elsewhere may supersede a suspended node, which can't update the page."""
+        if self.page is not None:
+            self.page.set_linearizable(self.reads_alone and not self.config.node.others)
+
+    def diverged(self, text: str) -> None:
+        """A file under raft/ records it, so that later starts neither serve nor vote. `rejoin`
+        moves it aside with all of raft/."""
+        self.metrics.divergence += 1
+        data = node_files.encode_diverged(Diverged(text, self.env.clock.wall_ns()))
+
+        def done(_: object, error: BaseException | None) -> None:
+            if error is not None:
+                log.error("that this replica has diverged could not be noted for the next start: %s", error)
+
+        self.io_threads.io.submit(lambda: write_durable(self.env.disk, self.paths.diverged, data), done)
+        self.fail(Corrupt(f"this replica has diverged: {text}", remedy="neumann-admin rejoin on this node"))
+
+    # --- questions -------------------------------------------------------------------------------
+
+    @property
+    def manifest(self) -> Manifest:
+        """Manifest of the newest finished snapshot."""
+        return self.snapshots.finished_manifest
+
+    @property
+    def protector(self) -> Protector | None:
+        """What carries out `[backup] protect`, once it has started."""
+        return self._owner.protector
+
+    @property
+    def serves(self) -> bool:
+        return self._owner.guard.serves
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether this replica leads, and may act on its state. An applied entry of the own term proves
+        that everything before it is applied too."""
+        raft = self.raft
+        settled = not self.has_ended and raft.role == "leader" and raft.own_term_committed
+        return settled and self.applier.applied_index >= self._noop_index and not self.has_stalled
+
+    @property
+    def leads(self) -> bool:
+        return self.is_settled and not self.raft.transferring and self.serves
+
+    @property
+    def has_stalled(self) -> bool:
+        """A node without peers cannot be replaced while it is stalled."""
+        if self.state.feature_level < FENCING_LEVEL or not self.config.node.peers:
+            return False
+        return self._has_missed_ticks
+
+    @property
+    def _has_missed_ticks(self) -> bool:
+        limit_ns = max(_STALL_NS, self.config.raft.election_timeout_ms * 1_000_000)
+        return self.env.clock.elapsed_ns() - self._ticked_ns >= limit_ns
+
+    def holds(self, point: LogPoint) -> bool:
+        """Whether the log contains a snapshot's `point`. Then this replica needs no install."""
+        log = self.raft.log
+        return log.base.index >= point.index or log.end_at(point.index) == point
+
+    def write_gate(self) -> NeumannError | None:
+        if self.state.ended is not None:
+            return self.timeline_error()
+        if not self._owner.guard.serves:
+            return self._owner.not_serving()
+        if (pause := self.state.pause) is not None:
+            text = f"writes are paused by {pause.owner}: {pause.reason or 'no reason given'}"
+            return Paused(text, remedy="neumann-admin resume-writes", detail={"until_ns": pause.until_ns})
+        full = self.space.refusal or self.peers.no_space_error(self.config.store.disk_free_bytes_min)
+        wal = self.config.wal
+        is_bounded = wal.archive_backlog_bytes_max or wal.archive_lag_max_s
+        return full or (self.archiving.gate() if is_bounded else None)
+
+    def silent_ns(self, node_id: str) -> int:
+        return self.peers.silent_ns(node_id)
+
+    def status(self) -> MemberReport:
+        index, digest = self.snapshots.newest
+        return MemberReport(
+            self.durability.vote.start_number,
+            self.env.clock.wall_ns(),
+            self.space.free_bytes,
+            FEATURE_LEVEL,
+            index,
+            digest,
+            self.applier.applied_index,
+            self.snapshots.is_busy,
+        )
+
+
+class Stalls:
+    """Finds a leader that makes no progress, so that it steps down and another node can lead.
+
+    Each kind of waiting work has a position. A stall is a position that stays the same for ten election
+    timeouts; slow work changes its position and is not a stall. Time is counted in ticks, because a process
+    that was suspended made no ticks. Counting begins with each term. So if a stalled leader is elected again,
+    because no other node can be, it has that long to bring the others up to date.
+    """
+
+    def __init__(self, context: Context, durability: Durability, space: SpaceWatch, peers: Peers) -> None:
+        self._context = context
+        self._raft = context.raft
+        self._durability = durability
+        self._space = space
+        self._peers = peers
+        self._limit_ticks = (
+            _STALLED_TIMEOUTS * context.config.raft.election_timeout_ms // tick_ms(context.config)
+        )
+        self._free_bytes_min = context.config.store.disk_free_bytes_min
+        self._positions: dict[Callable[[], Hashable], tuple[Hashable, int]] = {}
+        self._texts: dict[Callable[[], Hashable], str] = {
+            self._write_position: "its disk has not taken what it was given",
+            self._apply_position: "it has not applied what is committed",
+            self._flush_position: "its snapshots have made no progress while writes wait for them",
+            self._full_disk: "its disk is full, and a majority's are not",
+        }
+
+    @property
+    def is_counting(self) -> bool:
+        """Whether any work was waiting at the last tick."""
+        return bool(self._positions)
+
+    def tick(self) -> str:
+        """Why this leader has to step down now, or ""."""
+        if self._raft.role != "leader" or len(self._raft.voters) < 2:
+            self._positions.clear()
+            return ""
+        for work, text in self._texts.items():
+            if (position := work()) is None:
+                self._positions.pop(work, None)
+                continue
+            before, ticks = self._positions.get(work, (None, 0))
+            ticks = ticks + 1 if position == before else 0
+            self._positions[work] = (position, ticks)
+            if ticks > self._limit_ticks:
+                return f"{text} for {_STALLED_TIMEOUTS} election timeouts"
+        return ""
+
+    # The position of each kind of work, or None if none waits.
+
+    def _write_position(self) -> int | None:
+        return self._durability.batch
+
+    def _apply_position(self) -> int | None:
+        applied_index = self._context.state.applied.index
+        return applied_index if applied_index < self._raft.commit_index else None
+
+    def _flush_position(self) -> int | None:
+        store = self._context.store
+        return store.manifest.point.index if store.backlog >= BACKLOG_HOLDS_PROPOSALS else None
+
+    def _full_disk(self) -> bool | None:
+        """True if this disk is full and a majority's are not."""
+        if self._space.refusal is None:
+            return None
+        voters = self._raft.voters
+        statuses = [self._peers.states[voter].status for voter in voters if voter in self._peers.states]
+        roomy = sum(status.free_bytes >= self._free_bytes_min for status in statuses)
+        return True if roomy > len(voters) // 2 else None
+
+
+class Guard(Protocol):
+    """The formation guard (discovery/split_brain.py). `serves` is False until it has passed."""
+
+    serves: bool
+
+    async def announce_stop(self, replica: Replica) -> None:
+        """On a follower that is about to stop: have the leader call `record_activity`."""
+        ...
+
+
+class ReplicaOwner(Protocol):
+    """What runs a replica: the host of the data directory (lifecycle/host.py)."""
+
+    protector: Protector | None
+    waiters: Waiters
+    """They belong to the owner, because a task may wait for the replica that replaces this one."""
+
+    @property
+    def guard(self) -> Guard:
+        """Whether this replica may serve. An attribute, because every put reads it."""
+        ...
+
+    def not_serving(self) -> NeumannError:
+        """Return the reason why this node is not serving."""
+        ...
+
+    def replica_changed(self) -> None:
+        """The role, leader, members, free disk space or failure changed, or a segment was sealed."""
+        ...
+
+    def needs_snapshot(self, leader: str, offer: SnapshotOffer) -> None:
+        """The leader has dropped the log that this replica lacks, and offers a snapshot instead."""
+        ...
+
+
+class FailOnError:
+    """`Context.fail_on_error`. Every message passes through here, so it is a class and not a generator."""
+
+    __slots__ = ("_context",)
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(
+        self, _kind: type[BaseException] | None, error: BaseException | None, _trace: TracebackType | None
+    ) -> None:
+        if isinstance(error, Exception):
+            self._context.fail(error)
+
+
+def tick_ms(config: Config) -> int:
+    """The time between two ticks of the core."""
+    return min(max(config.raft.heartbeat_ms // 2, _TICK_MS_MIN), _TICK_MS_MAX)
+
+
+def make_core(env: Env, config: Config, opened: DurableState) -> Raft:
+    """The consensus core with the state that was on disk."""
+    settings = RaftConfig(
+        node_id=opened.identity.node_id,
+        storage_id=opened.identity.storage_id,
+        tick_ms=tick_ms(config),
+        heartbeat_ticks=max(1, config.raft.heartbeat_ms // tick_ms(config)),
+        election_ticks=max(3, config.raft.election_timeout_ms // tick_ms(config)),
+        bytes_in_flight_max=config.raft.inflight_bytes_max,
+        holds_back=True,
+    )
+    return Raft(settings, opened.initial_state, _Jitter(env.entropy))
+
+
+class _Jitter:
+    """raft.Random from the environment's entropy."""
+
+    def __init__(self, entropy: Entropy) -> None:
+        self._entropy = entropy
+
+    def randrange(self, start: int, stop: int, /) -> int:
+        return start + self._entropy.randrange(stop - start)

@@ -1,0 +1,132 @@
+"""What a frame writes, sorted once so that the checks of all transactions can search it (ranges.py)."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+
+from neumann.format.command import BATCH, CHECK, Command, decode_body, row_key, table_end
+from neumann.format.find import Field, position_of
+from neumann.format.frame import Frame
+from neumann.format.table import Version
+from neumann.storage.machine.apply import derive_rows
+
+Order = tuple[str, tuple[Field, ...]] | None
+"""A table and the fields of a `find`, which sort the puts of that table by position. None sorts the puts and
+deletes of all tables by their encoded row address."""
+Bounds = Sequence[bytes]
+"""The start, end, start, ... of disjoint ranges in one order, ascending."""
+
+_ORDERS_MAX = 8
+
+
+class AppliedWrites:
+    """The writes of an applied frame. No reader saw a value that the same frame replaced, so those are left
+    out. `decoded_bytes` measures the work that was done so far."""
+
+    __slots__ = ("_frame", "_skipped", "_sorted", "decoded_bytes")
+
+    def __init__(self, frame: Frame, skipped: Sequence[int]) -> None:
+        self._frame = frame
+        self._skipped = skipped
+        self._sorted: dict[Order, _PackedList] = {}
+        self.decoded_bytes = 0
+
+    @property
+    def frame_bytes(self) -> int:
+        return self._frame.header.body_bytes
+
+    def touch(self, order: Order, bounds: Bounds) -> bool:
+        """Return whether one of the writes is within the bounds."""
+        if order not in self._sorted:
+            if order is not None and not self.touch(None, address_range(order[0], "", "")):
+                return False
+            if len(self._sorted) >= _ORDERS_MAX:
+                self._sorted.popitem()
+            self._sorted[order] = _PackedList(sorted(_positions(order, self._decode())))
+        return _intersect(self._sorted[order], bounds)
+
+    def _decode(self) -> Iterable[tuple[str, bytes | None]]:
+        rows: dict[str, Version] = {}
+        derive_rows(self._frame.header, decode_body(self._frame.body), frozenset(self._skipped), rows)
+        self.decoded_bytes += self.frame_bytes
+        return ((row, version[0]) for row, version in rows.items())
+
+
+class ProposedWrites:
+    """What valid commands write if their conditions hold. The caller may append to `commands`."""
+
+    __slots__ = ("_sorted", "commands")
+
+    def __init__(self, commands: list[Command]) -> None:
+        self.commands = commands
+        self._sorted: dict[Order, tuple[int, list[bytes]]] = {}
+
+    def touch(self, order: Order, bounds: Bounds) -> bool:
+        """Return whether one of the writes is within the bounds."""
+        known, positions = self._sorted.get(order, (0, []))
+        rows = (
+            (row_key(operation[1], operation[2]), operation[-1])
+            for command in self.commands[known:]
+            for operation in (command[6] if command[0] == BATCH else (command,))
+            if operation[0] != CHECK
+        )
+        for position in sorted(_positions(order, rows)):
+            positions.insert(bisect_right(positions, position), position)
+        self._sorted[order] = len(self.commands), positions
+        return _intersect(positions, bounds)
+
+    def truncate(self, count: int) -> None:
+        """Keep only the first `count` commands."""
+        del self.commands[count:]
+        if any(known > count for known, _ in self._sorted.values()):
+            self._sorted.clear()
+
+
+def address_range(table: str, start: str, stop: str) -> tuple[bytes, bytes]:
+    """Return the bounds of a range of keys. An empty `stop` is the end of the table."""
+    end = row_key(table, stop) if stop else table_end(table)
+    return row_key(table, start).encode(), end.encode()
+
+
+class _PackedList:
+    """Byte strings in one buffer. As separate objects, short keys would take more memory than their frame."""
+
+    __slots__ = ("_data", "_offsets")
+
+    def __init__(self, items: list[bytes]) -> None:
+        self._data = b"".join(items)
+        self._offsets = array("Q", accumulate(map(len, items), initial=0))
+
+    def __len__(self) -> int:
+        return len(self._offsets) - 1
+
+    def __getitem__(self, number: int) -> bytes:
+        return self._data[self._offsets[number] : self._offsets[number + 1]]
+
+
+def _positions(order: Order, rows: Iterable[tuple[str, bytes | None]]) -> list[bytes]:
+    if order is None:
+        return [row.encode() for row, _ in rows]
+    table, fields = order
+    prefix = row_key(table, "")
+    return [
+        position_of(fields, row.removeprefix(prefix), packed)
+        for row, packed in rows
+        if packed is not None and row.startswith(prefix)
+    ]
+
+
+def _intersect(positions: list[bytes] | _PackedList, bounds: Bounds) -> bool:
+    """Each side skips ahead to the other, so the shorter one limits the number of steps."""
+    number = 0
+    while number < len(positions):
+        passed = bisect_right(bounds, positions[number])
+        if passed % 2:
+            return True
+        if passed == len(bounds):
+            break
+        number = bisect_left(positions, bounds[passed], number + 1)
+    return False

@@ -1,0 +1,7 @@
+"""What works without a running node.
+
+repository.py  the public `Repository`
+past.py        the rows at a point in time
+changes/       the diff of two points in time, and the history of a row
+tools/         import, export and checks of a data directory
+"""

@@ -1,0 +1,157 @@
+"""Finds the state that a bound of a diff or a history means, by the rules of a restore."""
+
+from __future__ import annotations
+
+import re
+from contextlib import ExitStack
+from dataclasses import dataclass
+from datetime import datetime
+
+from neumann.backup.archive.targets import Target, TargetKind, datetime_text, is_time, parse_target
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.planning import planned_in_scratch
+from neumann.backup.restore.path import CutPoint, Window, empty_snapshots, snapshots_in, windows
+from neumann.backup.restore.plan import Plan
+from neumann.env.interfaces import Env
+from neumann.errors import BadInput, BeyondArchive, WrongHistory
+from neumann.format.history import History
+from neumann.format.times import time_text
+
+_EXACT = re.compile(r"([0-9]{1,20})@([0-9]+-[0-9a-f]*)")
+
+
+@dataclass(frozen=True, slots=True)
+class Bound:
+    """The state after the log entry `index` on a timeline. Both it and its text, `INDEX@TIMELINE`, are
+    accepted as a bound, and always mean the same state."""
+
+    index: int
+    time_ns: int
+    timeline: str
+
+    def __str__(self) -> str:
+        return f"{self.index}@{self.timeline}"
+
+
+BoundLike = datetime | int | str | Bound | Target
+
+
+def bound_of(cut: CutPoint) -> Bound:
+    """Return the public form of a cut."""
+    return Bound(cut.index, cut.time_ns, str(cut.history.timeline))
+
+
+class Planner(ExitStack):
+    """Plans the restores of bounds. Their temporary directories last until the end of its `with` block."""
+
+    def __init__(self, env: Env, files: RepositoryFiles, timeline: str, running: str) -> None:
+        super().__init__()
+        self._env = env
+        self._files = files
+        self._timeline = timeline
+        self._running = running
+        self._now_ns = env.clock.wall_ns()
+
+    def between(self, since: BoundLike, until: BoundLike) -> tuple[Plan, Plan]:
+        """Plan both bounds. Raises BadInput if they are swapped, and WrongHistory if they are unrelated."""
+        last = self.plan(until)
+        first = self._plan_start(since, last)
+        start = first.path
+        end = last.path
+        if start.cut.history.records[0] != end.cut.history.records[0]:
+            raise WrongHistory(
+                f"{bound_of(start.cut)} and {bound_of(end.cut)} have no history in common",
+                remedy="choose two bounds of one cluster",
+            )
+        if start.target.kind is end.target.kind is TargetKind.TIME:
+            is_swapped = start.target.time_ns > end.target.time_ns
+        else:
+            is_swapped = end.cut.index < start.cut.index and leads_to(end.cut, start.cut)
+        if is_swapped:
+            raise BadInput(
+                f"the start, {start.target.text}, is after the end, {end.target.text}",
+                remedy="swap the bounds",
+            )
+        return first, last
+
+    def plan(self, bound: BoundLike) -> Plan:
+        """Plan one bound. Unlike the target of a restore, it may name an entry that a restore has undone."""
+        if isinstance(bound, Bound | str) and (exact := _EXACT.fullmatch(str(bound))):
+            return self._plan(parse_target(until_index=int(exact[1])), exact[2])
+        target = self._target(bound)
+        try:
+            return self._plan(target, self._timeline)
+        except (BadInput, BeyondArchive) as refusal:
+            # The other two cases are an ambiguous name, and an index that only a rival has reached.
+            is_undone = isinstance(refusal, BadInput if target.kind is TargetKind.INDEX else BeyondArchive)
+            if not is_undone or "timeline" not in refusal.detail:
+                raise
+            return self._plan(target, str(refusal.detail["timeline"]))
+
+    def at(self, history: History, index: int) -> Plan:
+        """Plan the state at an index of this lineage."""
+        return self._plan(parse_target(until_index=index), str(history.timeline))
+
+    def oldest(self, last: Plan) -> Plan:
+        """Plan the oldest state before `last` that is followed by log. Older backups have outlived theirs."""
+        if window := self._oldest_window(last):
+            return self.at(last.path.cut.history, window.first_index)
+        raise BeyondArchive(
+            f"{self._files.location} has no log that leads to {last.path.target.text}",
+            remedy="neumann-admin backup-list shows the restorable windows",
+        )
+
+    def _oldest_window(self, last: Plan) -> Window | None:
+        cut = last.path.cut
+        snapshots, _ = snapshots_in(self._files.files, self._files.source.snapshot_directory)
+        snapshots += empty_snapshots(last.catalog, snapshots, last.request.block_bytes)
+        for window in windows(last.catalog, snapshots, cut.history):
+            if window.first_index < min(window.last_index, cut.index):
+                return window
+        return None
+
+    def _plan_start(self, since: BoundLike, last: Plan) -> Plan:
+        """The refusal of a time that is too early has the earliest valid index in `detail["oldest"]`."""
+        try:
+            return self.plan(since)
+        except BeyondArchive as refusal:
+            if isinstance(since, Bound) or (target := self._target(since)).kind is not TargetKind.TIME:
+                raise
+            window = self._oldest_window(last)
+            created_ns = last.path.cut.history.records[0].time_ns
+            if window is None or target.time_ns >= (window.first_time_ns or created_ns):
+                raise
+            event = "the oldest restorable log begins" if window.first_index else "the store was created"
+            raise BeyondArchive(
+                f"{target.text} is before {event}, at {time_text(window.first_time_ns or created_ns)}",
+                remedy=f"to start there, pass since={window.first_index}",
+                detail={"oldest": window.first_index},
+            ) from refusal
+
+    def _plan(self, target: Target, timeline: str) -> Plan:
+        return self.enter_context(
+            planned_in_scratch(self._env, target, self._files, timeline=timeline, running=self._running)
+        )
+
+    def _target(self, bound: object) -> Target:
+        match bound:
+            case Target():
+                return bound
+            case datetime():
+                return parse_target(datetime_text(bound))
+            case int() if not isinstance(bound, bool):
+                return parse_target(until_index=bound)
+            case str() if bound == "latest" or is_time(bound):
+                return parse_target(bound, now_ns=self._now_ns)
+            case str() if bound:
+                return parse_target(until_name=bound)
+        raise BadInput(
+            f"invalid bound {bound!r}",
+            remedy='use an aware datetime, an index, the name of a restore point, or "latest"',
+        )
+
+
+def leads_to(start: CutPoint, end: CutPoint) -> bool:
+    """Whether the state at `end` includes every entry up to `start`."""
+    last_shared = min(end.index, start.history.shared_index(end.history))
+    return end.history.descends_from(start.history) and start.index <= last_shared

@@ -1,0 +1,244 @@
+"""The diff of two states, and the history of one row.
+
+Both replay all the log that they need before they return. So a gap or corruption is an error before the first
+change is yielded, and the result needs no connection to the repository.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple, Self
+
+import neumann.upgrade_guard_0_5  # noqa: F401
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restore.path import CutPoint
+from neumann.backup.restore.trace import AppliedEntry
+from neumann.client.arguments import text
+from neumann.client.rows import Row
+from neumann.client.undo.row_change import RowChange
+from neumann.env.interfaces import Env
+from neumann.errors import BadInput
+from neumann.format import command
+from neumann.format.command import EXPIRY_TABLE, is_internal_table, row_key, split_row_key
+from neumann.format.history import History, HistoryRecord
+from neumann.format.times import NS_PER_S
+from neumann.offline.changes.bounds import Bound, BoundLike, Planner, bound_of, leads_to
+from neumann.offline.changes.spans import Span, replay_spans
+from neumann.offline.changes.spool import ChangeList, TouchedRows, scratch_errors
+from neumann.progress import Progress
+from neumann.storage.machine.apply import Lookup
+
+
+class RowChanges:
+    """An iterator of `RowChange`, made by `Repository.diff` and `Repository.history`.
+
+    `since` and `until` are the states that the bounds meant. It holds disk space in TMPDIR until it is
+    exhausted, closed or dropped.
+    """
+
+    def __init__(self, changes: Iterator[RowChange], since: Bound, until: Bound, cluster_id: str) -> None:
+        self.since = since
+        self.until = until
+        self.cluster_id = cluster_id
+        self._changes: Iterator[RowChange] | None = changes
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> RowChange:
+        if self._changes is None:
+            raise BadInput("these changes are closed", remedy="read them inside the `with` block")
+        return next(self._changes)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Release the files. May be called twice."""
+        self._changes = None
+
+
+def diff(
+    env: Env,
+    files: RepositoryFiles,
+    since: BoundLike,
+    until: BoundLike,
+    tables: Iterable[str] | None = None,
+    prefix: str = "",
+    timeline: str = "",
+    running: str = "",
+    progress: Progress | None = None,
+) -> RowChanges:
+    """See `Repository.diff`. `running` is the timeline of a running cluster."""
+    if isinstance(tables, str) or not isinstance(tables, Iterable | None):
+        raise BadInput(f"tables must be a list of names, not {tables!r}", remedy='write tables=["orders"]')
+    wanted = None if tables is None else set(map(_user_table, tables))
+    prefix = text("prefix", prefix)
+    touched = TouchedRows()
+
+    def is_selected(table: str, key: str) -> bool:
+        return key.startswith(prefix) and (
+            not is_internal_table(table) if wanted is None else table in wanted
+        )
+
+    def observe(entry: AppliedEntry) -> None:
+        if rows := [row for row in _written_rows(entry) if is_selected(*row)]:
+            touched.add(rows, entry.index, entry.time_ns)
+
+    with Planner(env, files, text("timeline", timeline), running) as planner:
+        first, last = planner.between(since, until)
+        start = first.path.cut
+        end = last.path.cut
+        if leads_to(start, end):
+            [(old, new)] = replay_spans(env, [Span(first, last)], observe, progress)
+        else:
+            fork = planner.at(end.history, min(end.index, start.history.shared_index(end.history)))
+            (_, old), (_, new) = replay_spans(env, [Span(fork, first), Span(fork, last)], observe, progress)
+    cluster_id = end.history.cluster_id.hex()
+
+    def changes() -> Iterator[RowChange]:
+        with scratch_errors():
+            for table, key, writes, index, time_ns in touched:
+                before = _read(old.get, start.history, table, key)
+                after = _read(new.get, end.history, table, key)
+                if before.content != after.content:
+                    yield RowChange(
+                        table,
+                        key,
+                        *_sides(before, after),
+                        cluster_id,
+                        writes,
+                        index,
+                        time_ns,
+                        before.postponed_ns,
+                    )
+
+    return RowChanges(changes(), bound_of(start), bound_of(end), cluster_id)
+
+
+def history(
+    env: Env,
+    files: RepositoryFiles,
+    table: str,
+    key: str,
+    since: BoundLike | None,
+    until: BoundLike,
+    timeline: str = "",
+    running: str = "",
+    progress: Progress | None = None,
+) -> RowChanges:
+    """See `Repository.history`. `running` is the timeline of a running cluster."""
+    address = row_key(_user_table(table), text("key", key))
+    record_address = _record_address(table, key)
+    changes = ChangeList()
+
+    def add(before: _RowState, after: _RowState, index: int, time_ns: int) -> None:
+        if (before.content, before.revision) != (after.content, after.revision):
+            changes.add(
+                RowChange(
+                    table, key, *_sides(before, after), cluster_id, 1, index, time_ns, before.postponed_ns
+                )
+            )
+
+    def observe(entry: AppliedEntry) -> None:
+        if address in entry.written or record_address in entry.written:
+            before = _read(entry.before, entry.history, table, key)
+            after = _read(entry.after, entry.history, table, key)
+            add(before, after, entry.index, entry.time_ns)
+
+    with Planner(env, files, text("timeline", timeline), running) as planner:
+        if since is None:
+            last = planner.plan(until)
+            first = planner.oldest(last)
+        else:
+            first, last = planner.between(since, until)
+        start = first.path.cut
+        end = last.path.cut
+        cluster_id = end.history.cluster_id.hex()
+        if leads_to(start, end):
+            replay_spans(env, [Span(first, last)], observe, progress)
+        else:
+            restore = _restore_between(start, end)
+            restored = planner.at(end.history, restore.base_index)
+            spans = [Span(first, first), Span(restored, last)]
+            (old, _), (new, _) = replay_spans(env, spans, observe, progress)
+            before = _read(old.get, start.history, table, key)
+            after = _read(new.get, restored.path.cut.history, table, key)
+            add(before, after, restore.base_index, restore.time_ns)
+    return RowChanges(iter(changes), bound_of(start), bound_of(end), cluster_id)
+
+
+def _restore_between(start: CutPoint, end: CutPoint) -> HistoryRecord:
+    """Return the restore that undid the state at `start` on the way to `end`."""
+    for record in end.history.records:
+        if record.base_index >= start.index and record not in start.history.records:
+            return record
+    raise BadInput(
+        f"neither the log nor a restore leads from {bound_of(start)} to {bound_of(end)}",
+        remedy="choose an earlier start, or compare the two states with diff",
+    )
+
+
+def _user_table(table: str) -> str:
+    if is_internal_table(text("table", table)):
+        raise BadInput(f"{table} is an internal table", remedy="neumann-admin wal-search lists its writes")
+    return table
+
+
+def _written_rows(entry: AppliedEntry) -> set[tuple[str, str]]:
+    """Return (table, key) of each row whose value or expiry the entry writes."""
+    rows = set()
+    for address, (packed, _, _) in entry.written.items():
+        table, key = split_row_key(address)
+        if table != EXPIRY_TABLE:
+            rows.add((table, key))
+        elif record := command.read_expiry_record(packed):
+            rows.add((record.table, record.key))
+        elif (removed := entry.before(address)) and (record := command.read_expiry_record(removed[0])):
+            # The leader also removes the records of rows that were overwritten, which changes no row.
+            row = record.table, record.key
+            if _read(entry.before, entry.history, *row).expires_ns is not None:
+                rows.add(row)
+    return rows
+
+
+class _RowState(NamedTuple):
+    """A row in one state. `content` has its packed value, and its expiry time as it was written: a restore
+    postpones every expiry, which is no change of a row."""
+
+    row: Row | None = None
+    expires_ns: int | None = None
+    content: tuple[bytes, int | None] | None = None
+    postponed_ns: int = 0
+
+    @property
+    def revision(self) -> int:
+        return self.row.revision if self.row else 0
+
+
+def _read(lookup: Lookup, lineage: History, table: str, key: str) -> _RowState:
+    packed, revision, time_ns = lookup(row_key(table, key)) or (None, 0, 0)
+    if packed is None:
+        return _RowState()
+    row = Row(table, key, command.unpack_value(packed), revision, time_ns)
+    stored, record_revision, written_ns = lookup(_record_address(table, key)) or (None, 0, 0)
+    record = command.read_expiry_record(stored) if stored else None
+    if record is None or (record.revision or record_revision) != revision:
+        return _RowState(row, None, (packed, None))
+    if record.origin is not None:
+        _, written_ns = record.origin
+    due_ns = written_ns + round(record.seconds * NS_PER_S)
+    postponed_ns = lineage.undone_ns(written_ns)
+    return _RowState(row, due_ns + postponed_ns, (packed, due_ns), postponed_ns)
+
+
+def _record_address(table: str, key: str) -> str:
+    return row_key(EXPIRY_TABLE, command.expiry_key(table, key))
+
+
+def _sides(before: _RowState, after: _RowState) -> tuple[Row | None, Row | None, int | None, int | None]:
+    """Return the fields of a `RowChange` that describe its two states."""
+    return before.row, after.row, before.expires_ns, after.expires_ns

@@ -1,0 +1,186 @@
+"""`PastState`: the rows at a point in time, read-only and without a node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Self
+
+import neumann.upgrade_guard_0_5  # noqa: F401
+from neumann.backup.restore.adopt import read_identity
+from neumann.backup.restore.execute import replay_into
+from neumann.backup.restore.plan import Plan
+from neumann.client.arguments import text
+from neumann.client.rows import Row
+from neumann.config import LimitsConfig, StoreConfig
+from neumann.env.interfaces import Disk, Env
+from neumann.errors import BadInput, NotFound, StorageFailed, WrongHistory
+from neumann.format.command import row_key, split_row_key, unpack_value
+from neumann.format.manifest import Manifest
+from neumann.format.names import Paths
+from neumann.offline.tools.export_sources import ViewSource
+from neumann.progress import Progress
+from neumann.storage.query import statement
+from neumann.storage.query.statement import Params, QueryResult
+from neumann.storage.snapshot.publish import newest_complete, open_published
+from neumann.storage.snapshot.verify import open_view
+from neumann.storage.store.cache import BlockCache
+from neumann.storage.store.manifests import load_newest
+from neumann.storage.store.view import View, scan_range
+
+_ATTEMPTS = 3
+
+
+@contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StorageFailed(f"a table file cannot be read: {error}", remedy="check the disk") from error
+
+
+class PastState:
+    """The rows as they were after the log entry `index`, at `time_ns`. Made by `Repository.open_at`.
+
+    Its methods are those of a store, and they block. Rows do not expire. Close it to free its disk space.
+    """
+
+    def __init__(self, view: View, manifest: Manifest, time_ns: int = 0) -> None:
+        self.index = manifest.point.index
+        self.time_ns = max(manifest.time_ns, time_ns)
+        self._history = manifest.history
+        self._view: View | None = view
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Release the files. A second call has no effect."""
+        self._view = None
+
+    @_reading()
+    def get(self, table: str, key: str) -> Row | None:
+        """Return the row, or None if it did not exist at that time."""
+        version = self._rows.get(row_key(text("table", table), text("key", key)))
+        if version is None or version[0] is None:
+            return None
+        return Row(table, key, unpack_value(version[0]), version[1], version[2])
+
+    def scan(
+        self,
+        table: str,
+        *,
+        start: str = "",
+        stop: str = "",
+        prefix: str = "",
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Iterator[Row]:
+        """Yield the rows of a table in key order.
+
+        Args:
+            table: The name of the table.
+            start: The lowest key to include, also in reverse.
+            stop: The lowest key to exclude, also in reverse.
+            prefix: Yield only the keys that begin with this.
+            limit: The largest number of rows to yield.
+            reverse: Begin with the highest key.
+        """
+        bounds = text("start", start), text("stop", stop), text("prefix", prefix)
+        count = 0
+        with _reading():
+            for run in self._rows.runs(*scan_range(text("table", table), *bounds), reverse=reverse):
+                rows = list(zip(*run, strict=True))
+                for row, packed, revision, time_ns in reversed(rows) if reverse else rows:
+                    if limit is not None and count >= limit:
+                        return
+                    assert packed is not None, "a view has no deleted rows"
+                    count += 1
+                    yield Row(table, split_row_key(row)[1], unpack_value(packed), revision, time_ns)
+
+    @_reading()
+    def tables(self) -> list[str]:
+        """Return the names of the tables that hold a row."""
+        return self._rows.tables()
+
+    @_reading()
+    def query(
+        self,
+        sql: str,
+        params: Params = (),
+        *,
+        rows_max: int | None = None,
+        interrupt: Callable[[], None] = lambda: None,
+    ) -> QueryResult:
+        """Run one SELECT.
+
+        Args:
+            sql: The statement.
+            params: The values for `?` in order, or for `:name`.
+            rows_max: Replaces the default of `[limits] query_rows_max`.
+            interrupt: Called regularly. It may raise an error to end the query.
+        """
+        rows_max = LimitsConfig().query_rows_max if rows_max is None else rows_max
+        if rows_max < 1:
+            raise BadInput(f"rows_max must be at least 1, not {rows_max}")
+        return statement.run(self._rows, self.index, sql, params, rows_max=rows_max, check=interrupt)
+
+    def source(self) -> ViewSource:
+        """The rows in the form that `export` writes."""
+        return ViewSource(self._rows, self._history, self.time_ns)
+
+    @property
+    def _rows(self) -> View:
+        if self._view is None:
+            raise BadInput("this state is closed", remedy="read it inside `with repo.open_at(...) as past:`")
+        return self._view
+
+
+def check_same_cluster(disk: Disk, root: str, plan: Plan) -> None:
+    """WrongHistory unless the plan reads the cluster of this data directory (R11)."""
+    archived = plan.path.cut.history.cluster_id
+    own = read_identity(disk, Paths(root)).cluster_id if disk.exists(Paths(root).identity) else b""
+    if own != archived:
+        holds = f"cluster {own.hex()}" if own else "no cluster"
+        raise WrongHistory(
+            f"{root} holds {holds}, but {plan.request.repo} holds cluster {archived.hex()}",
+            remedy="name the repository of that directory with --repo",
+        )
+
+
+def open_planned(env: Env, plan: Plan, progress: Progress | None = None) -> PastState:
+    """Replay to the target of a plan from `planned_in_scratch`. The open files outlive their directory."""
+    root = plan.request.root
+    manifest, _, _ = replay_into(env, plan, root, progress)
+    return _open(env.disk, root, manifest, plan.path.target.time_ns)
+
+
+def open_snapshot(disk: Disk, directory: str) -> PastState:
+    """The published snapshot in this directory. NotFound if there is none."""
+    return _open(disk, directory, open_published(disk, directory))
+
+
+def open_newest(disk: Disk, root: str) -> PastState:
+    """The newest snapshot of a data directory. A running node may delete its files, so this retries."""
+    paths = Paths(root)
+    for attempt in range(1, _ATTEMPTS + 1):
+        try:
+            if disk.exists(paths.store) and (manifest := load_newest(disk, paths.store)) is not None:
+                return _open(disk, paths.store, manifest)
+            if (
+                disk.exists(paths.snapshots)
+                and (published := newest_complete(disk, paths.snapshots)) is not None
+            ):
+                return open_snapshot(disk, published.path)
+        except FileNotFoundError:
+            if attempt == _ATTEMPTS:
+                raise
+    raise NotFound(f"{root} holds no snapshot", remedy="name the node's --data-dir, or --snapshot DIR")
+
+
+def _open(disk: Disk, directory: str, manifest: Manifest, time_ns: int = 0) -> PastState:
+    view = open_view(disk, directory, manifest, BlockCache(StoreConfig().cache_bytes_max))
+    return PastState(view, manifest, time_ns)

@@ -1,0 +1,397 @@
+"""`Repository`: list, verify, restore and maintain backups from Python. No node is needed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Literal
+
+import neumann.upgrade_guard_0_5  # noqa: F401
+from neumann.backends.location import resolve
+from neumann.backup import copy, expire, listing, manage, verify
+from neumann.backup.archive.targets import Target, datetime_text, parse_target, parse_time
+from neumann.backup.files.access import opened
+from neumann.backup.planning import planned, planned_in_scratch
+from neumann.backup.restore.adopt import stored_node_id
+from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.plan import Request
+from neumann.backup.retention.policy import Keep
+from neumann.config import BackupConfig, Config, NodeConfig
+from neumann.env.interfaces import Env
+from neumann.env.owner import PathLike, absolute_path, check_links, give_to_owner, path_text
+from neumann.errors import BadInput
+from neumann.progress import Progress
+
+if TYPE_CHECKING:
+    from neumann.offline.changes.bounds import Bound
+    from neumann.offline.changes.compare import RowChanges
+    from neumann.offline.past import PastState
+
+_EMBEDDED = "embedded"
+"""The node id that `neumann.open` uses by default."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreResult:
+    """The state that a restore reached, or that it would reach after a dry run."""
+
+    index: int
+    time_ns: int
+    base: str
+    """The id of the backup from which the log was replayed; "" if the log starts at its first entry."""
+    notes: tuple[str, ...]
+    """What an operator should know, such as writes that the restore leaves out."""
+    dry_run: bool = False
+    rows: int | None = None
+    content_digest: str = ""
+    timeline: str = ""
+    """The new timeline that the restore started."""
+    already: bool = False
+    """The directory had been restored to this state before, and nothing was changed."""
+    aside: str = ""
+    """The name below aside/ of the state that was replaced, if there was one."""
+
+
+class Repository:
+    """The backups and the archived log in a directory, in `host:path` or in `s3://bucket/prefix`.
+
+    Every method blocks, and opens and closes its own connections, so any thread may call it. Failures are the
+    classes of `neumann.errors`. `progress` is called with (work done, total work). An encrypted
+    repository needs its `encryption_key_file`; a missing or wrong key raises WrongKey.
+    """
+
+    def __init__(self, location: PathLike, *, encryption_key_file: PathLike | None = None) -> None:
+        self._key_file = absolute_path(encryption_key_file) if encryption_key_file else ""
+        self.location = resolve(path_text(location))
+
+    def __repr__(self) -> str:
+        return f"Repository({self.location!r})"
+
+    def list(self) -> listing.Listing:
+        """List the backups, newest first, and the timelines with their restorable windows."""
+        with opened(self.location, self._key_file) as (env, files):
+            return listing.list_repository(files, Keep.of(BackupConfig()), env.clock.wall_ns())
+
+    def verify(
+        self,
+        depth: Literal["quick", "full", "restore"] = "full",
+        *,
+        record: bool = True,
+        progress: Progress | None = None,
+    ) -> verify.Verification:
+        """Check the repository for missing and corrupt files.
+
+        Args:
+            depth: "quick" reads listings, records and headers. "full" reads every byte, and the rows of the
+                newest backup. "restore" also runs real restores in TMPDIR.
+            record: Store the result of a "full" or "restore" check, which marks that backup as verified.
+                Pass False if you have read-only access.
+            progress: Called with the work done and the total work.
+
+        Returns:
+            The problems that were found. Only a check that cannot run raises an error.
+        """
+        if depth not in verify.DEPTHS:
+            raise BadInput(f"invalid depth {depth!r}", remedy=f"use one of {', '.join(verify.DEPTHS)}")
+        scope = verify.DEPTHS[depth]
+        with opened(self.location, self._key_file) as (_, files):
+            return verify.verify(files, scope._replace(record=record and scope.record), progress=progress)
+
+    def restore(
+        self,
+        path: PathLike,
+        *,
+        until: datetime | str | None = None,
+        until_index: int | None = None,
+        until_name: str | None = None,
+        exclusive: bool = False,
+        timeline: str = "",
+        dry_run: bool = False,
+        as_new_cluster: bool = False,
+        node_id: str | None = None,
+        again: bool = False,
+        progress: Progress | None = None,
+    ) -> RestoreResult:
+        """Restore a data directory to a recovery target. `neumann.open(path)` opens the result.
+
+        Stop the whole cluster first, because only the lock of this directory is checked.
+
+        Args:
+            path: The data directory. Its existing state is moved to `aside/`.
+            until: "latest" or an aware datetime. Pass exactly one of the three targets.
+            until_index: The index of the last log entry to include.
+            until_name: The name of a restore point, or the name or id of a backup.
+            exclusive: Stop just before the target.
+            timeline: Find the target on this timeline or its ancestors.
+            dry_run: Check that the target can be reached, and change nothing.
+            as_new_cluster: Create an independent copy, such as one for staging.
+            node_id: The id of the restored node. It defaults to the id that the directory has.
+            again: Repeat a restore that is already done. By default, a repeated call changes nothing.
+            progress: Called with the work done and the total work.
+
+        Raises:
+            BeyondArchive: The target is outside the restorable windows.
+            ArchiveGap: Part of the log before the target is missing.
+            Corrupt: A file that is needed is corrupt.
+            WrongHistory: Two timelines conflict, and `timeline` names neither.
+            InUse: A node is running in the directory.
+        """
+        root = absolute_path(path)
+        with opened(self.location, self._key_file) as (env, files):
+            check_links(root)
+            node_id = node_id or stored_node_id(env.disk, root) or _EMBEDDED
+            config = Config(node=NodeConfig(id=node_id, data_dir=root))
+            target = _target(env, until, until_index, until_name, exclusive)
+            request = Request.of(
+                target, config, timeline=timeline, as_new_cluster=as_new_cluster, again=again
+            )
+            with planned(env, request, files, dry_run=dry_run) as plan:
+                cut, base = plan.path.cut, plan.path.snapshot
+                base_id = base.manifest.snapshot_id if base.directory else ""
+                state = cut.index, cut.time_ns, base_id, plan.notes
+                if dry_run:
+                    return RestoreResult(*state, dry_run=True)
+                report = execute_plan(env, plan, progress)
+            give_to_owner(root)
+        return RestoreResult(
+            *state,
+            rows=report.restored.rows,
+            content_digest=report.restored.digest.hex(),
+            timeline=str(report.restored.timeline),
+            already=report.already,
+            aside=report.adopted.aside_id if report.adopted is not None else "",
+        )
+
+    def open_at(
+        self,
+        until: datetime | str | None = None,
+        *,
+        until_index: int | None = None,
+        until_name: str | None = None,
+        exclusive: bool = False,
+        timeline: str = "",
+        progress: Progress | None = None,
+    ) -> PastState:
+        """Read the rows as they were at a recovery target, without changing any store.
+
+        Args:
+            until: "latest" or an aware datetime. Pass exactly one of the three targets.
+            until_index: The index of the last log entry to include.
+            until_name: The name of a restore point, or the name or id of a backup.
+            exclusive: Stop just before the target.
+            timeline: Find the target on this timeline or its ancestors.
+            progress: Called with the work done and the total work.
+
+        Returns:
+            A read-only state, which takes disk space in TMPDIR until you close it.
+
+        Raises:
+            BeyondArchive: The target is outside the restorable windows.
+            ArchiveGap: Part of the log before the target is missing.
+            Corrupt: A file that is needed is corrupt.
+            WrongHistory: Two timelines conflict, and `timeline` names neither.
+        """
+        from neumann.offline.past import open_planned
+
+        with opened(self.location, self._key_file) as (env, files):
+            target = _target(env, until, until_index, until_name, exclusive)
+            with planned_in_scratch(env, target, files, timeline=timeline) as plan:
+                return open_planned(env, plan, progress)
+
+    def diff(
+        self,
+        since: datetime | int | str | Bound,
+        until: datetime | int | str | Bound = "latest",
+        tables: Iterable[str] | None = None,
+        prefix: str = "",
+        timeline: str = "",
+        *,
+        progress: Progress | None = None,
+    ) -> RowChanges:
+        """List the rows whose value or expiry differs between two states. `Store.revert` undoes them.
+
+        The bounds may lie on either side of a restore. Locks, jobs and other internal tables are left out.
+        Only archived log counts, so call `wait_protected` on a running store first. Like `open_at`, this
+        needs disk space in TMPDIR. Its memory does not grow with the number of changes.
+
+        Args:
+            since: The earlier state: an aware datetime, a time such as "15 minutes ago", an index, the name
+                of a restore point or a backup, or a bound of an earlier result.
+            until: The later state, in the same forms, or "latest".
+            tables: Compare only these tables.
+            prefix: Compare only the keys that begin with this.
+            timeline: Find both bounds on this timeline or its ancestors.
+            progress: Called with the number of backup rows copied and log entries replayed, and their total.
+
+        Returns:
+            An iterator of `RowChange`, in the order of table and key. Its `since` and `until` are the exact
+            bounds.
+
+        Raises:
+            BeyondArchive: A bound is outside the restorable windows.
+            ArchiveGap: Log between the bounds is missing.
+            Corrupt: Log between the bounds, or a backup that is needed, is corrupt.
+            WrongHistory: Two timelines conflict, and `timeline` names neither.
+            BadInput: A bound is invalid, `since` is after `until`, or a table is internal.
+
+        Example:
+            ```python
+            for change in repo.diff("15 minutes ago", "5 minutes ago", tables=["orders"]):
+                print(change.key, change.before, change.after)
+            ```
+        """
+        from neumann.offline.changes.compare import diff
+
+        with opened(self.location, self._key_file) as (env, files):
+            return diff(env, files, since, until, tables, prefix, timeline, progress=progress)
+
+    def history(
+        self,
+        table: str,
+        key: str,
+        since: datetime | int | str | Bound | None = None,
+        until: datetime | int | str | Bound = "latest",
+        timeline: str = "",
+        *,
+        progress: Progress | None = None,
+    ) -> RowChanges:
+        """List each write, delete and change of expiry that led to the state of one row at `until`.
+
+        Writes whose condition failed and resent writes do not appear. Writes that a restore undid appear only
+        on their own `timeline`. If `since` lies among them, the first change is that of the restore.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            since: List the changes after this state, a bound as in `diff`. The default is the oldest
+                restorable state whose log is kept.
+            until: List the changes up to this state.
+            timeline: Find both bounds on this timeline or its ancestors.
+            progress: Called with the number of backup rows copied and log entries replayed, and their total.
+
+        Returns:
+            An iterator of `RowChange`, oldest first. Each has the `index` and `time_ns` of its log entry.
+
+        Raises:
+            BeyondArchive: A bound is outside the restorable windows.
+            ArchiveGap: Log between the bounds is missing.
+            Corrupt: Log between the bounds, or a backup that is needed, is corrupt.
+            WrongHistory: Two timelines conflict, and `timeline` names neither.
+            BadInput: A bound is invalid, `since` is after `until`, or a table is internal.
+
+        Example:
+            ```python
+            for change in repo.history("orders", "1042", since="1 day ago"):
+                print(change.index, change.after)
+            ```
+        """
+        from neumann.offline.changes.compare import history
+
+        with opened(self.location, self._key_file) as (env, files):
+            return history(env, files, table, key, since, until, timeline, progress=progress)
+
+    def expire(
+        self,
+        *,
+        confirm: bool = False,
+        keep_days: int | None = None,
+        keep_min: int | None = None,
+        keep_weekly_days: int | None = None,
+        progress: Progress | None = None,
+    ) -> expire.Expiry:
+        """Apply the retention policy. One run marks files, and a run at least an hour later deletes them.
+
+        Args:
+            confirm: Mark and delete files. By default, the call only reports what it would do.
+            keep_days: Replaces the default of `[backup] keep_full_days`.
+            keep_min: Replaces the default of `[backup] keep_min`.
+            keep_weekly_days: Replaces the default of `[backup] keep_weekly_days`.
+            progress: Called with the work done and the total work.
+
+        Raises:
+            BadInput: A limit is less than 1.
+        """
+        limits = {"keep_days": keep_days, "keep_min": keep_min, "keep_weekly_days": keep_weekly_days}
+        for name, value in limits.items():
+            if value is not None and not value >= 1:  # also NaN
+                raise BadInput(f"{name} must be at least 1, not {value}")
+        keep = Keep.of(BackupConfig(), keep_days, keep_min)
+        if keep_weekly_days is not None:
+            keep = keep._replace(weekly_days=keep_weekly_days)
+        with opened(self.location, self._key_file) as (env, files):
+            return expire.expire(files, keep, env.clock.wall_ns, confirm=confirm, progress=progress)
+
+    def pin(self, backup: str, *, until: datetime | None = None) -> manage.Pin:
+        """Keep a backup regardless of its age.
+
+        Args:
+            backup: The id or name of the backup.
+            until: An aware datetime at which the pin ends. By default, it lasts forever.
+        """
+        until_ns = None if until is None else parse_time(datetime_text(until))
+        with opened(self.location, self._key_file) as (_, files):
+            return manage.pin(files, backup, until_ns)
+
+    def unpin(self, backup: str) -> None:
+        """Let retention apply to a pinned backup again.
+
+        Args:
+            backup: The id or name of the backup.
+        """
+        with opened(self.location, self._key_file) as (_, files):
+            manage.unpin(files, backup)
+
+    def delete(self, backup: str, *, force: bool = False) -> manage.DeletedBackup:
+        """Delete one backup. Its shared table files are left to `expire`.
+
+        Args:
+            backup: The id or name of the backup.
+            force: Delete the backup even if it is still needed.
+
+        Raises:
+            RefusedByState: The backup is pinned, is the last verified one, or is the only base of a
+                restorable window, and `force` is not set.
+        """
+        with opened(self.location, self._key_file) as (env, files):
+            return manage.delete(files, backup, env.clock.wall_ns(), force=force)
+
+    def copy_to(
+        self,
+        other: Repository | PathLike,
+        *,
+        backups_only: bool = False,
+        target_profile: str = "",
+        progress: Progress | None = None,
+    ) -> copy.CopyResult:
+        """Copy what another repository lacks, and check every byte that is copied. Nothing is deleted there.
+
+        Args:
+            other: The target. A location gets the encryption key of this repository. To change or remove
+                the encryption, pass a `Repository` with another key or without one.
+            backups_only: Copy the newest verified backup and the pinned ones, without the log.
+            target_profile: The AWS profile for the target.
+            progress: Called with the work done and the total work.
+        """
+        target = (
+            other if isinstance(other, Repository) else Repository(other, encryption_key_file=self._key_file)
+        )
+        with (
+            opened(self.location, self._key_file) as (env, files),
+            opened(target.location, target._key_file, target_profile) as (_, there),
+        ):
+            return copy.copy(files, there, env.clock.wall_ns, progress, backups_only=backups_only)
+
+
+def _target(
+    env: Env, until: datetime | str | None, index: int | None, name: str | None, exclusive: bool
+) -> Target:
+    if [until, index, name].count(None) != 2:
+        raise BadInput(
+            "name exactly one recovery target",
+            remedy='until="latest", until=an aware datetime, until_index=N or until_name=NAME',
+        )
+    if not isinstance(index, int | None) or not isinstance(name, str | None):
+        raise BadInput("until_index must be an int, and until_name a str")
+    text = until if isinstance(until, str | None) else datetime_text(until)
+    return parse_target(text, index, name, exclusive, now_ns=env.clock.wall_ns())

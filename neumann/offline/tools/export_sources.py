@@ -1,0 +1,159 @@
+"""Where exported rows come from, and how much time an expiring row has left."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from neumann.backup.archive.targets import parse_time
+from neumann.format import command, values
+from neumann.format.command import EXPIRY_TABLE, prefix_end, row_key, split_row_key
+from neumann.format.history import History
+from neumann.format.times import NS_PER_S, time_text
+
+if TYPE_CHECKING:  # short commands such as `get` import this module and must not load the store
+    from neumann.storage.store.view import View
+
+_OVERDUE_S = 1.0
+"""The time left for a row that is due but not deleted yet, so that an export has every row of a scan."""
+_REREADS_MAX = 3
+"""A row that changes at each lookup and never has an expiry record is a busy permanent row."""
+
+
+class Row(NamedTuple):
+    """A row in its JSON form (format/values.py). `expires_in` is in seconds; None for a permanent row."""
+
+    table: str
+    key: str
+    value: Any
+    revision: int
+    time: str
+    expires_in: float | None = None
+
+
+class SourceTime(NamedTuple):
+    """The point in time of a source. `restores` has (recovery target, time of the restore) of each restore in
+    its history: rows do not age between the two."""
+
+    now_ns: int
+    restores: Sequence[tuple[int, int]] = ()
+
+
+class Source(Protocol):
+    """Rows to export: a running node, a snapshot, or a past state."""
+
+    def tables(self) -> list[str]:
+        """The tables that have a row."""
+
+    def rows(self, table: str, prefix: str) -> Iterator[Row]:
+        """The rows of a table, in key order."""
+
+    def get(self, table: str, key: str) -> Row | None:
+        """One row."""
+
+    def index(self) -> int | None:
+        """The current log index, or None if the rows cannot change."""
+
+    def time(self) -> SourceTime:
+        """Called only if a row expires."""
+
+
+class ViewSource:
+    """The rows of table files, as of `time_ns`."""
+
+    def __init__(self, view: View, history: History, time_ns: int) -> None:
+        self._view = view
+        restores = [(record.fork_time_ns, record.time_ns) for record in history.records if record.parent]
+        self._time = SourceTime(time_ns, restores)
+
+    def tables(self) -> list[str]:
+        return self._view.tables()
+
+    def rows(self, table: str, prefix: str) -> Iterator[Row]:
+        start = row_key(table, prefix)
+        for run in self._view.runs(start, prefix_end(start)):
+            for address, packed, revision, time_ns in zip(*run, strict=True):
+                assert packed is not None, "a view has no deleted rows"
+                yield Row(*split_row_key(address), values.to_json(packed), revision, time_text(time_ns))
+
+    def get(self, table: str, key: str) -> Row | None:
+        packed, revision, time_ns = self._view.get(row_key(table, key)) or (None, 0, 0)
+        return (
+            None if packed is None else Row(table, key, values.to_json(packed), revision, time_text(time_ns))
+        )
+
+    def index(self) -> None:
+        return None
+
+    def time(self) -> SourceTime:
+        return self._time
+
+
+class _ExpiryRecord(NamedTuple):
+    """An expiry record: the row expires `seconds` after `written_ns` if it still has this revision."""
+
+    revision: int
+    seconds: float
+    written_ns: int
+
+
+class Expiries:
+    """Joins rows with their expiry records (replica/expiry.py).
+
+    The records are read before the rows. A running node may rewrite a row in between, so the record of a
+    newer row is looked up separately. Otherwise a session or lock created during the export would become
+    permanent.
+    """
+
+    def __init__(self, source: Source, tables: Sequence[str], prefix: str) -> None:
+        self._source = source
+        self._index = source.index()
+        self._time: SourceTime | None = None
+        self._records: dict[tuple[str, str], _ExpiryRecord] = {}
+        for row in source.rows(EXPIRY_TABLE, ""):
+            if decoded := _decode(row):
+                expiring, record = decoded
+                if expiring.table in tables and expiring.key.startswith(prefix):
+                    self._records[expiring.table, expiring.key] = record
+
+    def join(self, row: Row) -> Row | None:
+        """The row with its `expires_in`; None if it was deleted concurrently."""
+        record = self._records.get((row.table, row.key))
+        if self._index is not None and row.revision > self._index:
+            return self._join_new(row)
+        return self._with_record(row, record)
+
+    def _join_new(self, row: Row, rereads: int = _REREADS_MAX) -> Row | None:
+        name = command.expiry_key(row.table, row.key)
+        stored = self._source.get(EXPIRY_TABLE, name)
+        if stored is None:  # the row is permanent, or it has just expired together with its record
+            current = self._source.get(row.table, row.key)
+            if current is None or current.revision == row.revision or not rereads:
+                return current
+            return self._join_new(current, rereads - 1)  # it was rewritten, perhaps with an expiry
+        _, record = _decode(stored) or (None, None)
+        if record is None or record.revision < row.revision:
+            return row
+        # A newer record means that the row was rewritten again, and that it expires now.
+        return self._with_record(row, record._replace(revision=row.revision))
+
+    def _with_record(self, row: Row, record: _ExpiryRecord | None) -> Row:
+        if record is None or record.revision != row.revision:
+            return row
+        self._time = self._time or self._source.time()
+        now_ns, restores = self._time
+        undone_ns = sum(
+            max(0, min(restored_ns, now_ns) - target_ns)
+            for target_ns, restored_ns in restores
+            if target_ns >= record.written_ns
+        )
+        age_s = max(0, now_ns - record.written_ns - undone_ns) / NS_PER_S
+        return row._replace(expires_in=max(round(record.seconds - age_s, 3), min(record.seconds, _OVERDUE_S)))
+
+
+def _decode(row: Row) -> tuple[command.Expiring, _ExpiryRecord] | None:
+    record = command.read_expiry_record(values.from_json(row.value))
+    if record is None:
+        return None
+    _, written_ns = record.origin or (row.revision, parse_time(row.time))
+    return record, _ExpiryRecord(record.revision or row.revision, record.seconds, written_ns)

@@ -1,0 +1,278 @@
+"""Decodes one neumann file for display. Its magic bytes give its kind; if they are corrupt, its name does."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
+from neumann.errors import BadInput, Corrupt, NeumannError
+from neumann.format import command, names, node_files, special, table
+from neumann.format import frame as frame_format
+from neumann.format import history as history_format
+from neumann.format import journal as journal_format
+from neumann.format import manifest as manifest_format
+from neumann.format import restored as restored_format
+from neumann.format import segment as segment_format
+from neumann.format.frame import Frame, Kind
+from neumann.format.record import SLOT_BYTES, SLOT_COUNT
+from neumann.format.segment import SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, SegmentHeader
+from neumann.format.times import time_text
+from neumann.storage.store.table_reader import Table
+
+_OPS = {
+    command.PUT: "put",
+    command.DELETE: "delete",
+    command.BATCH: "batch",
+    command.CHECK: "check",
+    command.OPEN: "open",
+}
+
+
+Fields = dict[str, object]
+"""Named values to display, as JSON can hold them. The names depend on the kind of file."""
+
+
+class Inspection(NamedTuple):
+    """`fields` describe the whole file. `items` are its frames, entries or rows. Corruption is reported as an
+    item with the key `corruption`."""
+
+    kind: str
+    fields: Fields
+    items: Iterator[Fields]
+
+
+Reader = Callable[[Disk, str, bool], Inspection]
+"""(disk, path, whether to list entries)."""
+
+
+def inspect_file(disk: Disk, path: str, *, entries: bool) -> Inspection:
+    """The content of a file. BadInput if it is not a neumann file, Corrupt if its header is corrupt."""
+    file = disk.open(path)
+    try:
+        magic = file.pread(8, 0)
+    finally:
+        file.close()
+    reader = next((read for prefix, read in _READERS.items() if magic.startswith(prefix)), None)
+    reader = reader or _by_name(posixpath.basename(path))
+    if reader is None:
+        raise BadInput(
+            f"{path} is not a neumann file: it starts with {magic!r}",
+            remedy="inspect reads segments, table files, manifests, histories, votes, sync marks, "
+            "identities, restored, diverged and restore.journal",
+        )
+    return reader(disk, path, entries)
+
+
+def _by_name(name: str) -> Reader | None:
+    """The reader for a file whose magic bytes are corrupt."""
+    parsers: tuple[tuple[Callable[[str], object], bytes], ...] = (
+        (names.parse_segment, b"NEUWAL"),
+        (names.parse_table, b"NEUTAB"),
+        (names.parse_manifest, b"NEUMAN"),
+        (names.parse_history, b"NEUHST"),
+    )
+    prefix = next((prefix for parse, prefix in parsers if parse(name)), _NAMES.get(name))
+    return None if prefix is None else _READERS[prefix]
+
+
+def _segment(disk: Disk, path: str, entries: bool) -> Inspection:
+    data = read_file(disk, path)
+    header = segment_format.decode_header(data, path)
+    fields = {
+        "cluster_id": header.cluster_id.hex(),
+        "timeline": str(header.timeline),
+        "first_index": header.first_index,
+        "previous_term": header.previous_term,
+        "previous_chain": f"{header.previous_chain:08x}",
+        "bytes": len(data),
+    }
+    return Inspection("segment", fields, _frames(data, header, entries))
+
+
+def _frames(data: bytes, segment: SegmentHeader, entries: bool) -> Iterator[Fields]:
+    offset, before = SEGMENT_HEADER_BYTES, None
+    while offset < len(data):
+        try:
+            frame = frame_format.decode(data, offset)
+            if before is not None:
+                frame_format.check_follows(before, frame.header)
+            elif (frame.header.first_index, frame.header.parent) != (
+                segment.first_index,
+                segment.previous_chain,
+            ):
+                raise Corrupt("the first frame does not continue what the segment's header names")
+        except NeumannError as error:
+            if any(data[offset:]):
+                yield {"offset": offset, "damage": error.message}
+            else:
+                yield {"offset": offset, "unused_bytes": len(data) - offset}
+            return
+        yield from _entries(frame) if entries else [_frame_line(frame, offset)]
+        before = frame.header
+        offset += len(frame.data)
+
+
+def _frame_line(frame: Frame, offset: int) -> Fields:
+    header = frame.header
+    return {
+        "offset": offset,
+        "kind": header.kind.name.lower(),
+        "first_index": header.first_index,
+        "last_index": header.last_index,
+        "term": header.term,
+        "time": time_text(header.time_ns),
+        "chain": f"{header.chain:08x}",
+        "bytes": len(frame.data),
+    }
+
+
+def _entries(frame: Frame) -> Iterator[Fields]:
+    header = frame.header
+    common = {"term": header.term, "time": time_text(header.time_ns)}
+    if header.kind is not Kind.DATA:
+        entry = special.decode(frame)
+        fields = {} if entry is None else _fields(entry)
+        yield {"index": header.first_index, **common, "op": header.kind.name.lower(), **fields}
+        return
+    commands = command.decode_body(frame.body)
+    if commands is None:
+        yield {"index": header.first_index, **common, "op": "unreadable", "last_index": header.last_index}
+    for index, one in enumerate(commands or (), header.first_index):
+        yield {"index": index, **common, **_command_line(one)}
+
+
+def _command_line(one: Any) -> Fields:
+    try:
+        op, table_name, key, condition, session, serial, value = one
+        inside = {"session": session, "serial": serial} if session else {}
+        if op == command.OPEN:
+            return {"op": "open"}
+        if op == command.BATCH:
+            rows = [f"{_OPS.get(code, '?')} {table}/{row_key}" for code, table, row_key, *_ in value]
+            return {"op": "batch", "rows": rows} | inside
+        line = {"op": _OPS.get(op, "?"), "table": table_name, "key": key} | inside
+        if value is not None:
+            line["value_bytes"] = len(value)
+        return line | ({"condition": _shown(condition)} if condition is not None else {})
+    except (ValueError, TypeError, IndexError):
+        return {"op": "unreadable"}
+
+
+def _table(disk: Disk, path: str, entries: bool) -> Inspection:
+    table = Table(disk, path, None)
+    fields = _fields(table.ref)
+    items = _rows(table) if entries else _table_blocks(table)
+    return Inspection("table", fields | {"bytes": table.file_bytes}, items)
+
+
+def _table_blocks(table: Table) -> Iterator[Fields]:
+    for number, columns in enumerate(table.chunks()):
+        table_name, key = command.split_row_key(columns.keys[0])
+        yield {"block": number, "rows": len(columns.keys), "table": table_name, "first_key": key}
+
+
+def _rows(table: Table) -> Iterator[Fields]:
+    for columns in table.chunks():
+        for position, address in enumerate(columns.keys):
+            value, revision, time_ns = columns.version(position)
+            table_name, key = command.split_row_key(address)
+            size = None if value is None else len(value)
+            line = {"table": table_name, "key": key, "revision": revision, "time": time_text(time_ns)}
+            yield line | {"value_bytes": size}
+
+
+def _manifest(disk: Disk, path: str, entries: bool) -> Inspection:
+    manifest = manifest_format.decode(read_file(disk, path), path)
+    fields = {
+        "id": manifest.snapshot_id,
+        "index": manifest.point.index,
+        "term": manifest.point.term,
+        "chain": f"{manifest.point.chain:08x}",
+        "time": time_text(manifest.time_ns),
+        "digest": manifest_format.layout_digest(manifest).hex(),
+        "cluster_id": manifest.history.cluster_id.hex(),
+        "timeline": str(manifest.history.timeline),
+        "members": [f"{m.node_id}={m.address} {m.role}" for m in manifest.configuration.members],
+        "sessions": len(manifest.sessions),
+        "pause": _shown(manifest.pause),
+        "archiving": _shown(manifest.archiving),
+        "compaction": _shown(manifest.compaction),
+        "feature_level": manifest.feature_level,
+        "block_bytes": manifest.block_bytes,
+    }
+    items = (_fields(ref) for ref in manifest.tables)
+    return Inspection("manifest", fields, items)
+
+
+def _history(disk: Disk, path: str, entries: bool) -> Inspection:
+    history = history_format.decode(read_file(disk, path), path)
+    items = (_fields(one) for one in history.records)
+    return Inspection(
+        "history", {"cluster_id": history.cluster_id.hex(), "timeline": str(history.timeline)}, items
+    )
+
+
+class _RecordFile(NamedTuple):
+    """A small file: one record, or two slots (`decode_slot`) of which the newer counts."""
+
+    kind: str
+    decode: Callable[[bytes, str], Any]
+    decode_slot: Callable[[bytes, int, str], tuple[int, Any]] | None = None
+
+    def read(self, disk: Disk, path: str, entries: bool) -> Inspection:
+        data = read_file(disk, path)
+        decoded = self.decode(data, path)
+        if self.decode_slot is None:
+            return Inspection(self.kind, _fields(decoded), iter(()))
+        _, record = decoded
+        return Inspection(self.kind, _fields(record), self._slots(data, path))
+
+    def _slots(self, data: bytes, path: str) -> Iterator[Fields]:
+        assert self.decode_slot is not None
+        for slot in range(SLOT_COUNT):
+            try:
+                yield {"slot": slot, "sequence": self.decode_slot(data, slot, path)[0]}
+            except NeumannError as error:
+                yield {"slot": slot, "offset": slot * SLOT_BYTES, "damage": error.message}
+
+
+def _fields(record: Any) -> Fields:
+    """The fields of a NamedTuple, as JSON shows them."""
+    return {name: _shown(value) for name, value in record._asdict().items()}
+
+
+def _shown(value: Any) -> Any:
+    """A value as JSON shows it: bytes in hex, timelines by name, tuples as lists."""
+    if isinstance(value, bytes):
+        return value.hex()
+    if hasattr(value, "counter"):
+        return str(value)
+    if isinstance(value, tuple):
+        return [_shown(item) for item in value]
+    return value
+
+
+_READERS: dict[bytes, Reader] = {
+    SEGMENT_MAGIC[:6]: _segment,
+    table.MAGIC[:6]: _table,
+    b"NEUMAN": _manifest,
+    b"NEUHST": _history,
+    b"NEUVOT": _RecordFile("vote", node_files.decode_vote, node_files.decode_vote_slot).read,
+    b"NEUMRK": _RecordFile("sync mark", node_files.decode_mark, node_files.decode_mark_slot).read,
+    b"NEUIDT": _RecordFile("identity", node_files.decode_identity).read,
+    b"NEUJRN": _RecordFile("journal of a swap", journal_format.decode).read,
+    b"NEURST": _RecordFile("restored", restored_format.decode).read,
+    b"NEUDIV": _RecordFile("diverged", node_files.decode_diverged).read,
+}
+_NAMES = {
+    names.MANIFEST: b"NEUMAN",
+    names.VOTE: b"NEUVOT",
+    names.SYNC_MARK: b"NEUMRK",
+    names.IDENTITY: b"NEUIDT",
+    names.RESTORE_JOURNAL: b"NEUJRN",
+    names.RESTORED: b"NEURST",
+    names.DIVERGED: b"NEUDIV",
+}

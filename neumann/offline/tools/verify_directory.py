@@ -1,0 +1,346 @@
+"""Reads every byte of a data directory and reports corrupt or missing files. Changes nothing.
+
+It works beside a running server. As at startup, the sync mark decides how far the log is read: a batch after
+it may be half written. After a clean shutdown the log ends at the mark, and any data after it is corruption.
+The server may delete a file concurrently, and a truncation lowers the mark before it cuts the log, so a
+problem counts only if a second pass finds it too.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from neumann.backup.restore import adopt
+from neumann.backup.restore.consistency import check_lineage
+from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
+from neumann.errors import Corrupt, FormatTooNew, NotFound, RefusedByState, WrongHistory
+from neumann.format import history as history_format
+from neumann.format import journal as journal_format
+from neumann.format import manifest as manifest_format
+from neumann.format import names, node_files
+from neumann.format import restored as restored_format
+from neumann.format import segment as segment_format
+from neumann.format.ids import LogPoint, Timeline
+from neumann.format.names import Paths
+from neumann.format.node_files import SyncMark
+from neumann.format.record import SLOT_BYTES, SLOT_COUNT
+from neumann.offline.tools.verify_state import State, state_in
+from neumann.progress import Progress
+from neumann.storage.snapshot.publish import list_published
+from neumann.storage.store.manifests import load_newest
+from neumann.storage.store.table_reader import Table
+from neumann.storage.wal.discover import Expected, LogFiles, list_segments
+from neumann.storage.wal.recover import examine
+from neumann.storage.wal.scan import scan, used_bytes
+from neumann.storage.wal.segment import Segment
+from neumann.storage.wal.verify import verify_segment
+
+_REMEDY_MEMBER = (
+    "run neumann-admin rejoin on this node to fetch an intact copy from the cluster; "
+    "restore a single node with neumann-admin restore"
+)
+_AFTER_END = "data after the end of a cleanly closed log"
+_REMEDY_SLOTS = "the next start repairs one bad slot; if neither is readable, run neumann-admin rejoin"
+_REMEDY_MISSING = "start the node: it rebuilds or rejoins, or prints the recovery command"
+_REMEDY_RESTORED = "delete it: it only prevents the same restore from running twice"
+_REMEDY_JOURNAL = "rerun the interrupted command: restore, init-cluster or rejoin"
+_REMEDY_REWRITTEN = "delete it: the node writes it again"
+_REMEDY_PUBLISHED = "the node relinks missing files within a minute; delete a corrupt snapshot"
+_KINDS = ("state", "log", "manifests", "tables", "snapshots")
+
+
+class Corruption(NamedTuple):
+    """One corrupt file or directory. `offset` and `first_index` locate the corruption, if known."""
+
+    path: str
+    message: str
+    remedy: str
+    offset: int | None = None
+    first_index: int | None = None
+
+
+@dataclass(slots=True)
+class Scope:
+    """How much was read of one kind of file."""
+
+    files: int = 0
+    entries: int = 0
+    bytes: int = 0
+
+    def add(self, size: int, entries: int = 0) -> None:
+        self.files += 1
+        self.entries += entries
+        self.bytes += size
+
+
+@dataclass(slots=True)
+class Report:
+    """What was read, by kind of file; what is corrupt; and what was skipped. `state` describes the rows, if
+    they were requested and all files are intact."""
+
+    data_dir: str
+    scopes: dict[str, Scope] = field(default_factory=lambda: {kind: Scope() for kind in _KINDS})
+    corruption: list[Corruption] = field(default_factory=list)
+    not_read: list[str] = field(default_factory=list)
+    state: State | None = None
+
+
+def verify_directory(
+    disk: Disk, root: str, progress: Progress | None = None, content: bool = False
+) -> Report:
+    """Read all of a data directory except aside/, and with `content` all rows too. `progress` counts bytes.
+    NotFound if it is not a data directory."""
+    paths = Paths(root)
+    if not (disk.exists(paths.raft) or disk.exists(paths.store)):
+        raise NotFound(f"{root} is not a data directory", remedy="pass the node's directory as --data-dir")
+    report = _read_all(disk, paths, progress)
+    if suspects := {corruption.path for corruption in report.corruption}:
+        report = _read_all(disk, paths, progress)
+        report.corruption = [corruption for corruption in report.corruption if corruption.path in suspects]
+    if content and not report.corruption:
+        try:
+            report.state = state_in(disk, paths)
+        except Corrupt as error:
+            report.corruption.append(Corruption(paths.store, error.message, error.remedy))
+    return report
+
+
+@dataclass
+class _Pass:
+    """One pass over all files."""
+
+    disk: Disk
+    paths: Paths
+    report: Report
+    progress: Progress | None
+    expected_bytes: int
+
+    @contextmanager
+    def checking(self, path: str, remedy: str) -> Iterator[None]:
+        """Record an error in the check of one file. A missing file was deleted by the running server."""
+        try:
+            yield
+        except FileNotFoundError:
+            return
+        except (Corrupt, FormatTooNew, RefusedByState, WrongHistory) as error:
+            details = (error.detail.get(name) for name in ("offset", "first_index"))
+            offset, first_index = (value if isinstance(value, int) else None for value in details)
+            self.report.corruption.append(
+                Corruption(path, error.message, error.remedy or remedy, offset, first_index)
+            )
+        finally:
+            if self.progress is not None:
+                self.progress(sum(scope.bytes for scope in self.report.scopes.values()), self.expected_bytes)
+
+
+def _read_all(disk: Disk, paths: Paths, progress: Progress | None) -> Report:
+    files = [f"{folder}/{name}" for folder in (paths.wal, paths.store) for name in disk.list(folder)]
+    run = _Pass(disk, paths, Report(paths.root), progress, sum(_stat(disk, path)[0] for path in files))
+    mark = _verify_node_files(run)
+    _verify_log(run, mark)
+    _verify_store(run)
+    _verify_published(run)
+    if not run.report.corruption and not disk.exists(paths.journal):  # a start finishes a swap first
+        _verify_start(run, mark)
+    _note_unread(disk, paths, run.report)
+    return run.report
+
+
+def _verify_node_files(run: _Pass) -> SyncMark | None:
+    """The files beside the log. Returns the sync mark, if there is one."""
+    disk, paths, report = run.disk, run.paths, run.report
+    scope, mark = report.scopes["state"], None
+    histories = [f"{paths.raft}/{name}" for name in disk.list(paths.raft) if names.parse_history(name)]
+    for path, decode, remedy in (
+        (paths.identity, node_files.decode_identity, _REMEDY_MEMBER),
+        (paths.restored, restored_format.decode, _REMEDY_RESTORED),
+        (paths.diverged, node_files.decode_diverged, _REMEDY_MEMBER),
+        (paths.journal, journal_format.decode, _REMEDY_JOURNAL),
+        (paths.archived, node_files.decode_note, _REMEDY_REWRITTEN),
+        (paths.skipped, node_files.decode_skipped, _REMEDY_REWRITTEN),
+        (f"{paths.raft}/pair", node_files.decode_note, _REMEDY_REWRITTEN),
+        (f"{paths.store}/pair", node_files.decode_note, _REMEDY_REWRITTEN),
+        *((path, history_format.decode, _REMEDY_REWRITTEN) for path in histories),
+    ):
+        with run.checking(path, remedy):
+            data = read_file(disk, path)
+            decode(data, path)
+            scope.add(len(data))
+    for path, decode_slot in (
+        (paths.vote, node_files.decode_vote_slot),
+        (paths.sync_mark, node_files.decode_mark_slot),
+    ):
+        with run.checking(path, _REMEDY_SLOTS):
+            data = read_file(disk, path)
+            if path == paths.sync_mark:
+                mark = node_files.decode_mark(data, path)[1]
+            for slot in range(SLOT_COUNT):
+                decode_slot(data, slot, path)
+            if len(data) != SLOT_COUNT * SLOT_BYTES:
+                raise Corrupt(f"{path}: {len(data) - SLOT_COUNT * SLOT_BYTES} bytes follow its slots")
+            scope.add(len(data))
+    return mark
+
+
+def _verify_log(run: _Pass, mark: SyncMark | None) -> None:
+    disk, paths, report = run.disk, run.paths, run.report
+    ends: dict[Timeline, LogPoint] = {}
+    for name in disk.list(paths.wal):
+        path, parsed = f"{paths.wal}/{name}", names.parse_segment(name)
+        if parsed is None:
+            continue
+        timeline, first_index = parsed
+        with run.checking(path, _REMEDY_MEMBER):
+            if mark is not None and first_index > mark.segment_first:
+                if not mark.clean:
+                    report.not_read.append(f"{path}: after the last synced entry, {mark.index}")
+                    continue
+                raise Corrupt(f"{path}: {_AFTER_END}", detail={"first_index": first_index})
+            if mark is not None and first_index == mark.segment_first:
+                previous, end, size = _read_open(disk, path, mark, report)
+            else:
+                summary = verify_segment(disk, path)
+                previous, end, size = summary.header.previous, summary.end, summary.bytes
+                if mark is not None and not summary.sealed:
+                    raise Corrupt(
+                        f"{path}: ends at entry {end.index} without a seal",
+                        detail={"offset": size, "first_index": end.index + 1},
+                    )
+            report.scopes["log"].add(size, end.index - first_index + 1)
+            before = ends.get(timeline)
+            ends[timeline] = end
+            if before is not None and previous != before:
+                raise Corrupt(
+                    f"{path}: continues entry {previous.index}, and the log before it ends at {before.index}",
+                    detail={"first_index": before.index + 1},
+                )
+    if mark is not None and max((end.index for end in ends.values()), default=0) < mark.index:
+        what = f"{paths.wal}: the log ends before entry {mark.index}, which the sync mark records as durable"
+        report.corruption.append(Corruption(paths.wal, what, _REMEDY_MEMBER, None, mark.index))
+
+
+def _read_open(disk: Disk, path: str, mark: SyncMark, report: Report) -> tuple[LogPoint, LogPoint, int]:
+    """Read the open segment up to the sync mark: (end of the log before it, the mark's point, bytes)."""
+    data = read_file(disk, path)
+    header = segment_format.decode_header(data, path)
+    scanned = scan(data[: mark.offset], Segment(path, header.previous))
+    if scanned.segment.end_bytes != mark.offset:
+        first = scanned.segment.last_index + 1
+        raise Corrupt(
+            f"{path}: {scanned.why}; entries {first}..{mark.index} were durable",
+            detail={"offset": scanned.segment.end_bytes, "first_index": first},
+        )
+    end = scanned.segment.point(len(scanned.headers))
+    detail: dict[str, object] = {"offset": mark.offset, "first_index": mark.index + 1}
+    if end != LogPoint(mark.index, mark.term, mark.chain):
+        raise Corrupt(f"{path}: entry {mark.index} does not match the sync mark", detail=detail)
+    unsynced = used_bytes(data) - mark.offset
+    if unsynced > 0 and mark.clean:
+        raise Corrupt(f"{path}, offset {mark.offset}: {_AFTER_END}", detail=detail)
+    if unsynced > 0:
+        what = f"{unsynced} bytes after the last synced entry, {mark.index}"
+        report.not_read.append(f"{path}: {what}")
+    return header.previous, end, mark.offset
+
+
+def _verify_store(run: _Pass) -> None:
+    disk, paths, report = run.disk, run.paths, run.report
+    for name in disk.list(paths.store):
+        path = f"{paths.store}/{name}"
+        with run.checking(path, _REMEDY_MEMBER):
+            if names.parse_table(name):
+                _verify_table(disk, path, report)
+            elif names.parse_manifest(name):
+                data = read_file(disk, path)
+                for ref in manifest_format.decode(data, path).tables:
+                    if not disk.exists(f"{paths.store}/{names.table_name(ref.digest)}") and disk.exists(path):
+                        raise Corrupt(f"{path}: its table file {ref.name} is missing")
+                report.scopes["manifests"].add(len(data))
+
+
+def _verify_table(disk: Disk, path: str, report: Report) -> None:
+    """Check every byte of a table file, and that its name matches its digest."""
+    table = Table(disk, path, None)
+    table.verify()
+    if names.table_name(table.ref.digest) != posixpath.basename(path):
+        raise Corrupt(f"{path}: contains a different table file, {table.ref.name}")
+    report.scopes["tables"].add(table.file_bytes, table.ref.rows)
+
+
+def _verify_published(run: _Pass) -> None:
+    """The published snapshots. Their tables are mostly links to those in store/, which were read there."""
+    disk, paths, report = run.disk, run.paths, run.report
+    read = {_stat(disk, f"{paths.store}/{name}")[1] for name in disk.list(paths.store)}
+    for published in list_published(disk, paths.snapshots):
+        if not published.complete and disk.exists(published.path):
+            what = f"{published.path}: {published.corruption}"
+            is_unread = published.manifest is None
+            path = f"{published.path}/{names.MANIFEST}" if is_unread else published.path
+            report.corruption.append(Corruption(path, what, _REMEDY_PUBLISHED))
+            continue
+        report.scopes["snapshots"].add(published.bytes)
+        for name in disk.list(published.path):
+            path = f"{published.path}/{name}"
+            if names.parse_table(name) and (inode := _stat(disk, path)[1]) not in read:
+                read.add(inode)
+                with run.checking(path, _REMEDY_PUBLISHED):
+                    _verify_table(disk, path, report)
+
+
+def _verify_start(run: _Pass, mark: SyncMark | None) -> None:
+    """Each file is intact. Check as a start does that none is missing, and that they fit together."""
+    disk, paths = run.disk, run.paths
+    with run.checking(paths.lock, _REMEDY_REWRITTEN):  # these have no content to check, but must be readable
+        disk.open(paths.lock).close()
+    disk.list(paths.scratch)
+    disk.exists(f"{paths.snapshots}/{names.LATEST}")
+    if not adopt.has_member_state(disk, paths):  # such as an extracted backup
+        with run.checking(paths.root, _REMEDY_MEMBER):
+            if adopt.newest_data(disk, paths) is None and adopt.has_log(disk, paths):
+                raise adopt.leftover_log_error(paths.root)
+        return
+    for path in (paths.vote, paths.identity, paths.sync_mark):
+        if not disk.exists(path):
+            run.report.corruption.append(Corruption(path, f"{path} is missing", _REMEDY_MISSING))
+    if mark is None or run.report.corruption:
+        return
+    if disk.exists(paths.diverged):
+        what = f"{paths.diverged}: this replica has diverged, and does not serve"
+        run.report.corruption.append(Corruption(paths.diverged, what, _REMEDY_MEMBER))
+    with run.checking(paths.store, _REMEDY_MISSING):
+        identity, manifest = adopt.read_identity(disk, paths), load_newest(disk, paths.store)
+        if manifest is None:
+            raise Corrupt(f"{paths.store} has no manifest")
+        check_lineage(disk, identity, manifest, mark, paths)
+        with run.checking(paths.wal, _REMEDY_MEMBER):
+            files = LogFiles(disk, paths.wal, identity.cluster_id, identity.timeline)
+            examine(files, list_segments(files)[0], Expected(mark, manifest.point))
+
+
+def _note_unread(disk: Disk, paths: Paths, report: Report) -> None:
+    """List old states in aside/ and unknown files as skipped."""
+    if set_aside := disk.list(paths.aside):
+        report.not_read.append(f"{paths.aside}: {len(set_aside)} states that were set aside")
+    for directory in (paths.wal, paths.store):
+        for name in disk.list(directory):
+            is_known = (
+                names.parse_segment(name)
+                if directory == paths.wal
+                else names.parse_manifest(name) or names.parse_table(name)
+            )
+            if not is_known and name != "pair":  # store/pair.py
+                report.not_read.append(f"{directory}/{name}: unknown file")
+
+
+def _stat(disk: Disk, path: str) -> tuple[int, int]:
+    """(bytes, inode); zeros for a file that was deleted."""
+    try:
+        stat = disk.stat(path)
+    except FileNotFoundError:
+        return 0, 0
+    return stat.size_bytes, stat.inode

@@ -1,0 +1,8 @@
+"""What a node keeps on its own disk.
+
+query/     SQL over the rows
+snapshot/  published snapshots
+store/     the rows, in an LSM tree
+wal/       the write-ahead log
+machine/   what a committed entry does to the rows, without I/O
+"""

@@ -1,0 +1,56 @@
+"""Says which condition of a command did not hold. The log keeps only that one did not. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from neumann.errors import ConditionFailed
+from neumann.format.command import ABSENT, BATCH, REVISION, Command
+from neumann.format.table import Version
+from neumann.storage.machine.apply import holds
+
+COMPARED_MAX = 100
+"""How many rows of a batch a caller should read to find the condition."""
+
+
+class Condition(NamedTuple):
+    """A condition on a row: its kind, and the revision or value that it wants. `op` is the number of its
+    operation in the batch, from 1."""
+
+    table: str
+    key: str
+    condition: tuple[int, Any]
+    op: int
+
+
+def conditions_of(command: Command) -> list[Condition]:
+    code, table, key, condition, _, _, operations = command
+    rows = [row[1:4] for row in operations] if code == BATCH else [(table, key, condition)]
+    return [
+        Condition(table, key, (condition[0], condition[1] if len(condition) > 1 else None), op)
+        for op, (table, key, condition) in enumerate(rows, 1)
+        if condition is not None
+    ]
+
+
+def explained(
+    error: ConditionFailed, conditions: Sequence[Condition], rows: Sequence[Version | None]
+) -> ConditionFailed:
+    """The error with the row and the condition: the only one, or the first that does not hold for `rows`,
+    which were read after the failure. The same error if all hold by now.
+
+    If several do not hold, `failed` in the detail has the numbers of their operations."""
+    failed = list(conditions)
+    if len(failed) > 1:
+        failed = [one for one, row in zip(failed, rows, strict=False) if not holds(one.condition, row)]
+    if not failed:
+        return error
+    table, key, (kind, wanted), _ = failed[0]
+    what = "if_absent" if kind == ABSENT else f"if_revision {wanted}" if kind == REVISION else "if_value"
+    several = {"failed": [one.op for one in failed]} if len(failed) > 1 else {}
+    return ConditionFailed(
+        f"{table}/{key}, {what}: {error.message}",
+        remedy=error.remedy,
+        detail={**error.detail, "table": table, "key": key, **several},
+    )

@@ -1,0 +1,134 @@
+"""Client sessions: a command that is sent twice is applied once, and gets the first response again. PURE.
+
+Raft thesis, section 6.3. A client opens a session with a command of its own (`OPEN`); the index of that entry
+is the session's id. The client then numbers its commands with serials. If it hears no response, it sends the
+command again with the same serial, through any node. The first copy in the log decides. Each later copy
+changes nothing, and gets the first one's index and outcome.
+
+Rules (R3: the log alone decides, and every replica holds the same table).
+* A client must open a session; a first use does not create it. Otherwise the late copy of a command whose
+  session was evicted would look like the first command of a new session, and be applied twice.
+* There are at most SESSIONS_MAX sessions. One more evicts the session whose newest command is furthest back
+  in the log. A command in an unknown session changes nothing, and gets SESSION_EXPIRED.
+* A session remembers its serials above `highest - SESSION_SERIALS_MAX`, and a client has no more than that
+  many open at a time. They may come in any order. An older serial is not applied: SERIAL_FORGOTTEN.
+* A session remembers whatever outcome the first copy had, PAUSED and a failed condition too. So the order of
+  checks is: the session, then a pause, then the conditions (apply.py).
+
+The table is part of every manifest. It belongs to one timeline: a restore starts with an empty table, because
+responses that clients got may come from entries after the restored point (restore/adopt.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from neumann.format.limits import SESSION_SERIALS_MAX, SESSIONS_MAX
+from neumann.format.manifest import SessionRecord
+from neumann.storage.machine.outcome import Outcome
+
+
+class _Session:
+    """The responses of one session, serial -> (serial, index, outcome), in the order of the log."""
+
+    __slots__ = ("highest", "responses")
+
+    def __init__(self, highest: int, responses: dict[int, tuple[int, int, int]]) -> None:
+        self.highest = highest
+        self.responses = responses
+
+
+class Sessions:
+    """The table of sessions, the least recently used first."""
+
+    __slots__ = ("_table",)
+
+    def __init__(self, records: Iterable[SessionRecord] = ()) -> None:
+        self._table = {
+            record.id: _Session(record.highest, {response[0]: response for response in record.answers})
+            for record in records
+        }
+
+    def open(self, index: int) -> None:
+        """The entry `index` opens a session with that id."""
+        if len(self._table) >= SESSIONS_MAX:
+            del self._table[next(iter(self._table))]
+        self._table[index] = _Session(0, {})
+
+    def recall(self, session_id: int, serial: int, index: int) -> tuple[int, int] | None:
+        """The remembered response, (index, Outcome), for the entry `index` with this serial.
+
+        None: it is the first with its serial. The caller then applies it, and passes its outcome to `note`.
+        """
+        table = self._table
+        session = table.pop(session_id, None)
+        if session is None:
+            return index, Outcome.SESSION_EXPIRED
+        table[session_id] = session
+        response = session.responses.get(serial)
+        if response is not None:
+            return response[1], response[2]
+        if serial <= session.highest - SESSION_SERIALS_MAX:
+            return index, Outcome.SERIAL_FORGOTTEN
+        return None
+
+    def response_to(self, session_id: int, serial: int) -> tuple[int, int] | None:
+        """The response to the first copy of this serial, (index, Outcome); None if it is not known here.
+        Changes nothing, so it may be called between entries."""
+        session = self._table.get(session_id)
+        response = session.responses.get(serial) if session is not None else None
+        return response[1:] if response is not None else None
+
+    def apply(self, session_id: int, serial: int, index: int) -> tuple[int, int] | None:
+        """`recall`, and `note` with APPLIED, for a command that can't fail. None: the caller applies it."""
+        session = self._table.get(session_id)
+        if session is None or serial != session.highest + 1:
+            response = self.recall(session_id, serial, index)
+            if response is None:
+                self.note(session_id, serial, index, Outcome.APPLIED)
+            return response
+        del self._table[session_id]
+        self._table[session_id] = session
+        session.highest = serial
+        responses = session.responses
+        responses.pop(serial - SESSION_SERIALS_MAX, None)
+        responses[serial] = (serial, index, 0)
+        return None
+
+    def note(self, session_id: int, serial: int, index: int, outcome: int) -> None:
+        """Remember the outcome of the entry `index`, for which `recall` returned None."""
+        session = self._table[session_id]
+        responses = session.responses
+        if serial == session.highest + 1:
+            responses.pop(serial - SESSION_SERIALS_MAX, None)
+            session.highest = serial
+        elif serial > session.highest:
+            for old in [one for one in responses if one <= serial - SESSION_SERIALS_MAX]:
+                del responses[old]
+            session.highest = serial
+        responses[serial] = (serial, index, outcome)
+
+    def clear(self) -> None:
+        """Forget all sessions, because another timeline begins."""
+        self._table.clear()
+
+    def records(self) -> tuple[SessionRecord, ...]:
+        """The table as the manifest holds it."""
+        return tuple(
+            SessionRecord(session_id, session.highest, tuple(session.responses.values()))
+            for session_id, session in self._table.items()
+        )
+
+    def copy(self) -> Sessions:
+        """A copy that later changes to this table do not reach."""
+        other = Sessions()
+        other._table = {i: _Session(one.highest, one.responses.copy()) for i, one in self._table.items()}
+        return other
+
+    def __len__(self) -> int:
+        return len(self._table)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Sessions) and self.records() == other.records()
+
+    __hash__ = None  # type: ignore[assignment]  # mutable

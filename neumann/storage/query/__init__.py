@@ -1,0 +1,12 @@
+"""SQL over all rows at one index: SQLite reads them as virtual tables (decisions: Interfaces).
+
+statement.py  runs one statement: limits, errors, and the columns that it needs
+columns.py    the columns of a table, and their cells
+spelling.py   names that differ only in case
+syntax.py     what SQLite does not report about a statement
+virtual.py    a table for SQLite: lookups, ranges and order by the key
+prefilter.py  rules out rows before they are decoded
+join_index.py a temporary index for an equality join
+
+It works on any store.View, in the caller's thread; reads/queries.py and the command line call it.
+"""

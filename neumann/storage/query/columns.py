@@ -1,0 +1,143 @@
+"""The columns of a table and their cells. A table has no schema: its columns are the fields that its rows
+have.
+
+    key, revision, time   in every row; time is ISO 8601 in UTC with nanoseconds
+    <field>               if the value is a map whose keys are text; NULL in rows without that field
+    value                 any other value
+
+A field with an empty name, or with the name of one of the first three columns, gets a `_` in front. Fields
+that differ only in the case of ASCII letters have the same "fold". They are one column, because SQL does not
+distinguish them, unless one row has several of them (spelling.py). A boolean becomes 1 or 0, a bin a BLOB,
+and a nested value JSON text (format/values.py).
+
+SQL has no integer beyond 64 bits signed. A query that reads one is refused: a REAL would have other digits.
+"""
+
+from __future__ import annotations
+
+import json
+import string
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import lru_cache
+from itertools import compress, islice, repeat
+from typing import Any
+
+import neumann.upgrade_guard_0_5  # noqa: F401
+from neumann.errors import BadInput
+from neumann.format.command import pack_value, row_key, table_end, unpack_value
+from neumann.format.table import Columns
+from neumann.format.values import plain
+from neumann.storage.store.view import View
+
+FIXED = ("key", "revision", "time")
+COLUMNS_MAX = 1_900
+"""Of one table, besides the fixed columns; SQLite takes 2,000."""
+
+SqlValue = None | int | float | str | bytes
+Interrupt = Callable[[], None]
+"""Called often while rows are read; an exception in it ends the reading."""
+
+_PLAIN = "value"
+_LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
+_ONLY_TEXT = frozenset({str})
+_SQL_TYPES = frozenset({str, float, bytes, type(None)})
+
+
+def fold(name: str) -> str:
+    """The name in lower case (ASCII only). To SQL names with the same fold are one name."""
+    return name.translate(_LOWER)
+
+
+def column_of(field: str) -> str:
+    """The column that shows a field."""
+    return f"_{field}" if not field or fold(field) in FIXED else field
+
+
+@lru_cache(maxsize=4096)
+def fold_of(field: str) -> str:
+    return fold(column_of(field))
+
+
+def fields_of(packed: bytes | None) -> dict[str, Any]:
+    assert packed is not None, "a view shows no tombstones"
+    value = unpack_value(packed)
+    if type(value) is dict and _ONLY_TEXT.issuperset(map(type, value)):
+        return value
+    return {_PLAIN: value}
+
+
+def cell(value: Any) -> SqlValue:
+    """A field's value for SQLite. HOT PATH: a `match` on classes costs several times as much."""
+    kind = type(value)
+    if kind in _SQL_TYPES or (kind is int and value < 2**63):  # MessagePack has none below -2**63
+        return value  # type: ignore[no-any-return]  # mypy does not narrow by a set of types
+    if kind is bool:
+        return int(value)
+    if kind is int:
+        raise BadInput(
+            f"a row has the integer {value}, which is beyond the 64 bits of SQL",
+            remedy="leave that row or field out of the query; get and scan show it",
+        )
+    return json.dumps(plain(value), ensure_ascii=False, separators=(",", ":"))
+
+
+def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> set[str]:
+    """Those of these fixed columns that one of the values has as a field. HOT PATH: it decodes only values
+    that contain the name, and finds them without a Python loop."""
+    present, hidden = list(filter(None, values)), set()
+    for column in columns:
+        counts = map(bytes.count, map(bytes.lower, present), repeat(pack_value(column)))
+        if any(column in map(fold, fields_of(value)) for value in compress(present, counts)):
+            hidden.add(column)
+    return hidden
+
+
+def find_fields(view: View, table: str, folds: Collection[str], check: Interrupt) -> list[str] | None:
+    """The field of each of these columns; None if no row has one of them."""
+    missing, matches = set(folds), []
+    if not missing:
+        return []
+    for rows in _runs(view, table, check, 1):
+        for packed in rows.values:
+            for field in fields_of(packed):
+                if fold_of(field) in missing:
+                    missing.remove(fold_of(field))
+                    matches.append(field)
+            if not missing:
+                return matches
+    return None
+
+
+def all_fields(view: View, table: str, check: Interrupt) -> list[str]:
+    """The field of every column, in the order of their first rows. Reads the whole table."""
+    known: set[str] = set()
+    seen: dict[str, dict[str, None]] = {}
+    together: set[str] = set()
+    for rows in _runs(view, table, check, 4):
+        for packed in rows.values:
+            fields = fields_of(packed)
+            if known.issuperset(fields) and len(known) == len(seen):
+                continue
+            known.update(fields)
+            folds: set[str] = set()
+            for field in fields:
+                if "\0" not in field:  # no statement can name it
+                    seen.setdefault(fold_of(field), {})[field] = None
+                    if fold_of(field) in folds:
+                        together.add(fold_of(field))
+                    folds.add(fold_of(field))
+    columns = [
+        field for one, fields in seen.items() for field in (fields if one in together else islice(fields, 1))
+    ]
+    if len(columns) > COLUMNS_MAX:
+        raise BadInput(
+            f"the rows of {table} have {len(columns)} fields, and SQL takes {COLUMNS_MAX}",
+            remedy="name those that you want in place of *",
+        )
+    return columns
+
+
+def _runs(view: View, table: str, check: Interrupt, blocks_per_read: int) -> Iterator[Columns]:
+    for rows in view.runs(row_key(table, ""), table_end(table), blocks_per_read=blocks_per_read):
+        check()
+        yield rows

@@ -1,0 +1,50 @@
+"""Rules out rows before they are decoded: a value with a field that equals a text contains that text's bytes.
+
+SQLite checks the remaining rows, so a false match costs only time. The search omits the MessagePack header of
+the text, because a client may have written a longer one than necessary.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Sequence
+from itertools import compress, repeat
+from typing import Any, NamedTuple
+
+from neumann.storage.query.columns import SqlValue
+
+_TEXTS_MAX = 8
+"""To search a value for more texts costs about as much as to decode it."""
+_CONVERTED = re.compile(r"[\[{]|\s*+[-+]?(?:Inf|\d*+\.?\d*+(?:[eE][-+]?\d*+)?)\s*+\Z")
+"""Texts that can equal a cell with other bytes: JSON of a nested value, and numbers under an affinity."""
+
+
+class Prefilter(NamedTuple):
+    """A matching value contains one of the `needles`; if `is_folded`, after it is put in lower case."""
+
+    needles: Collection[bytes]
+    is_folded: bool
+
+    @classmethod
+    def of(cls, constants: Collection[SqlValue], collation: str) -> Prefilter | None:
+        """For a field that must equal one of the constants. None if a search could miss such a row."""
+        if not 0 < len(constants) <= _TEXTS_MAX:
+            return None
+        needles, is_folded = set[bytes](), collation == "NOCASE"
+        for constant in constants:
+            if not isinstance(constant, str):
+                return None
+            text = constant.partition("\0")[0].rstrip(" ")  # NOCASE stops at a NUL; RTRIM ignores spaces
+            if _CONVERTED.match(text):
+                return None
+            needles.add(text.encode().lower() if is_folded else text.encode())
+        return cls(needles, is_folded)
+
+    def keep(self, values: Sequence[Any], positions: Sequence[int]) -> list[int]:
+        """Those of the positions whose values may match. HOT PATH: `count` is faster than `in` on bytes."""
+        if len(positions) < len(values):
+            values = [values[position] for position in positions]
+        if self.is_folded:
+            values = list(map(bytes.lower, values))
+        counts: list[Iterable[int]] = [map(bytes.count, values, repeat(needle)) for needle in self.needles]
+        return list(compress(positions, map(any, zip(*counts, strict=True)) if counts[1:] else counts[0]))

@@ -1,0 +1,116 @@
+"""Names that differ only in the case of ASCII letters. SQL takes them for one name, and a store does not.
+
+A mark after a name makes it another one for SQLite. The statement gets the mark wherever it spells that name
+exactly, and the result loses it again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Sequence
+from functools import cache
+from itertools import chain
+
+from neumann.storage.query.columns import column_of, fold
+
+_OF_SQLITE = ("sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema")
+_MARK = "\ue000"
+"""Of the characters for private use; SQLite takes it as a letter."""
+
+
+@cache
+def _tokens() -> re.Pattern[str]:
+    """Compiled at the first query: it takes longer than any module takes to load.
+
+    An unclosed quote or comment extends to the end. Otherwise each one would be searched to the end again.
+    """
+    return re.compile(
+        r"""'(?P<text>[^']*(?:''[^']*)*)'?|(?P<comment>--[^\n]*|/\*.*?(?:\*/|\Z))|[:@$]\w+"""
+        r"""|"(?P<double>[^"]*(?:""[^"]*)*)"?|`(?P<back>[^`]*)`?|\[(?P<square>[^\]]*)\]?"""
+        r"""|(?P<bare>[A-Za-z_\x80-\U0010ffff][\w$\x80-\U0010ffff]*)(?P<call>\s*\()?""",
+        re.DOTALL,
+    )
+
+
+class SameName(Exception):
+    """A row has several fields that SQL takes for one, and the statement spells more than one of them."""
+
+    def __init__(self, columns: Collection[str]) -> None:
+        self.columns = columns
+
+
+def names_in(sql: str) -> Iterator[str]:
+    """All words of the statement that may be names, as they are spelled; texts come last."""
+    texts: list[str] = []
+    for token in _tokens().finditer(sql):
+        if (text := token["text"]) is not None:
+            texts.append(text.replace("''", "'"))
+        elif name := _name(token):
+            yield name
+    yield from texts
+
+
+def words_of(sql: str) -> Iterator[tuple[str, int]]:
+    """(token, its end) for all but spaces and comments. A bare word is in lower case; quotes are kept."""
+    end = 0
+    for token in chain(_tokens().finditer(sql), [None]):
+        start = token.start() if token else len(sql)
+        yield from ((sign, at) for at, sign in enumerate(sql[end:start], end + 1) if not sign.isspace())
+        if token and token["bare"]:
+            end = token.end("bare")
+            yield fold(token["bare"]), end
+        elif token:
+            end = token.end()
+            if not token["comment"]:
+                yield token[0], end
+
+
+def unique(names: Sequence[str], others: Collection[str] = ()) -> list[str]:
+    """The same names, with marks where SQL would take one for an earlier one, or for one of the `others`."""
+    taken = set(others)
+    distinct: list[str] = []
+    for name in names:
+        one = name
+        while fold(one) in taken:
+            one += _MARK
+        taken.add(fold(one))
+        distinct.append(one)
+    return distinct
+
+
+def tables_of(names: Sequence[str]) -> list[str]:
+    """The names of these tables in SQLite, which has tables of its own."""
+    return unique(names, _OF_SQLITE)
+
+
+def columns_of(fields: Sequence[str]) -> list[str]:
+    """The columns that show these fields."""
+    return unique([column_of(field) for field in fields])
+
+
+def mark(sql: str, names: Collection[str], keywords: Collection[str]) -> str:
+    """The statement with marks after the names that have one in `names`. A keyword counts as a name only in
+    quotes."""
+    marked = {plain(name): name for name in names if name.endswith(_MARK)}
+    if not marked:
+        return sql
+
+    def replace(token: re.Match[str]) -> str:
+        text, name = token[0], _name(token)
+        if name not in marked or token["call"] or (token["bare"] and name.upper() in keywords):
+            return text
+        marks = marked[name].removeprefix(name)
+        return text + marks if token["bare"] else text[:-1] + marks + text[-1]
+
+    return _tokens().sub(replace, sql)
+
+
+def plain(text: str) -> str:
+    """The text without marks."""
+    return text.replace(_MARK, "")
+
+
+def _name(token: re.Match[str]) -> str:
+    if (double := token["double"]) is not None:
+        return double.replace('""', '"')
+    return token["back"] or token["square"] or token["bare"] or ""

@@ -1,0 +1,481 @@
+"""Runs one SQL statement over a view. It only reads, and it is bounded in time, rows and bytes.
+
+Only a scan of a whole table finds all of its columns. To avoid that scan, a statement is prepared twice:
+
+1. Every word of the statement becomes a column of every table, and SQLite reports which columns it would
+   read. A `*` in the statement reads the column of that name.
+2. If some row, mostly the first, has each of these columns, the names can mean nothing else: the statement
+   runs with these columns. If a column is not found, or the first preparation fails, the table is scanned for
+   all of its fields, and SQLite validates the statement by them. A NATURAL JOIN always needs that scan.
+
+SQLite gets only the tables that the statement spells, because each one costs time. If it misses one, the
+table may have its name in another case.
+
+A result is complete, or there is none: a result above a limit is an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import neumann.upgrade_guard_0_5  # noqa: F401
+from neumann.errors import BadInput, NeumannError, TooLarge
+from neumann.format.command import prefix_end, row_key, table_end
+from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
+from neumann.storage.query import spelling, syntax
+from neumann.storage.query.columns import (
+    COLUMNS_MAX,
+    FIXED,
+    Interrupt,
+    SqlValue,
+    all_fields,
+    find_fields,
+    fold,
+)
+from neumann.storage.query.virtual import COMPARISONS, EQUALITIES, VirtualTable
+from neumann.storage.store.view import View
+
+if TYPE_CHECKING:
+    import apsw
+
+SQL_CHARS_MAX = 1_000_000
+RESULT_BYTES_MAX = RPC_MESSAGE_BYTES_MAX // 2
+"""The size of all cells; a result has to fit into one message."""
+
+_CELL_BYTES_MAX = 64 * 1024 * 1024
+_HEAP_BYTES_MAX = 160 * 1024 * 1024
+"""For all running statements together. Sorting and grouping spill to temporary files."""
+_CHECK_STEPS = 2_000
+_OUT_OF_MEMORY = "the running queries need more memory than SQL may use"
+_NAMES_SHOWN = 20
+_STAR = "*"
+
+Params = Sequence[object] | Mapping[str, object]
+"""The values for `?` in order, or for `:name`."""
+
+
+class QueryResult(NamedTuple):
+    """The result of a statement, and the index of the state that it was read from."""
+
+    columns: list[str]
+    rows: list[tuple[SqlValue, ...]]
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
+
+
+class _WarnedResult(QueryResult):
+    """Programs unpack a QueryResult, so it cannot get a fourth item."""
+
+    warnings: list[str]
+
+    def __repr__(self) -> str:
+        return repr(QueryResult(*self))
+
+
+def warnings_of(result: QueryResult) -> list[str]:
+    """What to tell the author of the statement, for a result of `run` in this process."""
+    return result.warnings if isinstance(result, _WarnedResult) else []
+
+
+def run(view: View, index: int, sql: str, params: Params, *, rows_max: int, check: Interrupt) -> QueryResult:
+    """Run one statement over `view`, the state at `index`.
+
+    Raises BadInput if the statement is not a query of these tables, TooLarge for a result above a limit, and
+    anything that `check` raises.
+    """
+    assert rows_max > 0
+    bindings = _bindings(sql, params)
+    engine = _engine()
+    try:
+        return _run(engine, view, index, sql, bindings, rows_max, check)
+    except MemoryError as error:  # apsw raises it, or NoMemError, at the heap limit
+        raise TooLarge(_OUT_OF_MEMORY) from error
+
+
+def _run(
+    engine: Any, view: View, index: int, sql: str, bindings: Any, rows_max: int, check: Interrupt
+) -> QueryResult:
+    tables = _tables_spelled(view, sql, check)
+    marked: set[str] = set()
+    is_collected, operators, may_index = False, COMPARISONS, True
+    shielded = syntax.shield(sql)
+    while True:
+        check()
+        text = spelling.mark(shielded, [*spelling.tables_of(tables), *marked], engine.keywords)
+        known = {} if is_collected else _fields_named(engine, view, tables, text, bindings, check)
+        database = _Database(view, tables, text, check, known, marked, operators, may_index)
+        try:
+            with database.connect(engine) as connection:
+                _prepare(engine, connection, text, bindings)  # see VirtualTable.BestIndexObject
+                database.watch_fixed_columns()
+                columns, rows = _execute(connection, text, bindings, rows_max)
+            result = QueryResult([_as_written(column) for column in columns], rows, index)
+            if warnings := database.warnings():
+                result = _WarnedResult(*result)
+                result.warnings = warnings
+            return result
+        except UnicodeDecodeError as error:
+            # apsw cannot pass such text to Python. If it was in a constraint, leave that to SQLite.
+            if not operators:
+                what = f"the statement produces text that is not UTF-8: {error.object!r:.40}"
+                raise BadInput(what, remedy="select it with CAST(... AS BLOB)") from error
+            operators = EQUALITIES if operators is COMPARISONS else {}
+        except spelling.SameName as clash:
+            is_collected = True
+            marked.update(clash.columns)
+        except engine.Error as error:
+            if database.scratch is not None and _is_of_temporary_file(engine, error):
+                may_index = False  # scans need no file, and are fast enough for a small join
+                continue
+            table = _in_another_case(view, _message(error))
+            if not table or table in tables:
+                raise _refusal(engine, error, database) from error
+            tables.append(table)
+
+
+def limit_memory() -> None:
+    """Bound SQLite's heap. The limit applies to every user of apsw in this process, so only a program that is
+    nothing but a node calls this. SQLite has no limit per statement."""
+    _process.is_limited = True
+
+
+_process = SimpleNamespace(is_limited=False)
+
+
+def _engine() -> Any:
+    try:
+        import apsw
+    except ModuleNotFoundError as error:
+        raise NeumannError("apsw is not installed", remedy="pip install 'neumann[sql]'") from error
+    if _process.is_limited:
+        apsw.hard_heap_limit(_HEAP_BYTES_MAX)
+    return apsw
+
+
+# --- the statement and its parameters -------------------------------------------------------------
+
+
+class _Named(dict[str, object]):
+    """Parameters by name. BadInput for a name in the statement that has no value."""
+
+    def __missing__(self, name: str) -> object:
+        raise BadInput(f"the statement has a parameter {name!r:.40}, and none of that name was given")
+
+
+def _bindings(sql: str, params: Params) -> _Named | tuple[object, ...]:
+    """The parameters for SQLite; BadInput if it can't take them, or if the statement is not valid text."""
+    if len(sql) > SQL_CHARS_MAX:
+        raise TooLarge(f"a statement of {len(sql)} characters; the limit is {SQL_CHARS_MAX}")
+    if "\0" in sql:
+        raise BadInput("the statement has a NUL in it", remedy="give such a text as a parameter")
+    _check_value("the statement", sql)
+    if isinstance(params, Mapping):
+        for name, value in params.items():
+            _check_value(f"parameter {name!r:.40}", value)
+        return _Named(params)
+    for number, value in enumerate(params, 1):
+        _check_value(f"parameter {number}", value)
+    return tuple(params)
+
+
+def _check_value(what: str, value: object) -> None:
+    if isinstance(value, str):
+        try:
+            value.encode()
+        except UnicodeEncodeError as error:
+            raise BadInput(f"{what} is not valid Unicode text: {error}") from error
+    elif isinstance(value, int):
+        if not -(2**63) <= value < 2**63:
+            raise BadInput(f"{what} is {value}, beyond 64 bits")
+    elif value is not None and not isinstance(value, float | bytes):
+        raise BadInput(f"{what} is {value!r:.40}: not a number, text, bytes or null")
+
+
+def _words(sql: str) -> list[str]:
+    """Every word of this statement that could be the name of a column, once each."""
+    by_fold: dict[str, str] = {}
+    for word in spelling.names_in(sql):
+        if fold(word) not in (*FIXED, _STAR):
+            by_fold.setdefault(fold(word), word)
+    return list(by_fold.values())
+
+
+def _tables_spelled(view: View, sql: str, check: Interrupt) -> list[str]:
+    tables: list[str] = []
+    for word in dict.fromkeys(spelling.names_in(sql)):
+        check()
+        if view.scan(row_key(word, ""), table_end(word), limit=1):
+            tables.append(word)
+    return tables
+
+
+def _in_another_case(view: View, error: str) -> str:
+    """The table that SQLite misses, if one has this name in another case; "" if not."""
+    if not error.startswith("no such table: "):
+        return ""
+    tables = [""]
+    for letter in fold(error.partition(": ")[2].removeprefix("main.")):
+        letters = {letter, letter.upper() if letter.isascii() else letter}
+        longer = [start + one for start in tables for one in sorted(letters)]
+        tables = [start for start in longer if view.scan(start, prefix_end(start), limit=1)]
+    tables = [table for table in tables if view.scan(row_key(table, ""), table_end(table), limit=1)]
+    if len(tables) > 1:
+        raise BadInput(f"the tables {_listed(tables)} differ only in case", remedy="write it as it is there")
+    return tables[0] if tables else ""
+
+
+def _fields_named(
+    engine: Any, view: View, tables: Sequence[str], sql: str, bindings: Any, check: Interrupt
+) -> dict[str, list[str]]:
+    """Table -> the fields that the statement reads of it. A table is missing if its fields have to be
+    collected."""
+    words = [*_words(sql), _STAR]
+    joined = syntax.join_columns(sql)
+    if len(words) > COLUMNS_MAX or joined is None:
+        return {}
+    database = _Database(view, tables, sql, check, dict.fromkeys(tables, words), (), {}, False)
+    try:
+        with database.connect(engine) as connection:
+            _prepare(engine, connection, sql, bindings)
+    except engine.SQLError:
+        return {}
+    except engine.Error as error:
+        raise _refusal(engine, error, database) from error
+    known: dict[str, list[str]] = {}
+    for table in database.declared:
+        read = database.reads.get(table, set())
+        if _STAR not in read:
+            fields = find_fields(view, table, {*map(fold, read), *joined} - {*FIXED, ""}, check)
+            if fields is None:
+                return {}
+            known[table] = fields
+    return known
+
+
+# --- SQLite ---------------------------------------------------------------------------------------
+
+
+class _Database:
+    """The tables of a view as one SQLite database; SQLite calls this a module.
+
+    `fields` has the known fields of each table. If a statement names another table, all rows of that table
+    are read for its fields. `marked` are the columns that have a mark in the statement. `declared` has the
+    columns of the tables that the statement names, `reads` the columns that it would read.
+    """
+
+    def __init__(
+        self,
+        view: View,
+        tables: Sequence[str],
+        sql: str,
+        check: Interrupt,
+        fields: Mapping[str, Sequence[str]],
+        marked: Collection[str],
+        operators: Mapping[int, str],
+        may_index: bool,
+    ) -> None:
+        self.tables = dict(zip(spelling.tables_of(tables), tables, strict=True))
+        self.declared: dict[str, list[str]] = {}
+        self.reads: dict[str, set[str]] = {}
+        self.view = view
+        self.sql = sql
+        self._check = check
+        self._fields = fields
+        self._marked = marked
+        self._spelled = frozenset(spelling.names_in(sql))
+        self._operators = operators
+        self._may_index = may_index
+        self._virtual: list[VirtualTable] = []
+        self._connections = ExitStack()
+        self.scratch: apsw.Connection | None = None
+
+    @contextmanager
+    def connect(self, engine: Any) -> Iterator[apsw.Connection]:
+        connection: apsw.Connection = engine.Connection(":memory:")
+        connection.limit(engine.SQLITE_LIMIT_LENGTH, _CELL_BYTES_MAX)
+        connection.config(engine.SQLITE_DBCONFIG_DQS_DML, 0)  # "x" is a name and never a text
+        module: Any = self  # it has the part of apsw's VTModule that reading needs
+        for table in self.tables:
+            connection.create_module(
+                table, module, use_bestindex_object=True, eponymous_only=True, read_only=True
+            )
+        reading = {engine.SQLITE_SELECT, engine.SQLITE_READ, engine.SQLITE_FUNCTION, engine.SQLITE_RECURSIVE}
+
+        def authorize(action: int, table: str | None, column: str | None, *_: object) -> int:
+            is_of_sqlite = (table or "").startswith("sqlite_") and table not in self.tables
+            if action not in reading or is_of_sqlite:
+                raise BadInput("a query reads rows and does nothing else", remedy=self.tables_here())
+            if action == engine.SQLITE_READ:
+                self.reads.setdefault(self.tables.get(str(table), ""), set()).add(str(column))
+            return int(engine.SQLITE_OK)
+
+        connection.authorizer = authorize
+        connection.set_progress_handler(self._progress, _CHECK_STEPS)
+        with self._connections, closing(connection):
+            yield connection
+
+    def watch_fixed_columns(self) -> None:
+        """Begin to look for fields that the prepared statement may have meant by key, revision or time: in
+        the first row of each table, and in the rows that it reads."""
+        spelled = {*map(fold, self._spelled)}
+        joined = syntax.join_columns(self.sql) or set()
+        for table in self._virtual:
+            used = spelled & {*FIXED} & {*self.reads.get(table.name, ()), *joined}
+            table.watched = {column for column in used if f"_{column}" not in spelled}
+            if table.watched:
+                first = self.view.scan(row_key(table.name, ""), table_end(table.name), limit=1)
+                table.watch([version[0] for _, version in first])
+
+    def warnings(self) -> list[str]:
+        """One line for each field that was found."""
+        return [
+            f"{column} is the built-in column; the field {column} of {table.name} is the column _{column}"
+            for table in self._virtual
+            for column in sorted(table.hidden)
+        ]
+
+    def tables_here(self) -> str:
+        """The remedy after a wrong table name."""
+        tables = self.view.tables()
+        return f"tables here: {_listed(tables)}" if tables else "no table has a row here"
+
+    def Connect(self, _: object, module: str, *__: object) -> tuple[str, VirtualTable]:
+        """SQLite calls this when a statement first names the table."""
+        name = self.tables[module]
+        fields = self._fields.get(name)
+        if fields is None:
+            fields = all_fields(self.view, name, self._check)
+        columns = spelling.columns_of(fields)
+        twins = {
+            one for one in columns if one != spelling.plain(one) and spelling.plain(one) in self._spelled
+        }
+        if not twins <= {*self._marked}:
+            raise spelling.SameName(twins)
+        self.declared[name] = [*FIXED, *columns]
+        scratch = self._scratch_database if self._may_index else None
+        version = _engine().SQLITE_VERSION_NUMBER
+        table = VirtualTable(
+            self.view, name, fields, self.sql, self._check, self._operators, scratch, version
+        )
+        self._virtual.append(table)
+        return table.declaration, table
+
+    def _scratch_database(self) -> apsw.Connection:
+        if self.scratch is None:
+            self.scratch = self._connections.enter_context(closing(_engine().Connection("")))
+            self.scratch.execute("PRAGMA journal_mode = OFF; BEGIN")
+            self.scratch.set_progress_handler(self._progress, _CHECK_STEPS)
+        return self.scratch
+
+    def _progress(self) -> bool:
+        self._check()
+        return False
+
+
+def _prepare(engine: Any, connection: apsw.Connection, sql: str, bindings: Any) -> None:
+    """Plan the statement without running it."""
+    cursor = connection.cursor()
+    cursor.exec_trace = lambda cursor, *_: not cursor.has_vdbe
+    with suppress(engine.ExecTraceAbort):
+        cursor.execute(sql, bindings, can_cache=False)
+
+
+def _as_written(text: str) -> str:
+    """A part of the statement without what was inserted into it."""
+    return spelling.plain(text).replace(syntax.SHIELD, "")
+
+
+def _execute(
+    connection: apsw.Connection, sql: str, bindings: Any, rows_max: int
+) -> tuple[list[str], list[tuple[SqlValue, ...]]]:
+    columns: list[str] = []
+    statements = 0
+
+    def begin(cursor: apsw.Cursor, text: str, _: object) -> bool:
+        nonlocal statements
+        statements += cursor.has_vdbe
+        if statements > 1:
+            raise BadInput(
+                f"a second statement begins at {_as_written(text).strip()!r:.40}", remedy="one at a time"
+            )
+        if cursor.has_vdbe:
+            columns.extend(column[0] for column in cursor.get_description())
+            _check_repeated(len(columns), sql, bindings)
+        return True
+
+    cursor = connection.cursor()
+    cursor.exec_trace = begin
+    rows: list[tuple[SqlValue, ...]] = []
+    size = 0
+    for row in cursor.execute(sql, bindings):
+        rows.append(row)
+        size += sum(map(_packed_bytes, row))
+        if len(rows) > rows_max:
+            raise TooLarge(f"the result has more than {rows_max} rows", remedy="LIMIT, or a narrower WHERE")
+        if size > RESULT_BYTES_MAX:
+            what = f"the result has more than {RESULT_BYTES_MAX} bytes in {len(rows)} rows"
+            raise TooLarge(what, remedy="LIMIT, or fewer columns")
+    if not statements:
+        raise BadInput("there is no statement", remedy="one looks like SELECT COUNT(*) FROM cities")
+    return columns, rows
+
+
+def _check_repeated(columns: int, sql: str, bindings: Any) -> None:
+    """SQLite keeps one copy of a literal or parameter, however many columns show it, so the heap limit would
+    not notice. Python makes a copy for each."""
+    given = bindings.values() if isinstance(bindings, dict) else bindings
+    longest = max(
+        (len(one) for one in (*given, *spelling.names_in(sql)) if isinstance(one, str | bytes)), default=0
+    )
+    if columns * longest > _HEAP_BYTES_MAX:
+        what = (
+            f"{columns} columns with a literal or parameter of {longest} bytes could exceed the memory limit"
+        )
+        raise TooLarge(what, remedy="fewer columns")
+
+
+def _packed_bytes(cell: SqlValue) -> int:
+    """The most bytes that a cell takes in a message."""
+    if isinstance(cell, str):
+        return 9 + len(cell if cell.isascii() else cell.encode())
+    return 9 + (len(cell) if isinstance(cell, bytes) else 0)
+
+
+def _message(error: Exception) -> str:
+    """SQLite's own message. Older versions of apsw put the name of the class before it."""
+    return str(error).removeprefix(f"{type(error).__name__}: ")
+
+
+def _is_of_temporary_file(engine: Any, error: Exception) -> bool:
+    return isinstance(error, engine.FullError | engine.IOError | engine.CantOpenError)
+
+
+def _refusal(engine: Any, error: Exception, database: _Database) -> NeumannError:
+    """An error of SQLite as an error of ours, with a remedy."""
+    text = _as_written(_message(error))
+    if "..." in database.sql and "syntax error" in text:
+        remedy = f"write a table's name in place of ...; {database.tables_here()}"
+        return BadInput(f"SQL: {text}", remedy=remedy)
+    if text.startswith("no such table: "):
+        name = text.partition(": ")[2]
+        if name in database.view.tables():  # to SQL, a.b is the table b of the database a
+            return BadInput(f"the table {name} needs quotes", remedy=f'write "{name}"')
+        return BadInput(f"there is no table {name}", remedy=database.tables_here())
+    if "no such column" in text:
+        columns = [f"{table} has {_listed(names)}" for table, names in database.declared.items()]
+        return BadInput(f"SQL: {text}", remedy="; ".join(columns))
+    if isinstance(error, engine.NoMemError):
+        return TooLarge(_OUT_OF_MEMORY)
+    if isinstance(error, engine.TooBigError):
+        return TooLarge(f"SQL: {text}")
+    if _is_of_temporary_file(engine, error):
+        what = f"SQLite can't use its temporary file for this query: {text}"
+        return NeumannError(what, remedy="free disk space in /tmp, or sort and group less")
+    return BadInput(f"SQL: {text}")
+
+
+def _listed(names: Sequence[str]) -> str:
+    shown = spelling.plain(", ".join(names[:_NAMES_SHOWN]))
+    return f"{shown} and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else shown

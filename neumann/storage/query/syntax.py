@@ -1,0 +1,66 @@
+"""What SQLite does not report about a statement, and therefore has to be read from its text."""
+
+from __future__ import annotations
+
+from array import array
+from itertools import pairwise, takewhile
+
+from neumann.storage.query.columns import fold
+from neumann.storage.query.spelling import names_in, words_of
+
+SHIELD = "/*\ue001*/=1/**/"
+"""Changes no result of IN. The comments set it apart from the user's text, also in a column's name."""
+_TIGHTER_THAN_EQUALS = frozenset("+-*/%|&<>")
+
+
+def join_columns(sql: str) -> set[str] | None:
+    """The folds of the columns in USING, which the authorizer does not see; None if a join is NATURAL."""
+    columns: set[str] = set()
+    words = (word for word, _ in words_of(sql))
+    for word in words:
+        if word == "natural":
+            return None
+        if word == "using":
+            columns.update(map(fold, names_in(" ".join(takewhile(")".__ne__, words)))))
+    return columns
+
+
+def shield(sql: str) -> str:
+    """The statement with SHIELD after each IN that must not become a constraint of a virtual table.
+
+    SQLite presents `(key, a) IN (...)` as `key = ?`, without its affinity, and reports no collation for
+    `key IN (SELECT a COLLATE NOCASE ...)`. A lookup would then miss or repeat rows. Through an alias, the
+    subquery can also get a collation from earlier in the statement.
+    """
+    words: list[str] = []
+    word_ends = array("L")  # each character may be a token, and an object for each takes 100 times its size
+    for word, end in words_of(sql):
+        words.append(word)
+        word_ends.append(end)
+    words += [""] * 4
+    closing: dict[int, int] = {}
+    with_comma = set[int]()  # the positions of closing parentheses
+    opened = array("L")
+    comma = -1
+    for at, word in enumerate(words):
+        if word == ",":
+            comma = at
+        elif word == "(":
+            opened.append(at)
+        elif word == ")" and opened:
+            closing[start := opened.pop()] = at
+            if comma > start:
+                with_comma.add(at)
+    collate = [*words, "collate"].index("collate")
+    ends = set[int]()
+    for at in (at for at, word in enumerate(words) if word == "in"):
+        last = at + 1
+        if words[last] != "(":  # a table, perhaps with a schema or with arguments
+            last += 2 if words[last + 1] == "." else 0
+            last += 1 if words[last + 1] == "(" else 0
+        last = closing.get(last, last)
+        is_operand = words[last + 1] in _TIGHTER_THAN_EQUALS  # and thus no constraint
+        is_collated = collate < last and words[at + 2] in ("select", "values", "with", "(")
+        if (at - 1 in with_comma or is_collated) and words[last] and not is_operand:
+            ends.add(word_ends[last])
+    return SHIELD.join(sql[start:end] for start, end in pairwise([0, *sorted(ends), len(sql)]))

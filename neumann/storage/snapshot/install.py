@@ -1,0 +1,220 @@
+"""Install: a published snapshot of the leader becomes this node's state.
+
+`fetch` brings it into `scratch/install/`. It fetches only the tables that this node lacks; tables with the
+same digest are reused. It also fetches every sealed segment above archived-through, so that this node could
+continue the archive. Everything is verified there. An interrupted fetch continues with what is there and
+verified. `activate` then moves it into place with a journaled swap: the old state stays intact until the new
+one is durable, and the vote is not touched.
+
+The leader serves `snapshot.describe`, `snapshot.read` and `segment.read` (snapshot/transfer.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from neumann.env.files import link_over, read_file, write_durable
+from neumann.env.interfaces import Disk, IoThread, Net
+from neumann.errors import Corrupt
+from neumann.format import manifest as manifest_format
+from neumann.format import names
+from neumann.format.ids import LogPoint
+from neumann.format.journal import Journal
+from neumann.format.manifest import Manifest, TableRef
+from neumann.format.message import SnapshotOffer
+from neumann.format.names import Paths
+from neumann.progress import Progress
+from neumann.storage.snapshot import renames
+from neumann.storage.snapshot.fetch import Part, call, fetch_part
+from neumann.storage.snapshot.log_base import create_log
+from neumann.storage.store.table_reader import Table
+from neumann.storage.wal.segment_file import End, scan_segment
+
+
+class FetchedSnapshot(NamedTuple):
+    """A complete, verified snapshot in `scratch/install/`. `segments` are names, oldest first."""
+
+    manifest: Manifest
+    segments: tuple[str, ...]
+    bytes: int
+
+
+def scratch_directory(paths: Paths) -> str:
+    """The directory in which an install is prepared."""
+    return f"{paths.scratch}/install"
+
+
+async def fetch(
+    net: Net,
+    address: str,
+    offer: SnapshotOffer | None,
+    disk: Disk,
+    io_thread: IoThread,
+    paths: Paths,
+    progress: Progress | None = None,
+    reuse: Sequence[str] = (),
+) -> FetchedSnapshot:
+    """Fetch the offered snapshot or, without an offer, the leader's newest.
+
+    `reuse`: more directories with tables that may be reused, such as a store that was set aside. Unavailable
+    or OutcomeUnknown: try again later. Corrupt: the leader sent something else than it promised.
+    """
+    wanted = names.snapshot_name(offer.index, offer.snapshot_term) if offer else ""
+    described = await call(net, address, "snapshot.describe", [wanted])
+    manifest, tables, segments = _understand(described, offer, address)
+    scratch = scratch_directory(paths)
+    await io_thread.run(partial(_prepare, disk, scratch, {name for name, _ in segments}))
+    missing = await io_thread.run(partial(_reuse, disk, scratch, (paths.store, *reuse), manifest.tables))
+    parts = [_table_part(disk, scratch, manifest, ref, tables.get(ref.name, 0)) for ref in missing]
+    for name, size in segments:
+        path = f"{scratch}/{names.WAL}/{name}"
+        if not await io_thread.run(partial(disk.exists, path)):
+            parts.append(Part("segment.read", [name], size, path, partial(_check_segment, disk)))
+    total = sum(part.bytes or 0 for part in parts)
+    done = 0
+    for part in parts:
+        async for size in fetch_part(net, address, disk, io_thread, part):
+            done += size
+            if progress is not None:
+                progress(done, total)
+    ordered = tuple(sorted(name for name, _ in segments))
+    await io_thread.run(partial(_check_chain, disk, scratch, manifest, ordered))
+    return FetchedSnapshot(manifest, ordered, done)
+
+
+def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: int) -> None:
+    """Make a fetched snapshot this node's store and log. The log begins after it, as in a new member; the
+    vote stays.
+
+    If this is interrupted at any point, the next start's renames.finish completes it. It does not publish the
+    snapshot.
+    """
+    scratch = scratch_directory(paths)
+    manifest = fetched.manifest
+    disk.make_dirs(paths.store)
+    disk.make_dirs(paths.raft)
+    for ref in manifest.tables:
+        name = names.table_name(ref.digest)
+        link_over(disk, f"{scratch}/{names.STORE}/{name}", f"{paths.store}/{name}")
+    disk.sync_dir(paths.store)
+    head = names.segment_name(manifest.history.timeline, manifest.point.index + 1)
+    for leftover in (f"{scratch}/{names.WAL}/{head}", f"{scratch}/{names.SYNC_MARK}"):
+        if disk.exists(leftover):
+            disk.unlink(leftover)
+    create_log(disk, scratch, manifest, segment_bytes)
+    own = names.manifest_name(manifest.point.index, manifest.point.term)
+    write_durable(disk, f"{scratch}/{own}", manifest_format.encode(manifest))
+    inside = f"{names.SCRATCH}/install"
+    log, mark = f"{names.RAFT}/{names.WAL}", f"{names.RAFT}/{names.SYNC_MARK}"
+    disk.remove_tree(f"{paths.scratch}/old")
+    aside = ((log, f"{names.SCRATCH}/old/{names.WAL}"),) if disk.exists(paths.wal) else ()
+    swap = Journal(
+        "install",
+        aside,
+        (
+            (f"{inside}/{names.WAL}", log),
+            (f"{inside}/{own}", f"{names.STORE}/{own}"),
+            (f"{inside}/{names.SYNC_MARK}", mark),
+        ),
+        (inside, f"{names.SCRATCH}/old"),
+    )
+    renames.run(disk, paths, swap)
+
+
+def _understand(
+    described: Any, offer: SnapshotOffer | None, address: str
+) -> tuple[Manifest, dict[str, int], list[tuple[str, int]]]:
+    try:
+        manifest = manifest_format.decode(bytes(described["manifest"]), f"the manifest from {address}")
+        tables = {str(name): int(size) for name, size in described["tables"]}
+        segments = [(str(name), int(size)) for name, size in described["segments"]]
+    except (KeyError, TypeError, ValueError) as error:
+        raise Corrupt(f"invalid response from {address} to snapshot.describe") from error
+    if offer and manifest.point != LogPoint(offer.index, offer.snapshot_term, offer.chain):
+        raise Corrupt(f"{address} offered snapshot {offer.index} and described {manifest.snapshot_id}")
+    for name, _ in segments:
+        parsed = names.parse_segment(name)
+        if parsed is None or parsed[0] != manifest.history.timeline:
+            raise Corrupt(f"{address} lists {name!r}, which is not a segment of {manifest.history.timeline}")
+    return manifest, tables, segments
+
+
+def _prepare(disk: Disk, scratch: str, segments: set[str]) -> None:
+    """Make the directories, and remove segments of an earlier fetch that this snapshot does not need."""
+    for part in (names.STORE, names.WAL):
+        disk.make_dirs(f"{scratch}/{part}")
+    for name in disk.list(f"{scratch}/{names.WAL}"):
+        if name.removesuffix(names.TEMPORARY) not in segments:
+            disk.unlink(f"{scratch}/{names.WAL}/{name}")
+
+
+def _reuse(disk: Disk, scratch: str, directories: Sequence[str], refs: Sequence[TableRef]) -> list[TableRef]:
+    """Link the tables that this node already has, after reading and verifying them; return the others."""
+    missing = []
+    for ref in refs:
+        name = names.table_name(ref.digest)
+        path = f"{scratch}/{names.STORE}/{name}"
+        if disk.exists(path):
+            continue
+        for directory in directories:
+            if disk.exists(f"{directory}/{name}") and _is_good(disk, f"{directory}/{name}", ref):
+                disk.link(f"{directory}/{name}", path)
+                break
+        else:
+            missing.append(ref)
+    disk.sync_dir(f"{scratch}/{names.STORE}")
+    return missing
+
+
+def _is_good(disk: Disk, path: str, ref: TableRef) -> bool:
+    try:
+        Table(disk, path, ref).verify()
+    except Corrupt:
+        return False
+    return True
+
+
+def _table_part(disk: Disk, scratch: str, manifest: Manifest, ref: TableRef, size: int) -> Part:
+    name = names.table_name(ref.digest)
+    if size <= 0:
+        raise Corrupt(f"the leader names the table file {ref.name} in its manifest and does not have it")
+
+    def verify(path: str) -> None:
+        Table(disk, path, ref).verify()
+
+    path = f"{scratch}/{names.STORE}/{name}"
+    return Part("snapshot.read", [manifest.snapshot_id, name], size, path, verify)
+
+
+async def fetch_segment(
+    net: Net, address: str, disk: Disk, io_thread: IoThread, path: str, name: str, size: int
+) -> None:
+    """Fetch one sealed segment of a peer's log to `path`; every byte is verified. Corrupt or Unavailable."""
+    part = Part("segment.read", [name], size, path, partial(_check_segment, disk))
+    async for _ in fetch_part(net, address, disk, io_thread, part):
+        pass
+
+
+def _check_segment(disk: Disk, path: str) -> None:
+    scanned = scan_segment(read_file(disk, path), path, bodies=True)
+    if scanned.end is not End.SEALED:
+        raise Corrupt(scanned.corruption)
+
+
+def _check_chain(disk: Disk, scratch: str, manifest: Manifest, ordered: Sequence[str]) -> None:
+    """Check that the segments continue one another and end exactly at the snapshot."""
+    last: LogPoint | None = None
+    for name in ordered:
+        path = f"{scratch}/{names.WAL}/{name}"
+        scanned = scan_segment(read_file(disk, path), path, bodies=True)
+        if scanned.end is not End.SEALED:
+            raise Corrupt(scanned.corruption)
+        if scanned.header.cluster_id != manifest.history.cluster_id:
+            raise Corrupt(f"{path}: a segment of another cluster")
+        if last is not None and scanned.header.previous != last:
+            raise Corrupt(f"{path}: does not continue the log that ends at {last.index}")
+        last = scanned.last
+    if last is not None and last != manifest.point:
+        raise Corrupt(f"the segments end at {last.index} and the snapshot is {manifest.snapshot_id}")

@@ -1,0 +1,49 @@
+"""A published snapshot as all interfaces show it: plain mappings that fit into JSON."""
+
+from __future__ import annotations
+
+from neumann.format.manifest import layout_digest
+from neumann.format.times import time_text
+from neumann.storage.snapshot.publish import Published
+
+
+def summary(published: Published) -> dict[str, object]:
+    """The short form, for lists. The first snapshot of a restored cluster has the time of the restore: it was
+    the state from then on."""
+    manifest, time_ns = published.manifest, published.time_ns
+    if manifest is not None and time_ns and manifest.point == manifest.history.base:
+        time_ns = manifest.history.records[-1].time_ns
+    summary: dict[str, object] = {
+        "id": published.id,
+        "index": published.index,
+        "term": published.term,
+        "time": time_text(time_ns) if time_ns else None,
+        "bytes": published.bytes,
+        "complete": published.complete,
+        "asked": published.asked,
+    }
+    return summary | {"damage": published.corruption} if published.corruption else summary
+
+
+def detail(published: Published) -> dict[str, object]:
+    """The same, with the contents of its manifest."""
+    manifest = published.manifest
+    if manifest is None:
+        return summary(published)
+    tables = [
+        {"digest": t.name, "rows": t.rows, "tombstones": t.tombstones, "raw_bytes": t.raw_bytes}
+        for t in manifest.tables
+    ]
+    members = [
+        {"node_id": m.node_id, "address": m.address, "role": m.role} for m in manifest.configuration.members
+    ]
+    return summary(published) | {
+        "path": published.path,
+        "digest": layout_digest(manifest).hex(),
+        "cluster_id": manifest.history.cluster_id.hex(),
+        "timeline": str(manifest.history.timeline),
+        "members": members,
+        "archived_through": manifest.archiving.through if manifest.archiving.on else None,
+        "feature_level": manifest.feature_level,
+        "tables": tables,
+    }

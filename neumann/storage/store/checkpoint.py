@@ -1,0 +1,337 @@
+"""The pipeline after a snapshot marker: a frozen memtable becomes a table, and a manifest names it.
+
+Markers are processed in order, one at a time:
+
+    flush job  ->  wait for the merge, if the marker installs it  ->  build the manifest, make it durable
+               ->  store adopts it  ->  `snapshot_made`  ->  unlink unneeded files  ->  begin the next merge
+
+The content of a manifest never depends on when a job ends (compaction.py); only the time until it is made
+does. So a slow node falls behind, but does not diverge. Everything here runs on the event loop; jobs run in
+the helper process, and disk work in the I/O thread.
+
+A job runs again if its helper died, or if it found corruption that a peer's copy has repaired. On a full disk
+the pipeline waits for disk space. Any other error ends it: it calls `failed` once, and makes no more
+snapshots. A member that stops also stops the pipeline immediately.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import posixpath
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+
+from neumann.env import Disk, IoThread, Jobs
+from neumann.env.files import is_full, remove_temporaries
+from neumann.errors import Corrupt, DiskFull, StorageFailed
+from neumann.format import names
+from neumann.format.manifest import Compaction, Manifest, TableRef, layout_digest
+from neumann.format.special import Marker
+from neumann.storage.machine.state import MachineState
+from neumann.storage.store import helper_jobs as store_jobs
+from neumann.storage.store.compaction import drops_tombstones, inputs_of, installs, next_manifest
+from neumann.storage.store.manifests import kept_manifests, remove_old, unlink_naming, write_manifest
+from neumann.storage.store.memtable import FrozenMemtable
+from neumann.storage.store.store import LsmTree
+from neumann.storage.store.table_reader import Table
+
+ATTEMPTS_MAX = 3
+RETRY_S = 0.5
+DISK_FULL_RETRY_S = 2.0
+AWAITED_MERGE_BYTES_MAX = 64 * 1024 * 1024
+"""A leader's snapshot waits for no larger merge, because that would eventually stall writes."""
+
+Piece = tuple[str, int, int]
+"""A part of a segment: (path, offset, length)."""
+
+
+class Owner(Protocol):
+    """The replica for which the snapshots are made."""
+
+    def snapshot_made(self, manifest: Manifest, digest: bytes, marker: Marker) -> None:
+        """A snapshot is durable: its manifest, its layout digest, its marker."""
+        ...
+
+    def pinned(self) -> list[bytes]:
+        """Digests of tables that stay, although no manifest of the store names them."""
+        ...
+
+    async def repair_file(self, error: Corrupt) -> bool:
+        """True once the corrupt file that the error names has been replaced by a good one."""
+        ...
+
+    def merged(self, seconds: float, written_bytes: int) -> None:
+        """A merge has ended."""
+        ...
+
+    def failed(self, error: Exception) -> None:
+        """The pipeline has ended: no snapshot is made any more."""
+        ...
+
+
+class _Work(NamedTuple):
+    marker: Marker
+    frozen: FrozenMemtable
+    state: MachineState
+    pieces: Sequence[Piece]
+    wait_s: float
+
+
+class _Merge(NamedTuple):
+    compaction: Compaction
+    task: asyncio.Task[TableRef | None]
+
+
+class Checkpointer:
+    """One for each LsmTree. Work that is submitted before `start` has cleaned up waits until then."""
+
+    def __init__(self, disk: Disk, jobs: Jobs, io_thread: IoThread, store: LsmTree, owner: Owner) -> None:
+        self._disk = disk
+        self._jobs = jobs
+        self._io_thread = io_thread
+        self._store = store
+        self._owner = owner
+        self._waiting: deque[_Work] = deque()
+        self._pipeline: asyncio.Task[None] | None = None
+        self._merge: _Merge | None = None
+        self._inherited = store.manifest.compaction
+        self._cleared = asyncio.Event()
+        self._more_waits = asyncio.Event()
+        self._has_ended = False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a snapshot or a merge is in progress."""
+        return bool(self._waiting) or (self._merge is not None and not self._merge.task.done())
+
+    @property
+    def finished_compaction(self) -> int:
+        """The marker that chose the compaction in progress, once this node's merge is done; else 0."""
+        compaction, merge = self._store.manifest.compaction, self._merge
+        is_done = merge is not None and merge.compaction == compaction and merge.task.done()
+        return compaction.chosen_index if compaction and is_done and not self._has_ended else 0
+
+    @property
+    def installable_compaction(self) -> int:
+        """The compaction that the leader's next marker names, or 0. A small one that an earlier run has left
+        need not be finished: a short run takes its only snapshot too early, and would never install any."""
+        manifest = self._store.manifest
+        if self._inherited is None or self._inherited != manifest.compaction or self._has_ended:
+            return self.finished_compaction
+        is_small = sum(table.raw_bytes for table in inputs_of(manifest)) <= AWAITED_MERGE_BYTES_MAX
+        return self._inherited.chosen_index if is_small else self.finished_compaction
+
+    async def start(self) -> None:
+        """Remove what a crash left, and continue the compaction that is in progress."""
+        await self._io_thread.run(partial(self._clear_away, self._owner.pinned()))
+        self._cleared.set()
+        self._begin_merge()
+
+    def submit(
+        self,
+        marker: Marker,
+        frozen: FrozenMemtable,
+        state: MachineState,
+        pieces: Sequence[Piece],
+        wait_s: float = 0.0,
+    ) -> None:
+        """Make the snapshot of a marker. `state` is a copy of the machine's state at the marker. `pieces` is
+        the log after frozen.first, up to frozen.point; the log keeps it until the snapshot is made. It begins
+        after `wait_s`, or when the next one is submitted.
+        """
+        assert marker.snapshot and state.applied == frozen.point
+        if self._has_ended:
+            return
+        self._waiting.append(_Work(marker, frozen, state, pieces, wait_s))
+        if len(self._waiting) > 1:
+            self._more_waits.set()
+        if self._pipeline is None or self._pipeline.done():
+            self._pipeline = asyncio.create_task(self._work_off())
+
+    async def drop_table(self, digest: bytes) -> bool:
+        """Unlink a table, which may be missing, and the older manifests that name it. False if the table is
+        needed, or if a job may have written it for the next manifest."""
+        merge, disk, directory = self._merge, self._disk, self._store.directory
+        if self.is_busy or self._has_ended:
+            return False
+        output = merge.task.result() if merge else None
+        needed = {ref.digest for ref in (*self._store.manifest.tables, *([output] if output else []))}
+        if digest in needed or digest in self._owner.pinned():
+            return False
+
+        def unlink() -> bool:
+            if not unlink_naming(disk, directory, digest):
+                return False
+            with contextlib.suppress(FileNotFoundError):
+                disk.unlink(posixpath.join(directory, names.table_name(digest)))
+            return True
+
+        return bool(await self._io_thread.run(unlink))
+
+    async def drain(self) -> None:
+        """Wait until every submitted snapshot is made, or the pipeline has failed."""
+        if self._pipeline is not None:
+            await asyncio.wait([self._pipeline])
+
+    def stop(self) -> None:
+        """Stop immediately, and accept no more work. The log still has whatever is in no snapshot."""
+        self._has_ended = True
+        for task in self._running():
+            task.cancel()
+
+    async def close(self) -> None:
+        """Stop, and wait until nothing runs any more."""
+        self.stop()
+        if running := self._running():
+            await asyncio.wait(running)
+
+    def _running(self) -> list[asyncio.Task[Any]]:
+        tasks = [self._pipeline, self._merge.task if self._merge else None]
+        return [task for task in tasks if task is not None and not task.done()]
+
+    async def _work_off(self) -> None:
+        try:
+            await self._cleared.wait()  # the clean-up would also remove what a job has written by then
+            while self._waiting and not self._has_ended:
+                await self._let_others_first(self._waiting[0].wait_s)
+                await self._checkpoint(self._waiting[0])
+                self._waiting.popleft()
+        except Exception as error:
+            self._fail(error)
+
+    async def _let_others_first(self, wait_s: float) -> None:
+        if wait_s and len(self._waiting) == 1:
+            self._more_waits.clear()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._more_waits.wait(), wait_s)
+
+    async def _checkpoint(self, work: _Work) -> None:
+        before = self._store.manifest
+        assert work.frozen.first == before.point, "markers are worked off in order, each once"
+        flushed = await self._flush(work, before.block_bytes)
+        merged = None
+        if installs(before, work.marker):
+            assert self._merge is not None and self._merge.compaction == before.compaction
+            merged = await self._merge.task
+            self._merge = None
+        manifest = next_manifest(before, work.state, work.marker, flushed, merged)
+
+        def make_durable() -> tuple[Table, ...]:
+            write_manifest(self._disk, self._store.directory, manifest)
+            return self._store.open_tables(manifest)
+
+        self._store.adopt(manifest, await self._on_disk(make_durable))
+        self._owner.snapshot_made(manifest, layout_digest(manifest), work.marker)
+        if self._has_ended:
+            return  # the new snapshot differs from the majority's (R5): keep the ones before it
+        if self._merge is None or self._merge.task.done():
+            output = self._merge.task.result() if self._merge else None
+            keep = [*([output.digest] if output else []), *self._owner.pinned(), *_digests(before)]
+            await self._on_disk(partial(self._unlink_unneeded, keep))
+        self._begin_merge()
+
+    async def _flush(self, work: _Work, block_bytes: int) -> TableRef | None:
+        frozen = work.frozen
+        if not frozen.size_bytes:
+            return None
+        params = {
+            "directory": self._store.directory,
+            "block_bytes": block_bytes,
+            "pieces": list(work.pieces),
+            "first": frozen.first.index + 1,
+            "last": frozen.point.index,
+            "skipped": frozen.skipped,
+        }
+        return await self._job(store_jobs.FLUSH, params)
+
+    def _begin_merge(self) -> None:
+        """Begin the compaction in the manifest, unless it is running already."""
+        manifest = self._store.manifest
+        if manifest.compaction is None or self._merge is not None or self._has_ended:
+            return
+        params = {
+            "directory": self._store.directory,
+            "block_bytes": manifest.block_bytes,
+            "inputs": [digest.hex() for digest in manifest.compaction.inputs],
+            "drop_tombstones": drops_tombstones(manifest),
+        }
+        task = asyncio.create_task(self._merging(params))
+        task.add_done_callback(self._merge_ended)
+        self._merge = _Merge(manifest.compaction, task)
+
+    async def _merging(self, params: Mapping[str, object]) -> TableRef | None:
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        output = await self._job(store_jobs.MERGE, params)
+        self._owner.merged(loop.time() - began_s, output.raw_bytes if output else 0)
+        return output
+
+    def _merge_ended(self, task: asyncio.Task[TableRef | None]) -> None:
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            self._fail(error)
+
+    async def _job(self, function: str, params: Mapping[str, object]) -> TableRef | None:
+        """Run a job that writes a table. Run it again if its helper died, if the disk was full, or if a file
+        that it reads was corrupt and is repaired. Attempts are counted for each file, because many may be
+        corrupt."""
+        attempts: Counter[object] = Counter()
+        while True:
+            try:
+                fields = (await self._jobs.run(function, params))["table"]
+            except DiskFull:
+                await asyncio.sleep(DISK_FULL_RETRY_S)
+            except StorageFailed:
+                attempts["helper"] += 1
+                if attempts["helper"] == ATTEMPTS_MAX:
+                    raise
+                await asyncio.sleep(RETRY_S)
+            except Corrupt as error:
+                corrupt = error.detail.get("path")
+                attempts[corrupt] += 1
+                if attempts[corrupt] == ATTEMPTS_MAX or not await self._owner.repair_file(error):
+                    raise
+            else:
+                return TableRef(*fields) if fields else None
+
+    async def _on_disk(self, work: Callable[[], Any]) -> Any:
+        """Do small disk work in the I/O thread. Repeat it if the disk was full, and once if a corrupt table
+        was repaired."""
+        is_repaired = False
+        while True:
+            try:
+                return await self._io_thread.run(work)
+            except Corrupt as error:
+                if is_repaired or not await self._owner.repair_file(error):
+                    raise
+                is_repaired = True
+            except OSError as error:
+                if not is_full(error):
+                    raise StorageFailed(f"a snapshot could not be written: {error}") from error
+                await asyncio.sleep(DISK_FULL_RETRY_S)
+
+    def _clear_away(self, keep: list[bytes]) -> None:
+        remove_temporaries(self._disk, self._store.directory)
+        kept = kept_manifests(self._disk, self._store.directory)
+        self._unlink_unneeded([*keep, *(digest for manifest in kept for digest in _digests(manifest))])
+
+    def _unlink_unneeded(self, keep: list[bytes]) -> None:
+        """Unlink old manifests, and the tables that are neither in the newest one nor in `keep`, which has
+        those of the one before.
+
+        Unlink nothing while writes are paused: an operator may be copying the directory.
+        """
+        if self._store.manifest.pause is None:
+            remove_old(self._disk, self._store.directory)
+            self._store.collect(keep)
+
+    def _fail(self, error: Exception) -> None:
+        if not self._has_ended:
+            self._has_ended = True
+            self._owner.failed(error)
+
+
+def _digests(manifest: Manifest) -> list[bytes]:
+    return [table.digest for table in manifest.tables]

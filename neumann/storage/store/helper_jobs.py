@@ -1,0 +1,144 @@
+"""What helper processes do for the store: flush, merge and verify (env/worker.py calls them by name).
+
+A job gets plain values and the disk. A flush or a merge writes one table under its digest, and returns its
+TableRef. It may run again at any time: a job that died leaves only a temporary file, which the next one
+replaces. A full disk raises DiskFull, any other disk error OSError.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from neumann.env import Disk
+from neumann.env.files import is_full
+from neumann.errors import Corrupt, DiskFull
+from neumann.format import frame as frame_format
+from neumann.format import names
+from neumann.format.command import decode_body
+from neumann.format.frame import Frame, FrameHeader, Kind
+from neumann.format.manifest import TableRef
+from neumann.storage.machine.apply import Rows, derive_rows
+from neumann.storage.store.memtable import sorted_runs
+from neumann.storage.store.merge import BLOCKS_PER_READ, without_tombstones
+from neumann.storage.store.merge import merge as merge_runs
+from neumann.storage.store.table_reader import Table
+from neumann.storage.store.table_writer import write_runs
+
+FLUSH = f"{__name__}:flush"
+FLUSH_FRAMES = f"{__name__}:flush_frames"
+MERGE = f"{__name__}:merge"
+VERIFY = f"{__name__}:verify"
+
+
+def flush(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+    """Write the table of the log's entries `first` to `last`.
+
+    params: directory, block_bytes, first, last, skipped (indexes of entries without effect), pieces: (segment
+    path, offset, length) of the frames, in order. Result: `table`, a TableRef or None.
+    """
+    rows: Rows = {}
+    skipped = frozenset(params["skipped"])
+    behind = params["first"] - 1
+    for frame in _frames(disk, params["pieces"], params["first"]):
+        if frame.header.kind is Kind.DATA:
+            derive_rows(frame.header, decode_body(frame.body), skipped, rows)
+        behind = frame.header.last_index
+    if behind != params["last"]:
+        raise Corrupt(f"the log's pieces end at {behind}, {params['last']} was requested")
+
+    def write() -> TableRef | None:
+        return write_runs(disk, params["directory"], sorted_runs(rows), params["block_bytes"], "flush")
+
+    return _job_result(write)
+
+
+def flush_frames(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+    """The same for a replay, whose log may be on another machine.
+
+    params: directory, block_bytes, label (of the temporary file), drop_tombstones, frames: see `rows_of`.
+    """
+    runs = sorted_runs(rows_of(params["frames"]))
+    if params["drop_tombstones"]:
+        runs = map(without_tombstones, runs)
+    return _job_result(
+        lambda: write_runs(disk, params["directory"], runs, params["block_bytes"], params["label"])
+    )
+
+
+def rows_of(frames: Iterable[tuple[bytes, Sequence[int]]]) -> Rows:
+    """The rows that were written by DATA frames: (bytes of the frame, indexes of entries without effect)."""
+    rows: Rows = {}
+    for data, skipped in frames:
+        frame = frame_format.decode(data)
+        derive_rows(frame.header, decode_body(frame.body), frozenset(skipped), rows)
+    return rows
+
+
+def merge(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge tables into one.
+
+    params: directory, block_bytes, drop_tombstones, inputs (hexadecimal digests, newest first). Result:
+    `table`, a TableRef, or None if no row was left.
+    """
+    directory = params["directory"]
+
+    def write() -> TableRef | None:
+        tables = []
+        for digest in params["inputs"]:
+            path = posixpath.join(directory, names.table_name(bytes.fromhex(digest)))
+            if not disk.exists(path):
+                raise Corrupt(f"{path} is missing, and a compaction needs it", detail={"path": path})
+            tables.append(Table(disk, path, None))
+        sources = [table.chunks(blocks_per_read=BLOCKS_PER_READ) for table in tables]
+        runs = merge_runs(sources, drop_tombstones=params["drop_tombstones"])
+        return write_runs(disk, directory, runs, params["block_bytes"], "merge")
+
+    return _job_result(write)
+
+
+def verify(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+    """`Table.verify` of `tables`: (path, TableRef) of each. It writes nothing, and has no result."""
+    for path, fields in params["tables"]:
+        Table(disk, path, TableRef(*fields)).verify()
+    return {}
+
+
+def _job_result(write: Callable[[], TableRef | None]) -> dict[str, Any]:
+    try:
+        return {"table": write()}
+    except OSError as error:
+        if is_full(error):
+            raise DiskFull("no space left to write a table file") from error
+        raise
+
+
+def _frames(disk: Disk, pieces: Iterable[tuple[str, int, int]], first: int) -> Iterator[Frame]:
+    """The frames in these parts of segments; together they continue the log from entry `first` on. Any
+    corruption raises Corrupt, with the path."""
+    before: FrameHeader | None = None
+    for path, offset, length in pieces:
+        file = disk.open(path)
+        try:
+            data = file.pread(length, offset)
+        finally:
+            file.close()
+        position = 0
+        while position < length:
+            try:
+                frame = frame_format.decode(data, position)
+                _check_position(before, frame.header, first)
+            except Corrupt as error:
+                where = f"{path}, offset {offset + position}"
+                raise Corrupt(f"{where}: {error.message}", detail={"path": path}) from error
+            yield frame
+            before = frame.header
+            position += len(frame.data)
+
+
+def _check_position(before: FrameHeader | None, header: FrameHeader, first: int) -> None:
+    if before is not None:
+        frame_format.check_follows(before, header)
+    elif header.first_index != first:
+        raise Corrupt(f"starts at {header.first_index}, {first} was requested")

@@ -1,0 +1,276 @@
+"""The live state of a node. A read checks these levels, from newest to oldest:
+
+    active memtable  ->  frozen memtables, newest first  ->  tables of the manifest, newest first
+
+The first level that has the row has its newest version; a tombstone means that the row is absent. A quarter
+of the cache is for single rows found in tables, the rest for blocks (cache.py).
+
+Only the event loop changes an LsmTree. It writes rows into `active`, freezes it at a snapshot marker, and
+adopts the manifest that a checkpoint made. All levels are in one immutable value, which is replaced as a
+whole. So an I/O thread that has taken it can read undisturbed while the loop continues.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Collection, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+from neumann.env import Disk
+from neumann.errors import Corrupt
+from neumann.format import names
+from neumann.format.ids import LogPoint
+from neumann.format.manifest import Manifest
+from neumann.format.table import Version, fingerprint_of
+from neumann.storage.store.cache import BlockCache, RowCache
+from neumann.storage.store.deleted import DeletedRanges
+from neumann.storage.store.memtable import FrozenMemtable, Memtable
+from neumann.storage.store.table_reader import COLD, PeekResult, Table, WouldBlock
+from neumann.storage.store.view import Skipping, View
+
+
+class _Levels(NamedTuple):
+    active: Memtable
+    frozen: tuple[FrozenMemtable, ...]
+    tables: tuple[Table, ...]
+
+
+class LsmTree:
+    """Use `open` to make one. `manifest` is the newest adopted one: the snapshot that the tables form."""
+
+    def __init__(self, disk: Disk, directory: str, manifest: Manifest, cache_bytes_max: int) -> None:
+        self.directory = directory
+        self.manifest = manifest
+        self.cache = BlockCache(cache_bytes_max - cache_bytes_max // 4)
+        self.rows = RowCache(cache_bytes_max // 4)
+        self._disk = disk
+        self._deleted = DeletedRanges()
+        self._table_ends = (manifest.point.index,) * len(manifest.tables)
+        self._levels = _Levels(Memtable(manifest.point), (), ())
+
+    @classmethod
+    def open(cls, disk: Disk, directory: str, manifest: Manifest, cache_bytes_max: int) -> LsmTree:
+        """The state of a manifest, without the log after it. Corrupt names a missing or wrong table."""
+        store = cls(disk, directory, manifest, cache_bytes_max)
+        store._levels = store._levels._replace(tables=store.open_tables(manifest))
+        return store
+
+    @property
+    def active(self) -> Memtable:
+        """The memtable that apply writes to. `freeze` replaces it."""
+        return self._levels.active
+
+    @property
+    def tables(self) -> tuple[Table, ...]:
+        """The tables of the manifest, newest first."""
+        return self._levels.tables
+
+    @property
+    def disk_bytes(self) -> int:
+        """The size of these tables on disk."""
+        return sum(table.file_bytes for table in self.tables)
+
+    @property
+    def backlog(self) -> int:
+        """The number of frozen memtables that are not yet part of the manifest."""
+        return len(self._levels.frozen)
+
+    @property
+    def memtable_bytes(self) -> int:
+        """The estimated size of all memtables together."""
+        return self.active.size_bytes + sum(frozen.size_bytes for frozen in self._levels.frozen)
+
+    def peek(self, row: str) -> PeekResult:
+        """The newest version; None if there surely is none; COLD if a disk read is needed.
+
+        This never touches the disk, so the event loop may call it. For a deleted row it returns the
+        tombstone.
+        """
+        version, levels = self.rows.version, self._levels
+        newest = self._in_memory(row, levels)
+        if newest is not None or not levels.tables:
+            return newest
+        mark = fingerprint_of(row)
+        for table in levels.tables:
+            peeked = table.peek(row, mark)
+            if peeked is COLD:
+                return COLD
+            if peeked is not None:
+                self._keep(row, peeked, version)
+                return peeked
+        return None
+
+    def peek_some(self, rows: Sequence[str], bytes_max: int) -> tuple[list[Version | None], int] | None:
+        """HOT PATH. The versions of the first rows, and the size of their values. It stops after the row that
+        exceeds `bytes_max`, and returns None if one needs a disk read.
+
+        A deleted row is None. A row that was written or read recently costs no call."""
+        written = self._levels.active.rows.get
+        read = self.rows.young().get
+        is_cache_current = not self._levels.frozen
+        versions: list[Version | None] = []
+        hits = size = 0
+        for row in rows:
+            version = written(row)
+            if version is None:
+                if is_cache_current and (version := read(row)) is not None:
+                    hits += 1
+                elif (peeked := self.peek(row)) is COLD:
+                    return None
+                else:
+                    version = peeked
+            if version is None or (value := version[0]) is None:
+                versions.append(None)
+                continue
+            versions.append(version)
+            size += len(value)
+            if size > bytes_max:
+                break
+        self.rows.hits += hits
+        return versions, size
+
+    def get_some(self, rows: Sequence[str], bytes_max: int) -> list[Version | None]:
+        """The versions of `peek_some`, read from the disk if necessary. Any thread may call it."""
+        versions: list[Version | None] = []
+        size = 0
+        for row in rows:
+            version = self.get(row)
+            if version is None or (value := version[0]) is None:
+                versions.append(None)
+                continue
+            versions.append(version)
+            size += len(value)
+            if size > bytes_max:
+                break
+        return versions
+
+    def get(self, row: str) -> Version | None:
+        """The same as `peek`, but it reads the disk if necessary. Any thread may call it."""
+        version, levels = self.rows.version, self._levels
+        newest = self._in_memory(row, levels)
+        if newest is not None or not levels.tables:
+            return newest
+        mark = fingerprint_of(row)
+        for table in levels.tables:
+            newest = table.get(row, mark)
+            if newest is not None:
+                self._keep(row, newest, version)
+                return newest
+        return None
+
+    def _in_memory(self, row: str, levels: _Levels) -> Version | None:
+        newest = levels.active.rows.get(row)
+        if newest is not None:
+            return newest
+        for memtable in levels.frozen:
+            newest = memtable.rows.get(row)
+            if newest is not None:
+                return newest
+        return self.rows.get(row)
+
+    def _keep(self, row: str, newest: Version, version: int) -> None:
+        """Cache a row from tables that were taken at `version`. Not a tombstone: a merge may drop it."""
+        if newest[0] is not None:
+            self.rows.put(row, newest, version)
+
+    def view(self) -> View:
+        """The current state, which any thread may read later. Call this on the event loop, between
+        frames.
+
+        It copies the active memtable: some 50 us for 10,000 rows.
+        """
+        return self._view(self.active.rows.copy())
+
+    def peek_scan(
+        self, start: str, stop: str, limit: int, reverse: bool, bytes_enough: int
+    ) -> list[tuple[str, Version]] | None:
+        """`view().scan(...)`, or None if that needs the disk or much time. Only for the event loop: there,
+        the memtable cannot change during the scan, so it needs no copy."""
+        if self._levels.frozen:  # each may still have to be decoded and sorted
+            return None
+        try:
+            return self._view(self.active.rows).scan(start, stop, limit, reverse, bytes_enough, False)
+        except WouldBlock:
+            return None
+
+    def _view(self, newest: dict[str, Version]) -> View:
+        active, frozen, tables = self._levels
+        skipping = Skipping(active.first.index, self._table_ends, self._deleted.known, self._deleted)
+        return View(newest, frozen, tables, skipping, active.order)
+
+    def freeze(self, point: LogPoint, time_ns: int) -> FrozenMemtable:
+        """End the active memtable at a snapshot marker, and begin the next one after it."""
+        active, frozen, tables = self._levels
+        ended = FrozenMemtable(active, point, time_ns)
+        self._levels = _Levels(Memtable(point), (ended, *frozen), tables)
+        return ended
+
+    def open_tables(self, manifest: Manifest) -> tuple[Table, ...]:
+        """The tables of a manifest; opens those that are not open yet. Any thread may call this."""
+        open_already = {table.ref.digest: table for table in self._levels.tables}
+        tables = []
+        for ref in manifest.tables:
+            table = open_already.get(ref.digest)
+            if table is None:
+                path = posixpath.join(self.directory, names.table_name(ref.digest))
+                if not self._disk.exists(path):
+                    raise Corrupt(
+                        f"{path} is missing, and the manifest of snapshot {manifest.snapshot_id} names it",
+                        remedy="fetch it from a peer or from a backup of that snapshot",
+                        detail={"path": path},
+                    )
+                table = Table(self._disk, path, ref, self.cache)
+            tables.append(table)
+        return tuple(tables)
+
+    def reopen(self, digest: bytes) -> None:
+        """Read this table from the file that replaced its corrupt one. Any thread may call this."""
+        for table in self._levels.tables:
+            if table.ref.digest == digest:
+                table.reopen()
+
+    def adopt(self, manifest: Manifest, tables: tuple[Table, ...] | None = None) -> None:
+        """Switch to a newer manifest, and drop the frozen memtables that it includes.
+
+        `tables` is what `open_tables` returned for it in an I/O thread; without it, this opens the tables
+        itself.
+        """
+        assert manifest.point.index >= self.manifest.point.index
+        opened = self.open_tables(manifest) if tables is None else tables
+        assert [table.ref for table in opened] == list(manifest.tables)
+        active, frozen, _ = self._levels
+        for one in frozen:
+            if one.point.index <= manifest.point.index:
+                self.rows.forget(one.rows if one.is_read else None)
+        waiting = tuple(one for one in frozen if one.point.index > manifest.point.index)
+        self._levels = _Levels(active, waiting, opened)
+        self._table_ends = self._ends_of(manifest, frozen)
+        self.manifest = manifest
+
+    def _ends_of(self, manifest: Manifest, frozen: Sequence[FrozenMemtable]) -> tuple[int, ...]:
+        """Skipping.table_ends for the next manifest. Only its newest file can hold the last flush, so the
+        output of a merge below it ends where that flush begins, or earlier."""
+        index = manifest.point.index
+        before_flush = next((one.first.index for one in frozen if one.point.index == index), index)
+        known = dict(zip(self.manifest.tables, self._table_ends, strict=True))
+        ends = (known.get(ref, before_flush if older else index) for older, ref in enumerate(manifest.tables))
+        return tuple(accumulate(ends, min))
+
+    def collect(self, keep: Collection[bytes]) -> list[str]:
+        """Unlink the table files that are not in the manifest or in `keep` (digests); return their names.
+
+        Do not call this while a job writes tables, because nothing names its output yet. Any thread may call
+        it.
+        """
+        needed = {ref.digest for ref in self.manifest.tables} | set(keep)
+        gone = []
+        for name in self._disk.list(self.directory):
+            digest = names.parse_table(name)
+            if digest is not None and digest not in needed:
+                self._disk.unlink(posixpath.join(self.directory, name))
+                gone.append(name)
+        return gone
+
+
+__all__ = ["COLD", "LsmTree"]

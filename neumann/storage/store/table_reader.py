@@ -1,0 +1,307 @@
+"""Reads a sorted table. The index is in memory; a block is read, checked and cached when it is needed.
+
+A `Table` keeps its file open as long as anybody holds the object, so a reader can finish even if the file is
+unlinked. Any thread may read; only `peek` never touches the disk. No byte is returned unchecked: Corrupt
+names the file and the offset.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import weakref
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from enum import Enum
+from itertools import pairwise, repeat
+from operator import ge
+from typing import Final, Literal, NamedTuple
+
+from neumann.env.interfaces import Openable, ReadableFile
+from neumann.errors import Corrupt
+from neumann.format import table as table_format
+from neumann.format.checksum import DIGEST_BYTES
+from neumann.format.manifest import TableRef
+from neumann.format.table import (
+    FILTER_BLOCKS,
+    FOOTER_BYTES,
+    HEADER_BYTES,
+    PIECE_BYTES_MAX,
+    Columns,
+    Footer,
+    Index,
+    Version,
+)
+from neumann.storage.store.cache import BlockCache
+
+
+class Cold(Enum):
+    """The type of COLD: the lookup needs a read."""
+
+    COLD = "cold"
+
+
+COLD: Final = Cold.COLD
+PeekResult = Version | None | Literal[Cold.COLD]
+"""The row's version; None if it is surely not here; or COLD."""
+
+
+class Reading(NamedTuple):
+    """How a scan reads a table file: its first `cached_blocks` singly and through the cache, as a get does,
+    and the others `blocks_per_read` at a time, without displacing anything in the cache. Unless it
+    `may_block`, it raises WouldBlock instead of reading the disk."""
+
+    blocks_per_read: int
+    cached_blocks: int = 0
+    may_block: bool = True
+
+
+class WouldBlock(Exception):
+    """A scan that must not block needs a block from the disk, or would take too long."""
+
+
+class Table:
+    """An open table. Corrupt if the file is not the table `ref` (None: accept any table)."""
+
+    def __init__(
+        self, disk: Openable, path: str, ref: TableRef | None, cache: BlockCache | None = None
+    ) -> None:
+        self.path = path
+        self._disk = disk
+        self._file = disk.open(path)
+        weakref.finalize(self, self._file.close).atexit = False
+        self._cache = cache or BlockCache(0)
+        self.file_bytes = self._file.size()
+        try:
+            footer, self._index = _read_end(self._file, self.file_bytes, path)
+        except Corrupt as error:
+            error.detail = {"path": path}
+            raise
+        self.ref = footer.ref(self._index)
+        if ref is not None and ref != self.ref:
+            raise Corrupt(
+                f"{path}: holds a different table file, {self.ref.name}, than its manifest names, {ref.name}",
+                detail={"path": path},
+            )
+        self._digest = self.ref.digest
+        self._first_keys = self._index.first_keys
+        self._starts = array("Q", [HEADER_BYTES, *self._index.ends])
+        self._bounds = (*self._first_keys, self._index.last_key + "\0")
+        # The fingerprints of each block, where they are in memory. The last slot stands for keys after all
+        # rows, and as [-1] for keys before them.
+        self._fingerprints: list[str | None] = [*repeat(None, len(self._first_keys)), ""]
+
+    def peek(self, key: str, mark: str) -> PeekResult:
+        """The row, if no disk read is needed. `mark` is its fingerprint: format.table.fingerprint_of(key)."""
+        number = bisect_right(self._bounds, key) - 1
+        fingerprints = self._fingerprints[number]
+        if fingerprints is not None and mark not in fingerprints:
+            return None
+        block = self._cache.block((self._digest, number))
+        return COLD if block is None else _find(block, key)
+
+    def get(self, key: str, mark: str) -> Version | None:
+        """The row. Reads the filter and, if that does not rule it out, the block, unless they are cached.
+
+        HOT PATH: the first lookup in a block makes objects of that row alone; the second one, of all rows.
+        """
+        number = bisect_right(self._bounds, key) - 1
+        fingerprints = self._fingerprints[number]
+        if fingerprints is None:
+            fingerprints = self._load_prints(number)
+        if mark not in fingerprints:
+            return None
+        block = self._digest, number
+        if (rows := self._cache.block(block)) is None:
+            content = self._content(self._stored(number, number + 1), number)
+            if not self._cache.note_read(block, len(content)):
+                version = table_format.find_version(content, fingerprints.index(mark), key)
+                return version or _find(self._rows(content, number), key)
+            rows = self._rows(content, number)
+            self._cache.put_rows(block, rows, len(content))
+        return _find(rows, key)
+
+    def chunks(
+        self,
+        start: str = "",
+        stop: str | None = None,
+        reverse: bool = False,
+        blocks_per_read: int = 1,
+        cached_blocks: int = 0,
+        may_block: bool = True,
+    ) -> Iterator[Columns]:
+        """The rows of [start, stop) in runs of a few blocks. Each run ascends, also in reverse, where the
+        runs themselves descend. See Reading for the other arguments."""
+        assert blocks_per_read > 0
+        if start > self._index.last_key:
+            return
+        first = max(bisect_right(self._first_keys, start) - 1, 0)
+        end = len(self._first_keys) if stop is None else bisect_left(self._first_keys, stop)
+        number = first
+        while number < end:
+            is_cached = number - first < cached_blocks
+            low = number
+            high = number = min(low + (1 if is_cached else blocks_per_read), end)
+            if reverse:
+                low, high = first + end - high, first + end - low
+            rows = self._cache.block((self._digest, low)) if is_cached else None
+            if rows is None:
+                if not may_block:
+                    raise WouldBlock
+                rows = self._run_for_cache(low) if is_cached else self._run(low, high)
+            first_row = bisect_left(rows.keys, start) if rows.keys[0] < start else 0
+            end_row = len(rows.keys)
+            if stop is not None and rows.keys[-1] >= stop:
+                end_row = bisect_left(rows.keys, stop)
+            if end_row - first_row < len(rows.keys):
+                rows = rows.cut(first_row, end_row)
+            if rows.keys:
+                yield rows
+
+    def reopen(self) -> None:
+        """Read from now on from the file that has this table's name now: it replaced a corrupt one."""
+        file = self._disk.open(self.path)
+        weakref.finalize(self, file.close).atexit = False
+        self._file = file
+
+    def verify(self) -> None:
+        """Read every byte; Corrupt names the first that has changed."""
+        for _ in self.verify_steps():
+            pass
+
+    def verify_steps(self) -> Iterator[int]:
+        """The same in steps; yields the number of bytes of each step."""
+        for number, _ in enumerate(self.verified_runs()):
+            yield self._starts[number + 1] - self._starts[number]
+
+    def verified_runs(self) -> Iterator[Columns]:
+        """All rows, block by block, uncached. Once the iterator is exhausted, every byte is verified."""
+        table_format.check_magic(self._file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
+        digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
+        rows = tombstones = raw_bytes = 0
+        before = ""
+        fingerprints: list[bytes] = []
+        for number, first_key in enumerate(self._first_keys):
+            where = f"{self.path}, offset {self._starts[number]}"
+            content, block = self._decode(self._stored(number, number + 1), number)
+            digest.update(content)
+            keys = block.keys
+            if keys[0] != first_key or keys[0] <= before or any(map(ge, keys, keys[1:])):
+                raise Corrupt(f"{where}: the rows are out of order")
+            before = keys[-1]
+            rows += len(keys)
+            tombstones += block.count_tombstones()
+            raw_bytes += len(content)
+            fingerprints.append(table_format.fingerprints_of(keys))
+            if rows != self._index.row_ends[number]:
+                raise Corrupt(f"{where}: the row count does not match the index")
+            yield block
+            if (number + 1) % FILTER_BLOCKS == 0 or number + 1 == len(self._first_keys):
+                self._check_filter(number // FILTER_BLOCKS, b"".join(fingerprints))
+                fingerprints.clear()
+        actual = TableRef(digest.digest(), rows, tombstones, raw_bytes, self._first_keys[0], before)
+        if actual != self.ref:
+            raise Corrupt(f"{self.path}: the rows do not match the footer")
+
+    def check(self) -> None:
+        """Read every byte, and compare the checksums and the digest. This verifies that the file is the table
+        that was written. It costs a third of `verify`, which also checks that the writer wrote a valid
+        table."""
+        table_format.check_magic(self._file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
+        digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
+        for number in range(len(self._first_keys)):
+            digest.update(self._content(self._stored(number, number + 1), number))
+        if digest.digest() != self.ref.digest:
+            raise Corrupt(f"{self.path}: the rows do not match the footer")
+        for number in range(0, len(self._first_keys), FILTER_BLOCKS):
+            self._read_filter(number // FILTER_BLOCKS)
+
+    def _check_filter(self, number: int, fingerprints: bytes) -> None:
+        if self._read_filter(number) != fingerprints:
+            where = f"{self.path}, offset {self._index.filter_extent(number)[0]}"
+            raise Corrupt(f"{where}: the filter is not that of the rows")
+
+    def _load_prints(self, number: int) -> str:
+        """Read the filter that covers block `number`, and return the fingerprints of this block."""
+        first = number - number % FILTER_BLOCKS
+        fingerprints = table_format.searchable(self._read_filter(number // FILTER_BLOCKS))
+        before = self._index.rows_before(first)
+        ends = [rows - before for rows in self._index.row_ends[first : first + FILTER_BLOCKS]]
+        parts = [fingerprints[start:end] for start, end in pairwise((0, *ends))]
+        self._cache.keep_fingerprints(self._fingerprints, first, parts)
+        return parts[number - first]
+
+    def _read_filter(self, number: int) -> bytes:
+        offset, size = self._index.filter_extent(number)
+        try:
+            return table_format.decode_filter(self._piece(size, offset), f"{self.path}, offset {offset}")
+        except Corrupt as error:
+            error.detail = {"path": self.path, "offset": offset}
+            raise
+
+    def _run_for_cache(self, number: int) -> Columns:
+        content, rows = self._decode(self._stored(number, number + 1), number)
+        if self._cache.note_read(block := (self._digest, number), len(content)):
+            self._cache.put_rows(block, rows, len(content))
+        return rows
+
+    def _run(self, low: int, high: int) -> Columns:
+        """The rows of the blocks low to high-1, read together and not cached."""
+        stored = memoryview(self._stored(low, high))
+        base = self._starts[low]
+        blocks = []
+        for number in range(low, high):
+            block = bytes(stored[self._starts[number] - base : self._starts[number + 1] - base])
+            blocks.append(self._decode(block, number)[1])
+        return blocks[0] if len(blocks) == 1 else table_format.concatenate(blocks)
+
+    def _content(self, stored: bytes, number: int) -> bytes:
+        """The content of a stored block. The detail of Corrupt has the table's path and the offset."""
+        offset = self._starts[number]
+        try:
+            return table_format.decode_content(stored, f"{self.path}, offset {offset}")
+        except Corrupt as error:
+            error.detail = {"path": self.path, "offset": offset}
+            raise
+
+    def _decode(self, stored: bytes, number: int) -> tuple[bytes, Columns]:
+        """The content, and the rows in it."""
+        content = self._content(stored, number)
+        return content, self._rows(content, number)
+
+    def _rows(self, content: bytes, number: int) -> Columns:
+        offset = self._starts[number]
+        try:
+            return table_format.decode_rows(content, f"{self.path}, offset {offset}")
+        except Corrupt as error:
+            error.detail = {"path": self.path, "offset": offset}
+            raise
+
+    def _stored(self, low: int, high: int) -> bytes:
+        return self._piece(self._starts[high] - self._starts[low], self._starts[low], high - low)
+
+    def _piece(self, size: int, offset: int, count: int = 1) -> bytes:
+        """Blocks or a filter. The size is from the index, which may claim anything."""
+        if not 0 <= size <= PIECE_BYTES_MAX * count:
+            raise Corrupt(f"{self.path}, offset {offset}: the index claims {size} bytes there")
+        return self._file.pread(size, offset)
+
+
+def _find(block: Columns, key: str) -> Version | None:
+    position = bisect_left(block.keys, key)
+    if position < len(block.keys) and block.keys[position] == key:
+        return block.version(position)
+    return None
+
+
+def _read_end(file: ReadableFile, file_bytes: int, path: str) -> tuple[Footer, Index]:
+    where = f"{path}, its last {FOOTER_BYTES} bytes"
+    footer = table_format.decode_footer(file.pread(FOOTER_BYTES, max(0, file_bytes - FOOTER_BYTES)), where)
+    offset = file_bytes - FOOTER_BYTES - footer.index_bytes
+    where = f"{path}, offset {offset}"
+    if offset < HEADER_BYTES:
+        raise Corrupt(f"{where}: the table file is truncated")
+    index = table_format.decode_index(file.pread(footer.index_bytes, offset), footer, where)
+    if index.ends[-1] + index.filters_bytes != offset or index.row_ends[-1] != footer.rows:
+        raise Corrupt(f"{where}: the index does not match the blocks and filters before it")
+    return footer, index

@@ -1,0 +1,322 @@
+"""Reads the log's directory at start, and finds how far the log can be followed. Changes nothing.
+
+The chain of segments is followed from the oldest file. If it breaks at or below the newest manifest, nothing
+is lost that counts for a vote. The search then resumes after the corruption: at a later segment that leads to
+the manifest's point, or in the middle of a file exactly at that point, which identifies the whole log before
+it. Whether that file continues after the point, or ended there with a seal, must be read and is never
+guessed: on every other node, a frame after a seal would be in another file. The files before the corruption
+stay as they are, for the repair (replica/repair.py). A corrupt segment header that was once durable is
+rebuilt from the preceding frame.
+
+The mark may name a position after corruption. `tail` then finds the end of the frames that continue from
+there, or None if nothing shows that the file reached that far.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import struct
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
+from neumann.errors import Corrupt, WrongHistory
+from neumann.format import frame as frame_format
+from neumann.format import names
+from neumann.format import segment as segment_format
+from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
+from neumann.format.ids import LogPoint, Timeline
+from neumann.format.node_files import SyncMark
+from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
+from neumann.storage.wal.scan import Scan, scan, used_bytes
+from neumann.storage.wal.segment import Segment, is_seal
+
+_CHAIN = struct.Struct("<I")
+_PARENT_OFFSET = 8
+_NO_BODIES = (1 << 64) - 1
+
+
+class LogFiles(NamedTuple):
+    """Where the segments of one log are, and the cluster and the timeline that they belong to."""
+
+    disk: Disk
+    directory: str
+    cluster_id: bytes
+    timeline: Timeline
+
+
+class Expected(NamedTuple):
+    """What the log must hold at a start: the sync mark, and the point of the store's newest manifest.
+
+    `durable_index`: entries up to there were once durable, wherever the mark is.
+    """
+
+    mark: SyncMark
+    manifest_point: LogPoint
+    durable_index: int = 0
+
+
+class SegmentPath(NamedTuple):
+    """One segment file of this log."""
+
+    first_index: int
+    path: str
+
+
+class SegmentChain:
+    """The chain of segments that was followed, and what is before and after it.
+
+    segments, headers, configurations   the chain, its frames' headers, and its configuration frames
+    why, where                          what follows its end, and in which file
+    corrupt                             the header of a corrupt frame there, if the header is good
+    torn                                the bytes after the end in its file
+    files_after                         segments that do not continue the chain
+    empty                               files that a crash left without a byte
+    before                              files before the base; the log is kept from the first of them on
+    lost_headers                        (path, the 64 bytes to write)
+    """
+
+    def __init__(self) -> None:
+        self.segments: list[Segment] = []
+        self.headers: list[FrameHeader] = []
+        self.configurations: list[Frame] = []
+        self.why = "there is no segment"
+        self.where = ""
+        self.corrupt: FrameHeader | None = None
+        self.torn = b""
+        self.files_after: list[str] = []
+        self.empty: list[str] = []
+        self.before: list[str] = []
+        self.lost_headers: list[tuple[str, bytes]] = []
+
+    @property
+    def end(self) -> LogPoint:
+        """The end of the last frame."""
+        tail = self.segments[-1]
+        return tail.point(len(tail.lasts))
+
+
+class Finder:
+    """Reads the directory of one log (see the module)."""
+
+    def __init__(self, files: LogFiles, own: list[SegmentPath], expected: Expected) -> None:
+        self._files = files
+        self._own = own
+        self._mark, self._manifest_point, _ = expected
+
+    def find(self) -> SegmentChain:
+        """Follow the chain, and leave out corruption at or below the manifest. WrongHistory: a segment
+        belongs to another cluster or timeline."""
+        own, wanted = self._own, self._manifest_point.index
+        first = self._follow(0)
+        chain, begin = first, 0
+        while not chain.segments or chain.end.index < wanted:
+            following = begin + max(1, len(chain.segments))
+            if following < len(own) and own[following].first_index <= wanted + 1:
+                begin = following
+                chain = self._follow(begin)
+            else:
+                return self._resume() or first
+        chain.before = [path for _, path in own[:begin]]
+        return chain
+
+    def tail(self) -> LogPoint | None:
+        """The end of the frames from the mark's position on; None if they are not surely there."""
+        mark = self._mark
+        point = LogPoint(mark.index, mark.term, mark.chain)
+        if mark.clean:
+            return point
+        number = next((n for n, entry in enumerate(self._own) if entry[0] == mark.segment_first), None)
+        if number is None:
+            return None
+        data = self._read(self._own[number].path)
+        if isinstance(data, Corrupt) or len(data) < mark.offset or not _stands_before(data, mark):
+            return None
+        head = self._head(number, data, point, mark.offset)
+        return self._follow(number, head).end if head is not None else point
+
+    def _resume(self) -> SegmentChain | None:
+        """Resume the chain at the manifest's point, in the middle of the file that holds it. None if the
+        point isn't there, or if nothing shows whether the file continues after it."""
+        point = self._manifest_point
+        number = sum(entry.first_index <= point.index for entry in self._own) - 1
+        if number < 0:
+            return None
+        data = self._read(self._own[number].path)
+        if isinstance(data, Corrupt):
+            return None
+        offset = _offset_of(data, point)
+        mark = self._mark
+        if offset is None and (mark.index, mark.term, mark.chain) == point and len(data) >= mark.offset:
+            is_here = mark.segment_first == self._own[number].first_index
+            offset = mark.offset if is_here else None
+        head = self._head(number, data, point, offset) if offset is not None else None
+        if head is None:
+            return None
+        chain = self._follow(number, head)
+        chain.before = [path for _, path in self._own[:number]]
+        return chain
+
+    def _head(self, number: int, data: bytes, point: LogPoint, offset: int) -> Segment | None:
+        """That file from `point` on, which is durable and ends at `offset`; closed if a seal ends there. None
+        if the file ends there, as a sealed one does, and nothing shows whether it was sealed."""
+        first_index, path = self._own[number]
+        head, sealed = Segment(path, point, first_index, offset), _is_seal(data, point)
+        if sealed is None and any(entry.first_index == point.index + 1 for entry in self._own[number + 1 :]):
+            sealed = True
+        if sealed is None and len(data) == offset:
+            return None
+        head.closed = sealed is True
+        return head
+
+    def _follow(self, begin: int, head: Segment | None = None) -> SegmentChain:
+        """The chain from segment number `begin` on; with `head`, from there and not from that file's
+        header."""
+        chain, own = SegmentChain(), self._own
+        for number in range(begin, len(own)):
+            first_index, path = own[number]
+            data = self._read(path)
+            if isinstance(data, Corrupt):
+                chain.why, chain.where = data.message, path
+                chain.files_after = [entry.path for entry in own[number:]]
+                break
+            if number == len(own) - 1 and not used_bytes(data):
+                chain.empty.append(path)
+                break
+            segment, head = head, None
+            if segment is None:
+                expected = chain.end if chain.segments else None
+                previous = self._header(chain, first_index, path, data, expected)
+                if previous is None:
+                    chain.files_after = [entry.path for entry in own[number:]]
+                    break
+                segment = Segment(path, previous)
+            self._take(chain, segment, data)
+            if not segment.closed or chain.torn:
+                chain.files_after = [entry.path for entry in own[number + 1 :] if self._is_used(entry)]
+                chain.empty = [entry.path for entry in own[number + 1 :] if not self._is_used(entry)]
+                break
+        return chain
+
+    def _is_used(self, entry: SegmentPath) -> bool:
+        if entry != self._own[-1]:
+            return True
+        data = self._read(entry.path)
+        return isinstance(data, Corrupt) or used_bytes(data) > 0
+
+    def _read(self, path: str) -> bytes | Corrupt:
+        """The file's bytes. Returns Corrupt and does not raise it: the log may be readable without the
+        file."""
+        try:
+            return read_file(self._files.disk, path)
+        except Corrupt as error:
+            return error
+
+    def _header(
+        self, chain: SegmentChain, first_index: int, path: str, data: bytes, expected: LogPoint | None
+    ) -> LogPoint | None:
+        """The point that a segment continues: from its header or, if that is lost, from what else is known.
+        None, with the reason in `chain`, if the file does not continue the chain."""
+        try:
+            header = segment_format.decode_header(data, path)
+        except Corrupt as error:
+            point = self._manifest_point
+            if expected is None and point.index + 1 == first_index:
+                expected = point
+            known = expected is not None and expected.index + 1 == first_index
+            if known and first_index <= self._mark.segment_first and len(data) >= SEGMENT_HEADER_BYTES:
+                assert expected is not None
+                made = SegmentHeader(*self._files[2:], first_index, *expected[1:])
+                chain.lost_headers.append((path, segment_format.encode_header(made)))
+                return expected
+            chain.why, chain.where = error.message, path
+            return None
+        _, _, cluster_id, timeline = self._files
+        if (header.cluster_id, header.timeline) != (cluster_id, timeline):
+            raise WrongHistory(
+                f"{path} is of cluster {header.cluster_id.hex()}, timeline {header.timeline}; this node is "
+                f"of cluster {cluster_id.hex()}, timeline {timeline}",
+                remedy="move that file out of the data directory",
+            )
+        continues = expected is None or header.previous == expected
+        if header.first_index != first_index or not continues:
+            chain.where = chain.where or path
+            return None
+        return header.previous
+
+    def _take(self, chain: SegmentChain, segment: Segment, data: bytes) -> None:
+        time_ns = chain.headers[-1].time_ns if chain.headers else 0
+        result = scan(data, segment, time_ns, self._manifest_point.index)
+        chain.segments.append(segment)
+        chain.headers.extend(result.headers)
+        chain.configurations.extend(_configurations(result, data))
+        chain.why, chain.where, chain.corrupt = result.why, segment.path, result.corrupt
+        end = segment.end_bytes
+        chain.torn = data[end : end + result.bytes_after]
+
+
+def list_segments(files: LogFiles) -> tuple[list[SegmentPath], list[str]]:
+    """(the segments of this timeline, oldest first; the paths of other segments)."""
+    own, strays = [], []
+    for name in files.disk.list(files.directory):
+        parsed = names.parse_segment(name)
+        path = posixpath.join(files.directory, name)
+        if parsed is not None and parsed[0] == files.timeline:
+            own.append(SegmentPath(parsed[1], path))
+        elif parsed is not None:
+            strays.append(path)
+    return own, strays
+
+
+def _configurations(result: Scan, data: bytes) -> list[Frame]:
+    frames, offset = [], result.segment.start_bytes
+    for header in result.headers:
+        if header.kind is Kind.CONFIGURATION:
+            frames.append(Frame(header, data[offset : offset + header.frame_bytes]))
+        offset += header.frame_bytes
+    return frames
+
+
+def _stands_before(data: bytes, mark: SyncMark) -> bool:
+    """Whether a frame, or the segment's header, shows that the file once reached the mark's position."""
+    if mark.offset == SEGMENT_HEADER_BYTES:
+        return used_bytes(data[: mark.offset]) > 0
+    return _offset_of(data, LogPoint(mark.index, mark.term, mark.chain)) == mark.offset
+
+
+def _offset_of(data: bytes, point: LogPoint) -> int | None:
+    """The offset where the frame that ends at `point` ends: from its own header or from the next frame's."""
+    for offset, header in _headers_at(data, point):
+        return offset + header.frame_bytes if header.end == point else offset
+    return None
+
+
+def _is_seal(data: bytes, point: LogPoint) -> bool | None:
+    """Whether the frame that ends at `point` is a seal; None if it is corrupt and no frame follows it."""
+    for offset, header in _headers_at(data, point):
+        if header.end != point or header.kind is not Kind.MARKER:
+            return False
+        try:
+            return is_seal(frame_format.decode(data, offset))
+        except CorruptFrame:
+            continue
+    return None
+
+
+def _headers_at(data: bytes, point: LogPoint) -> Iterator[tuple[int, FrameHeader]]:
+    """(offset, header) of the frame that ends at `point` and of the next one, if their headers are good."""
+    chain = _CHAIN.pack(point.chain)
+    at = data.find(chain)
+    while at >= 0:
+        for offset in (at, at - _PARENT_OFFSET):
+            if offset < SEGMENT_HEADER_BYTES:
+                continue
+            try:
+                header = frame_format.decode_header(data, offset)
+            except CorruptFrame:
+                continue
+            is_next = (header.first_index, header.parent) == (point.index + 1, point.chain)
+            if (offset == at and header.end == point) or (offset != at and is_next):
+                yield offset, header
+        at = data.find(chain, at + 1)

@@ -1,0 +1,239 @@
+"""Finds the log in its directory at start, and leaves it intact, durable and without a torn batch.
+
+First it reads and classifies everything (discover.py, classify.py). If something must be given up that
+was once durable, it calls `lose` before it changes anything: `lose` keeps the floor and lowers the mark, or
+refuses. Then it moves strays, and copies of what it will cut, to aside/, durably; only then does it cut. A
+good frame above the sync mark stays. It is written again and synced before anybody hears of it.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Callable
+from typing import NamedTuple
+
+from neumann.env.files import write_again, write_durable
+from neumann.env.interfaces import Disk
+from neumann.errors import Corrupt
+from neumann.format.frame import Frame, FrameHeader
+from neumann.format.ids import LogPoint
+from neumann.format.node_files import SyncMark
+from neumann.storage.wal.classify import ENDS_BELOW_MANIFEST, LogState, Rule, Verdict, classify
+from neumann.storage.wal.discover import Expected, Finder, LogFiles, SegmentChain, SegmentPath, list_segments
+from neumann.storage.wal.segment import Segment
+from neumann.storage.wal.writer import Synced
+
+
+class Loss(NamedTuple):
+    """What a start gives up of what was once durable. `text` describes it in one line.
+
+    `end` is where the log will end. `tail` is the end of the last frame that may have been acknowledged, or
+    None if it is unknown. `configurations` are the configuration frames that stay.
+    """
+
+    text: str
+    end: Synced
+    tail: LogPoint | None
+    configurations: tuple[Frame, ...]
+
+
+class Cut(NamedTuple):
+    """What was cut: `path` from `offset` on, with the entries from `first_index`. `kept` are the copies."""
+
+    path: str
+    offset: int
+    first_index: int
+    bytes: int
+    kept: tuple[str, ...]
+
+
+class Recovery(NamedTuple):
+    """What was found: the headers of all retained frames, the point before them, and what was put aside.
+
+    `before`: files before `base`, which corruption separates from the log. `repaired`: segments whose header
+    was rebuilt.
+    """
+
+    headers: list[FrameHeader]
+    base: LogPoint
+    cut: Cut | None
+    strays: tuple[str, ...]
+    before: tuple[str, ...]
+    repaired: tuple[str, ...]
+
+
+class ShortOfManifest(Corrupt):
+    """The log can't be followed up to the store's newest manifest, but perhaps up to an older one."""
+
+
+REMEDY = (
+    "nothing was changed; let this node rejoin (neumann-admin rejoin), or, if it is the only voter, restore "
+    "it (neumann-admin restore)"
+)
+
+
+def refuse(loss: Loss) -> None:
+    """Give up nothing: raise Corrupt."""
+    raise Corrupt(loss.text, remedy=REMEDY)
+
+
+def recover(
+    files: LogFiles, expected: Expected, aside_directory: str, lose: Callable[[Loss], None] = refuse
+) -> tuple[list[Segment], Recovery]:
+    """The segments of the log, and what was found; Log.recover lists the errors."""
+    own, strays = list_segments(files)
+    chain, rule = examine(files, own, expected, lose)
+    return chain.segments, _settle(files, chain, rule, strays, expected.mark, aside_directory)
+
+
+def examine(
+    files: LogFiles, own: list[SegmentPath], expected: Expected, lose: Callable[[Loss], None] = refuse
+) -> tuple[SegmentChain, Rule]:
+    """Read and classify the segments `own`, with the errors of `recover`. Only `lose` changes anything."""
+    mark, _, durable_index = expected
+    finder = Finder(files, own, expected)
+    chain = finder.find()
+    if not chain.segments:
+        raise Corrupt(
+            f"{files.directory}: the log is missing; entries up to {mark.index} were once durable "
+            f"({chain.where or files.directory}: {chain.why})",
+            remedy=REMEDY,
+        )
+    tail = finder.tail() if chain.end.index <= mark.index else chain.end
+    if chain.end.index < durable_index and mark.index < durable_index:
+        tail = None
+    rule = classify(_log_state(chain, expected, tail))
+    text = f"the log of this node {rule.why}: {_describe(chain, mark)}"
+    if rule.name == ENDS_BELOW_MANIFEST:
+        raise ShortOfManifest(text, remedy=REMEDY)
+    if rule.verdict is Verdict.REFUSED:
+        raise Corrupt(text, remedy=REMEDY)
+    if rule.verdict in (Verdict.CORRUPT, Verdict.LOST):
+        last = chain.segments[-1]
+        end = Synced(last.first_index, last.end_bytes, chain.end)
+        lose(Loss(text, end, tail, tuple(chain.configurations)))
+    return chain, rule
+
+
+def _settle(
+    files: LogFiles, chain: SegmentChain, rule: Rule, strays: list[str], mark: SyncMark, aside: str
+) -> Recovery:
+    disk = files.disk
+    for path in strays:
+        _set_aside(disk, path, aside)
+    cut = _cut(disk, chain, aside) if chain.torn or chain.files_after else None
+    assert cut is None or rule.verdict is not Verdict.INTACT
+    _make_durable(disk, files.directory, chain, mark)
+    return Recovery(
+        chain.headers,
+        chain.segments[0].previous,
+        cut,
+        tuple(posixpath.basename(path) for path in strays),
+        tuple(chain.before),
+        tuple(path for path, _ in chain.lost_headers),
+    )
+
+
+def _log_state(chain: SegmentChain, expected: Expected, tail: LogPoint | None) -> LogState:
+    mark, manifest_point, durable_index = expected
+    mark_point = LogPoint(mark.index, mark.term, mark.chain)
+    base = chain.segments[0].previous
+    return LogState(
+        base_index=base.index,
+        end_index=chain.end.index,
+        mark_index=max(mark.index, durable_index),
+        manifest_index=manifest_point.index,
+        mark_found=(mark.segment_first <= base.index and base == mark_point)
+        or any(
+            segment.first_index == mark.segment_first
+            and segment.point(segment.count_through(mark.index)) == mark_point
+            and segment.offset(segment.count_through(mark.index)) == mark.offset
+            for segment in chain.segments
+        ),
+        mark_segment_lost=chain.end == mark_point
+        and chain.segments[-1].closed
+        and mark.segment_first == mark.index + 1,
+        manifest_found=any(
+            segment.point(segment.count_through(manifest_point.index)) == manifest_point
+            for segment in chain.segments
+        ),
+        tail_known=tail is not None,
+        bytes_after=bool(chain.torn),
+        files_after=bool(chain.files_after),
+    )
+
+
+def _describe(chain: SegmentChain, mark: SyncMark) -> str:
+    tail, end = chain.segments[-1], chain.end
+    first, last = end.index + 1, max(mark.index, end.index)
+    if chain.corrupt is not None:
+        first, last = chain.corrupt.first_index, max(last, chain.corrupt.last_index)
+    what = f"entries {first}..{last} are concerned" if first <= last else "no known entry is concerned"
+    files = f"; {chain.files_after[0]} does not continue it" if chain.files_after else ""
+    return (
+        f"{tail.path}, offset {tail.end_bytes}: {what}: {chain.why}{files} (the log holds "
+        f"{chain.segments[0].first_index}..{end.index}; the sync mark names {mark.index}, at offset "
+        f"{mark.offset} of the segment that starts at {mark.segment_first})"
+    )
+
+
+def _cut(disk: Disk, chain: SegmentChain, aside_directory: str) -> Cut:
+    tail = chain.segments[-1]
+    kept = []
+    if chain.torn:
+        disk.make_dirs(aside_directory)
+        copy = _free(disk, aside_directory, f"{posixpath.basename(tail.path)}.{tail.end_bytes}.torn")
+        write_durable(disk, copy, chain.torn)
+        kept.append(copy)
+    sizes = [disk.stat(path).size_bytes for path in chain.files_after]
+    kept += [_set_aside(disk, path, aside_directory) for path in reversed(chain.files_after)]
+    return Cut(
+        tail.path,
+        tail.end_bytes,
+        chain.end.index + 1,
+        len(chain.torn) + sum(sizes),
+        tuple(kept),
+    )
+
+
+def _set_aside(disk: Disk, path: str, aside_directory: str) -> str:
+    disk.make_dirs(aside_directory)
+    target = _free(disk, aside_directory, posixpath.basename(path))
+    disk.rename(path, target)
+    disk.sync_dir(aside_directory)
+    disk.sync_dir(posixpath.dirname(path))
+    return target
+
+
+def _free(disk: Disk, directory: str, name: str) -> str:
+    """A path that does not exist yet: nothing that was set aside is ever replaced (R12)."""
+    path, number = posixpath.join(directory, name), 1
+    while disk.exists(path):
+        number += 1
+        path = posixpath.join(directory, f"{name}.{number}")
+    return path
+
+
+def _make_durable(disk: Disk, directory: str, chain: SegmentChain, mark: SyncMark) -> None:
+    """Sync what the last run may not have synced, and leave nothing after the last frame.
+
+    What follows the mark is written again, because the last run's fsync may have failed.
+    """
+    for path in chain.empty:
+        disk.unlink(path)
+    headers = dict(chain.lost_headers)
+    for segment in chain.segments:
+        is_tail, header = segment is chain.segments[-1], headers.get(segment.path)
+        if segment.first_index < mark.segment_first and not is_tail and header is None:
+            continue
+        begin = mark.offset if segment.first_index == mark.segment_first else 0
+        file = disk.open(segment.path, write=True)
+        try:
+            if header is not None:
+                file.pwrite(header, 0)
+            file.truncate(segment.end_bytes)
+            write_again(file, begin, segment.end_bytes)
+            file.sync()
+        finally:
+            file.close()
+    disk.sync_dir(directory)

@@ -1,0 +1,55 @@
+"""Reads every byte of a single segment file: for verify-checksums, the archive and inspection."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
+from neumann.errors import Corrupt
+from neumann.format import segment as segment_format
+from neumann.format.frame import FrameHeader
+from neumann.format.ids import LogPoint
+from neumann.format.segment import SegmentHeader
+from neumann.storage.wal.scan import scan
+from neumann.storage.wal.segment import Segment
+
+
+class SegmentSummary(NamedTuple):
+    """A segment in which every byte is good. `end` is the point after which the next segment continues.
+
+    `bytes`: header and frames. `sealed`: it ends with a seal and nothing follows. If not, it is open, or was
+    copied while it was open, or lost its end between two frames.
+    """
+
+    path: str
+    header: SegmentHeader
+    headers: tuple[FrameHeader, ...]
+    end: LogPoint
+    bytes: int
+    sealed: bool
+
+
+def verify_segment(disk: Disk, path: str, bodies: bool = True) -> SegmentSummary:
+    """Check the header, the chain, the times and, unless `bodies` is False, all bodies.
+
+    Corrupt names the file, the offset and the range of indexes. FileNotFoundError if there is no file.
+    """
+    data = read_file(disk, path)
+    header = segment_format.decode_header(data, path)
+    scanned = scan(data, Segment(path, header.previous), 0, 0 if bodies else (1 << 64) - 1)
+    segment = scanned.segment
+    if scanned.bytes_after or scanned.corrupt is not None:
+        raise Corrupt(
+            f"{path}: {scanned.why}; {segment.end_bytes} bytes, entries {segment.first_index}.."
+            f"{segment.last_index}, are good before it",
+            detail={"path": path, "offset": segment.end_bytes, "first_index": segment.last_index + 1},
+        )
+    return SegmentSummary(
+        path,
+        header,
+        tuple(scanned.headers),
+        segment.point(len(segment.lasts)),
+        segment.end_bytes,
+        segment.closed and len(data) == segment.end_bytes,
+    )
