@@ -21,10 +21,9 @@ from neumann.backends.directory import DirectoryBackend
 from neumann.backends.router import Backends
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
-from neumann.backup.archive.receive import Closer, LogDescription, Parts, ReceiverLag, receive
+from neumann.backup.archive.receive import Closer, LogDescription, Parts, receive
 from neumann.backup.archive.sources import source
 from neumann.backup.restore.path import survey
-from neumann.env.disk import RealDisk
 from neumann.env.files import write_new
 from neumann.env.io_thread import RealIoThread
 from neumann.env.net import RealNet
@@ -35,51 +34,11 @@ from neumann.format.frame import Frame, Kind, decode_run
 from neumann.format.special import Marker
 from neumann.node.node import Node
 from tests.archive.archiving import HISTORY
+from tests.archive.receiving import DISK, Receiving
 from tests.campaigns.sim.disk import SimDisk
 from tests.support import remotes
 from tests.support.nodes import config_of, one_node, put, start, until, write_rows
 from tests.support.pushing import contents, write_history
-
-DISK = RealDisk()
-
-
-class Receiving:
-    """A receiver in this process."""
-
-    def __init__(self, address: str, archive: Path) -> None:
-        self.address = address
-        self.archive = archive
-        self.through = 0
-        self.asks = 0
-
-    async def run(self) -> None:
-        net = RealNet()
-
-        async def ask(address: str, method: str, params: list[object], timeout_s: float) -> Any:
-            self.asks += 1
-            return await net.call(address, method, params, timeout_s)
-
-        try:
-            await receive(ask, [self.address], self.target(), self.report)
-        finally:
-            await net.close()
-
-    def target(self) -> Any:
-        return DirectoryBackend(DISK, str(self.archive), b"12345678")
-
-    def report(self, lag: ReceiverLag) -> None:
-        self.through = lag.last_index
-
-    @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        self.through = 0
-        task = asyncio.create_task(self.run())
-        try:
-            yield
-        finally:
-            task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await task
 
 
 @contextlib.asynccontextmanager
@@ -289,7 +248,7 @@ async def test_sigkill_at_random_moments_under_load(tmp_path: Path) -> None:
     async with node_at(tmp_path) as (node, receiving):
         script = (
             "import asyncio, sys\nfrom pathlib import Path\n"
-            "from tests.archive.test_receive import Receiving\n"
+            "from tests.archive.receiving import Receiving\n"
             "asyncio.run(Receiving(sys.argv[1], Path(sys.argv[2])).run())\n"
         )
         stop = asyncio.Event()

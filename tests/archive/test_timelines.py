@@ -21,7 +21,8 @@ from neumann.format import history as history_format
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Timeline
 from neumann.format.special import Ended
-from tests.restore.test_restore import by_time, own, recover, request, run_restore
+from tests.archive.restored import number_of, restored
+from tests.restore.restoring import by_time, own, recover, request, run_restore
 from tests.support.histories import SECOND, T0, Cluster, Peers, make_env, segment_files
 
 DISK = RealDisk()
@@ -38,22 +39,8 @@ def production(tmp_path: Path) -> Cluster:
     return made
 
 
-def restored(cluster: Cluster, index: int, to: str = "", *, clock_ns: int = 0) -> Cluster:
-    """Restored to that entry, in place or elsewhere, and started. It writes and archives one row."""
-    report = run_restore(request(parse_target(until_index=index), cluster, to, timeline=own(cluster)))
-    child = Cluster.restored(cluster, to or cluster.root, cluster.rows_at(index))
-    child.wall_ns = clock_ns or report.restored.made_ns
-    child.put(f"since {own(child)}", 1)
-    child.seal()
-    return child
-
-
 def plan(cluster: Cluster, target: Target, timeline: str = "") -> Plan:
     return plan_restore(make_env(DISK), request(target, cluster, f"{cluster.archive}-to", timeline=timeline))
-
-
-def number_of(cluster: Cluster) -> int:
-    return cluster.manifest.history.timeline.counter
 
 
 def test_latest_after_two_restores_is_the_cluster_that_runs(production: Cluster, tmp_path: Path) -> None:

@@ -10,9 +10,12 @@ import pytest
 from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
+from tests.backends.quirks import store
 from tests.campaigns.losses.scenario import environment
 from tests.support import remotes
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
+
+__all__ = ["store"]
 
 KINDS = ["directory", "ssh", "s3", "minio", "memory", "memory with links"]
 ENCRYPTED = ["directory, encrypted", "minio, encrypted", "memory, encrypted"]

@@ -3,7 +3,6 @@
 import json
 import logging
 import re
-import threading
 import traceback
 from datetime import UTC, datetime, timedelta
 
@@ -14,20 +13,9 @@ from neumann.backends.s3 import S3Backend
 from neumann.backup.restore.adopt import empty_base
 from neumann.errors import AccessDenied, ColdObject, NeumannError, Unavailable
 from neumann.node.protection import log_files
-from tests.backends.test_replies import OLD, Request, Store, error, tag, xml
+from tests.backends.quirks import LOCATION
+from tests.backends.scripted_s3 import OLD, error, tag, xml
 from tests.campaigns.losses.scenario import environment
-from tests.support import remotes
-
-LOCATION = f"s3://{remotes.BUCKET}"
-
-
-@pytest.fixture
-def store():
-    with Store(("127.0.0.1", 0), Request) as server, environment(remotes.Store(server.server_port).environ):
-        server.reset()
-        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
-        yield server
-        server.shutdown()
 
 
 @pytest.fixture

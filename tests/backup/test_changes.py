@@ -2,7 +2,7 @@
 
 import neumann
 from neumann.env.disk import RealDisk
-from tests.embedded.test_shared import admin
+from tests.embedded.driving import admin
 from tests.support.histories import Cluster
 
 

@@ -16,6 +16,7 @@ from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.integrity import read_backup
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, Corrupt, WrongHistory
+from tests.backup.corrupting import corrupt
 from tests.backup.months import Months, files_in
 from tests.support.histories import segment_files
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
@@ -75,12 +76,6 @@ def test_a_link_to_the_source_is_not_a_copy(tmp_path):
     with pytest.raises(BadInput):
         source.copy_to(tmp_path / "link")
     assert not source.list().copies
-
-
-def corrupt(path):
-    data = bytearray(path.read_bytes())
-    data[20] ^= 1
-    path.write_bytes(data)
 
 
 @pytest.mark.parametrize("has_links", [True, False])

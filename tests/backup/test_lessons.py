@@ -3,7 +3,7 @@
 from neumann.backup import manage
 from neumann.backup.retention.policy import Keep
 from tests.backup.months import Months
-from tests.backup.test_retention import HOUR, check_restores, run_expire
+from tests.backup.retention.expiring import HOUR, check_restores, run_expire
 from tests.support.histories import T0
 
 

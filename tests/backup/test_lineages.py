@@ -22,7 +22,7 @@ from neumann.env.disk import RealDisk
 from neumann.format.special import Ended
 from tests.backup.conftest import problems_in
 from tests.backup.months import DAY, Months
-from tests.backup.test_retention import HOUR, check_restores, run_expire
+from tests.backup.retention.expiring import HOUR, check_restores, run_expire
 from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, copy_tree, make_env
 from tests.support.restores import restore
 

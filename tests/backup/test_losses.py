@@ -9,49 +9,13 @@ import pytest
 
 from neumann import Repository
 from neumann.backup import verify
-from tests.backup.months import Months
+from tests.backup.files.loss_faults import FAULTS, flip, segment_with
 from tests.support.histories import segment_files
-
-
-@pytest.fixture
-def months(tmp_path, monkeypatch):
-    """Three backups, with log between and after them but not before the first."""
-    monkeypatch.setattr("neumann.backup.verify._RECHECK_S", 0.0)
-    made = Months(tmp_path)
-    made.pass_days(3)
-    made.cluster.put("after", 1)
-    made.cluster.seal()
-    segment_files(f"{made.path}/wal")[0].unlink()
-    assert Repository(made.path).verify("restore").ok
-    return made
-
-
-def flip(path, near=b""):
-    data = bytearray(path.read_bytes())
-    data[data.rindex(near) if near else len(data) // 2] ^= 1
-    path.write_bytes(data)
-
-
-def segment_with(months, key):
-    return next(path for path in segment_files(f"{months.path}/wal") if key in path.read_bytes())
-
-
-def oldest(months):
-    return months.path / "snapshots" / months.repository().backups()[-1].id
 
 
 def restorable(repo):
     [timeline] = repo.list().timelines
     return {index for one in timeline.windows for index in range(one.first_index, one.last_index + 1)}
-
-
-FAULTS = {
-    "gap": lambda months: segment_with(months, b"k3").unlink(),
-    "corrupt entry": lambda months: flip(segment_with(months, b"k3"), b"k3"),
-    "empty segment": lambda months: segment_with(months, b"k3").write_bytes(b""),
-    "corrupt table file": lambda months: flip(next(oldest(months).glob("*.table"))),
-    "missing table file": lambda months: next(oldest(months).glob("*.table")).unlink(),
-}
 
 
 @pytest.mark.parametrize("fault", FAULTS)

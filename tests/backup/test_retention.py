@@ -5,7 +5,6 @@ What is left is restored with the engine of `wal-replay`, and compared with the 
 
 from __future__ import annotations
 
-import asyncio
 import json
 import random
 from pathlib import Path
@@ -14,11 +13,9 @@ from typing import Any
 from neumann.backup import expire
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
-from neumann.backup.archive.targets import parse_target
 from neumann.backup.copy import copy
 from neumann.backup.files.header_cache import open_log, remember_log
 from neumann.backup.files.repository import MARKED, PIN, RepositoryFiles
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.backup.retention import inventory
 from neumann.backup.retention.policy import Keep
 from neumann.env.disk import RealDisk
@@ -26,40 +23,9 @@ from neumann.format.frame import HEADER_BYTES
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from tests.backup.conftest import problems_in
 from tests.backup.months import DAY, Months, files_in
+from tests.backup.retention.expiring import HOUR, KEEP, check_restores, run_expire
 from tests.support.cluster import BIN, must
-from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
-from tests.support.restores import restore
-
-HOUR = 3600 * SECOND
-KEEP = Keep(2, 4, 20)
-
-
-def run_expire(months: Months, at_ns: int, keep: Keep = KEEP) -> list[str]:
-    """`expire --confirm` at this time."""
-    repository = months.repository()
-    planned = expire.expire(repository, keep, lambda: at_ns, confirm=False)
-    done = expire.expire(repository, keep, lambda: at_ns, confirm=True)
-    assert done == planned._replace(confirmed=True)
-    return list(done.deleted)
-
-
-def check_restores(months: Months, index: int, truth: Cluster | None = None) -> None:
-    """A real restore to this index brings the rows that the cluster had. `truth` is the cluster on a timeline
-    that a restore has left."""
-    truth = truth or months.cluster
-    root = months.root / f"restored-{random.random()}"
-    wanted = Request(
-        parse_target(until_index=index),
-        str(root),
-        "n1",
-        "h1:7878",
-        repo=str(months.path),
-        segment_bytes=SEGMENT_BYTES,
-        timeline=str(truth.manifest.history.timeline),
-    )
-    env = make_env(RealDisk(), months.cluster.wall_ns + DAY)
-    asyncio.run(restore(env, plan_restore(env, wanted)))
-    assert rows_in(RealDisk(), str(root)) == truth.rows_at(index)
+from tests.support.histories import T0, segment_files
 
 
 def test_two_runs_delete_what_the_first_one_marks(tmp_path: Path) -> None:

@@ -9,20 +9,20 @@ import pytest
 
 from neumann import Repository
 from neumann.backup.files.losses import read_losses
-from tests.backup import test_losses
-from tests.backup.test_losses import flip, months, oldest  # noqa: F401
+from tests.backup.files.loss_faults import FAULTS as CURRENT_FAULTS
+from tests.backup.files.loss_faults import flip, oldest
 from tests.support.histories import segment_files
 
 RELEASED = Path(__file__).parents[1] / "released/losses-v3.json"
 """For each fault, the record that a verification by 0.3.0 wrote. `months` has the same files in each run."""
-FAULTS = test_losses.FAULTS | {
+FAULTS = CURRENT_FAULTS | {
     "first segment": lambda made: segment_files(f"{made.path}/wal")[0].unlink(),
     "corrupt manifest": lambda made: flip(oldest(made) / "manifest"),
 }
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_loss_is_known_from_the_record_of_0_3_0_and_from_fields(months, fault):  # noqa: F811
+def test_a_loss_is_known_from_the_record_of_0_3_0_and_from_fields(months, fault):
     repo, files, path = Repository(months.path), months.repository(), months.path / "records/log/losses.json"
     FAULTS[fault](months)
     reported = len(repo.verify().problems)

@@ -15,8 +15,8 @@ from neumann.backup.files.access import opened
 from neumann.backup.files.extent import note_log
 from neumann.errors import ArchiveGap, Corrupt, RefusedByState
 from neumann.format import names
+from tests.backup.corrupting import corrupt
 from tests.backup.months import Months, files_in
-from tests.backup.test_copy import corrupt
 from tests.support.histories import segment_files
 
 

@@ -15,7 +15,7 @@ from neumann.backup.files.access import opened
 from neumann.backup.retention import inventory, policy
 from neumann.env.disk import RealDisk
 from neumann.format.times import time_text
-from tests.embedded.test_shared import admin
+from tests.embedded.driving import admin
 from tests.support.histories import SECOND, Cluster, segment_files
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from neumann.backup.restore import execute, swap
 from neumann.storage.snapshot import renames
-from tests.cli.test_offline import make_one_of_two, replay
+from tests.cli.replaying import make_one_of_two, replay
 from tests.support.cli import Admin, files, until
 
 

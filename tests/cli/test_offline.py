@@ -12,11 +12,9 @@ import pytest
 
 from neumann.env.disk import RealDisk
 from neumann.errors import NotFound, StorageFailed
-from neumann.format.ids import VOTER
-from neumann.format.ids import Member as IdsMember
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import look
-from neumann.storage.store.manifests import load_newest, write_manifest
+from tests.cli.replaying import make_one_of_two
 from tests.support.cli import Admin, files, find, flip, run_admin
 
 # --- inspect ------------------------------------------------------------------------------------------
@@ -94,24 +92,6 @@ def test_wal_list_of_a_repository(admin: Admin, archive: Path, tmp_path: Path) -
 
 
 # --- wal-replay, init-cluster, rejoin -----------------------------------------------------------------
-
-
-def replay(admin: Admin, archive: Path, target: Path, *words: object) -> object:
-    """Restore into a directory; returns the JSON output."""
-    ended = admin(
-        "wal-replay",
-        "--wal-dir",
-        archive,
-        "--data-dir",
-        target,
-        "--node-id",
-        "n1",
-        *words,
-        "--format",
-        "json",
-    )
-    assert ended.code == 0, ended.err
-    return ended.json
 
 
 def test_a_restore_to_a_point_and_again(admin: Admin, archive: Path, tmp_path: Path) -> None:
@@ -291,15 +271,6 @@ def test_a_data_directory_may_be_a_mount_of_its_own(admin: Admin, archive: Path,
     options = ("--wal-dir", archive, "--until", "latest", "--yes")
     assert admin("wal-replay", *options, "--to", tmp_path / "restored").code == 0
     assert (tmp_path / "restored" / "lost+found").is_dir()
-
-
-def make_one_of_two(data: Path) -> None:
-    """The newest manifest names a second voter, which answers nobody."""
-    manifest = load_newest(RealDisk(), Paths(str(data)).store)
-    assert manifest is not None
-    other = IdsMember("n2", b"2" * 16, "127.0.0.1:1", VOTER)
-    configuration = manifest.configuration.with_member(other)
-    write_manifest(RealDisk(), Paths(str(data)).store, manifest._replace(configuration=configuration))
 
 
 def test_rejoin_sets_the_state_aside(admin: Admin, data: Path) -> None:

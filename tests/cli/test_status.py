@@ -7,7 +7,7 @@ import pytest
 from neumann.cli import status
 from neumann.cli.http_client import Reply
 from neumann.format.status import Problem, assess, down
-from tests.cli.test_coverage import alone, local_admin, write
+from tests.cli.sole_node import write
 from tests.support.histories import segment_files
 
 __all__ = ["alone", "local_admin"]

@@ -14,7 +14,7 @@ from neumann.errors import BackPressure, BadInput
 from neumann.format.job_rows import DUE, LEASES, TAKEN
 from neumann.node.reads import offers
 from tests.client.intercepting import intercept
-from tests.client.test_queue import drain
+from tests.client.queues.draining import drain
 from tests.support import nodes
 
 

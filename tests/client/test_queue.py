@@ -21,6 +21,7 @@ from neumann.format.command import EXPIRY_LEVEL
 from neumann.format.job_rows import DUE, FAILED, LEASES, TAKEN
 from neumann.storage.store import view
 from tests.client.intercepting import intercept
+from tests.client.queues.draining import drain
 from tests.support import nodes
 from tests.support.cluster import Cluster
 
@@ -51,16 +52,6 @@ async def opened(kind, root):
     else:
         async with neumann.open(root / "store", shared=kind == "shared", timeout_s=60, wait_s=120) as db:
             yield db
-
-
-async def drain(queue):
-    values = []
-    while True:
-        try:
-            async with queue.take(wait_s=0) as job:
-                values.append(job.value)
-        except TimeoutError:
-            return values
 
 
 @pytest.mark.parametrize("kind", ["in_process", "shared", "cluster"])

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from neumann.client.row_cache import MISS, RowCache
 from neumann.format import command
 from neumann.format.change_page import PAGE_BYTES, ChangePage
-from tests.machine.test_apply import _ENTRIES, apply, data_frame
+from tests.machine.frames import ENTRIES, apply, data_frame
 
 ROW = (b"\x01", 5, 50)
 
@@ -33,7 +33,7 @@ def filled(page, keys="a", bytes_max=1 << 20):
     return cache
 
 
-@given(st.lists(_ENTRIES, min_size=1, max_size=5))
+@given(st.lists(ENTRIES, min_size=1, max_size=5))
 def test_every_row_that_a_frame_changes_is_invalidated(entries):
     page = Page()
     cache = filled(page, "abc")

@@ -1,30 +1,13 @@
 """`close` ends the calls of its handle, stops its renewals and sets `is_lost`."""
 
-import threading
-from concurrent.futures import Future
 from contextlib import ExitStack
 
 import pytest
 
 from neumann.errors import LockLost, Unavailable
 from tests.contract import covers
+from tests.contract.background import WAIT_S, in_background
 from tests.support.apps import until
-
-WAIT_S = 30
-
-
-def in_background(function):
-    """A daemon thread runs it, so that a call which never ends fails the test instead of blocking it."""
-    outcome = Future()
-
-    def run():
-        try:
-            outcome.set_result(function())
-        except BaseException as error:
-            outcome.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return outcome
 
 
 def enter(block):

@@ -1,8 +1,7 @@
 """Typed tables."""
 
-import enum
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
+from datetime import datetime
 from decimal import Decimal
 from pathlib import Path
 from uuid import UUID
@@ -12,13 +11,7 @@ import pytest
 
 from neumann.errors import BadInput, ConditionFailed, ModelMismatch
 from tests.contract import covers
-
-NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
-
-
-class Plan(enum.Enum):
-    FREE = "free"
-    PAID = "paid"
+from tests.contract.models import NOON, Plan
 
 
 @dataclass

@@ -9,7 +9,7 @@ import pytest
 
 from neumann.errors import BadInput
 from tests.contract import covers
-from tests.contract.test_tables import NOON, Plan
+from tests.contract.models import NOON, Plan
 
 
 @dataclass

@@ -12,7 +12,7 @@ import pytest
 
 from neumann.errors import BadInput, ModelMismatch, QueueTimeout, TooLarge, Unavailable
 from tests.contract import covers
-from tests.contract.test_closing import WAIT_S, in_background
+from tests.contract.background import WAIT_S, in_background
 from tests.support.apps import until
 
 

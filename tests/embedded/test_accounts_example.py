@@ -6,7 +6,7 @@ import http.client
 from contextlib import closing
 from urllib.parse import quote
 
-from tests.embedded.test_web_examples import Instance
+from tests.embedded.web_instance import Instance
 from tests.support.apps import is_running, until
 from tests.support.ports import free_ports
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import neumann.sync
-from tests.embedded.test_web_examples import Instance
+from tests.embedded.web_instance import Instance
 from tests.support.apps import until
 from tests.support.cluster import must
 from tests.support.pages import DOCS, blocks

@@ -9,7 +9,7 @@ import pytest
 
 import neumann.sync
 from tests.campaigns.history.serial import Call, NotSerializable, check
-from tests.embedded.test_cached_reads import suspended
+from tests.embedded.driving import suspended
 from tests.embedded.transaction_load import COMMITS, KEYS, ROWS
 from tests.support.apps import App, node_pid, until
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from contextlib import contextmanager
 
 import pytest
 
@@ -13,21 +12,13 @@ import neumann
 import neumann.sync
 from neumann.client.row_cache import MISS
 from neumann.errors import BadInput, ConfigError, Unavailable
+from tests.embedded.driving import suspended
 from tests.support.apps import App, node_pid, until
 
 
 def is_cached(db, key):
     db.get("t", key)
     return db.transport.peek("t", key, False) is not MISS
-
-
-@contextmanager
-def suspended(data):
-    os.kill(pid := node_pid(data), signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 def test_a_cached_row_needs_no_node_and_is_the_callers_own(tmp_path):
@@ -82,7 +73,7 @@ async def test_a_task_that_polls_a_cached_row_lets_others_run(tmp_path):
 def test_a_daemon_keeps_the_descriptors_that_it_opens_after_closing_all(tmp_path):
     before = """
 import gc, os
-from tests.embedded.test_cached_reads import is_cached
+from tests.embedded.driving import is_cached
 def daemonize():
     if child := os.fork():
         return os.waitpid(child, 0)[1]

@@ -9,7 +9,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import BadInput, Unavailable
-from tests.embedded.test_in_process import run
+from tests.embedded.driving import run
 from tests.support.apps import cluster_settings, until
 
 

@@ -9,7 +9,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import InUse, NeumannError, StorageFailed, TooLarge, Unavailable
-from tests.embedded.test_in_process import run
+from tests.embedded.driving import run
 from tests.support.apps import is_running, until
 
 both_kinds = pytest.mark.parametrize("shared", [False, True])

@@ -22,18 +22,11 @@ from neumann import Put
 from neumann.env.disk import RealDisk
 from neumann.errors import ConfigError
 from neumann.runtime import real_env
-from tests.replica.test_expiry import Clock
+from tests.embedded.driving import run
+from tests.replica.expiring import Clock
 from tests.support.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[2]
-
-
-def run(code, *arguments, python=sys.executable, **options):
-    done = subprocess.run(
-        [python, "-c", code, *map(str, arguments)], capture_output=True, text=True, timeout=120, **options
-    )
-    assert done.returncode == 0, done.stderr
-    return done
 
 
 def test_helpers_find_a_vendored_package(tmp_path):

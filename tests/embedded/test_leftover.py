@@ -20,8 +20,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, Unavailable, WrongHistory, WrongKey
 from neumann.format.names import Paths
 from neumann.runtime import file_env
-from tests.embedded.test_protect import keys
-from tests.embedded.test_without_a_volume import DAY_S, SHIFTED_CLOCK
+from tests.embedded.driving import DAY_S, SHIFTED_CLOCK, keys
 from tests.support.apps import cluster_settings, node_pid, until
 
 

@@ -13,7 +13,7 @@ from neumann.env.disk import RealDisk
 from neumann.env.files import write_durable
 from neumann.errors import StorageFailed, Unavailable
 from neumann.format import journal, names
-from tests.node.test_lost_directory import LOSSES, files_in
+from tests.node.lifecycle.losses import LOSSES, files_in
 from tests.support.apps import App, node_pid, until
 
 

@@ -18,7 +18,7 @@ import neumann.sync
 from neumann.env import local
 from neumann.env.io_thread import RealIoThread
 from neumann.errors import BadInput, InUse
-from tests.embedded.test_in_process import run
+from tests.embedded.driving import run
 from tests.support.apps import node_pid, until
 
 

@@ -14,13 +14,8 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import NeumannError, RefusedByState, Unavailable, WrongHistory
-from tests.embedded.test_in_process import run
-from tests.embedded.test_shared import admin
+from tests.embedded.driving import admin, keys, run
 from tests.support.apps import cluster_settings, node_pid, until
-
-
-def keys(db):
-    return [row.key for row in db.scan("t")]
 
 
 def test_a_short_program_gets_its_rows_back_on_each_new_disk(tmp_path):

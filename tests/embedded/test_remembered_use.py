@@ -12,8 +12,7 @@ import neumann
 import neumann.sync
 from neumann.contrib import django
 from neumann.errors import ConfigError
-from tests.embedded.test_in_process import run
-from tests.embedded.test_protect import keys
+from tests.embedded.driving import keys, run
 
 
 @pytest.fixture(autouse=True)

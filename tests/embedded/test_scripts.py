@@ -11,7 +11,7 @@ import neumann
 import neumann.sync
 from neumann.env.io_thread import RealIoThread
 from neumann.errors import BadInput, StorageFailed, Unavailable
-from tests.embedded.test_in_process import run
+from tests.embedded.driving import run
 
 FOREVER = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c"
 USE = """

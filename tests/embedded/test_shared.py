@@ -19,10 +19,9 @@ import neumann
 import neumann.sync
 from neumann.client.rpc.transport import RpcTransport
 from neumann.errors import BadInput, ConfigError, InUse, NeumannError, TooLarge, Unavailable
-from tests.embedded.test_in_process import run
+from tests.embedded.driving import admin, run
 from tests.support.apps import App, cluster_settings, is_running, node_pid, until
-from tests.support.cluster import BIN, Cluster
-from tests.support.cluster import run as run_command
+from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 
 COUNT = "[db.update('t', 'n', lambda old: (old or 0) + 1) for _ in range({})]"
@@ -316,10 +315,6 @@ def test_without_the_modules_that_windows_lacks(tmp_path):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with neumann.sync.open(tmp_path, listen=address):
         assert run(LIKE_WINDOWS, address).stdout == "1\nneumann.open needs Linux or macOS\nTrue\n"
-
-
-def admin(*words):
-    return run_command([BIN / "neumann-admin", *words])
 
 
 def test_neumann_admin_reaches_a_store_without_a_port(tmp_path):

@@ -7,7 +7,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import BadInput, RefusedByState, Unavailable
-from tests.embedded.test_last_upload import Outage, is_uploaded
+from tests.embedded.outage import Outage, is_uploaded
 from tests.support.apps import cluster_settings
 
 

@@ -3,26 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import http.client
 import itertools
-import json
 import os
 import shutil
 import signal
-import subprocess
-import sys
 import threading
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
 import neumann
+from tests.embedded.web_instance import Instance
 from tests.support import remotes
 from tests.support.apps import cluster_settings, is_running, node_pid, until
 from tests.support.cluster import BIN, must
-from tests.support.pages import DOCS
-from tests.support.ports import free_ports
 
 # The FastAPI example, with two routes for the test.
 BLOCKABLE = """
@@ -37,64 +31,6 @@ async def block():
 async def status():
     return dict(await db.status())
 """
-
-
-class Instance:
-    """A web server with its workers, in a process group of their own."""
-
-    def __init__(self, data, command, environ):
-        (self.port,) = free_ports(1)
-        self.data = data
-        self._command = [sys.executable, "-m", *command.format(port=self.port).split()]
-        path = f"{DOCS / 'examples/web'}:{data.parent}"
-        self._environ = {**os.environ, **environ, "DATA_DIR": str(data), "PYTHONPATH": path}
-        self.process = None
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        if self.process is not None:
-            self.kill()
-
-    def start(self):
-        self.process = subprocess.Popen(
-            self._command, env=self._environ, cwd=self.data.parent, process_group=0
-        )
-
-    def stop(self):
-        self.process.terminate()
-
-    def wait(self):
-        self.process.wait(90)
-        self.process = None
-
-    def kill(self):
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
-        self.wait()
-
-    def workers(self):
-        pid = self.process.pid
-        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        return [
-            int(one)
-            for one in children
-            if b"resource_tracker" not in Path(f"/proc/{one}/cmdline").read_bytes()
-        ]
-
-    def request(self, method, path):
-        """The body of a successful response, or None."""
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=30)) as connection:
-            try:
-                connection.request(method, path)
-                response = connection.getresponse()
-                return json.load(response) if response.status == 200 else None
-            except (OSError, http.client.HTTPException):
-                return None
-
-    def wait_safe(self):
-        until(lambda: (self.request("GET", "/ready") or {}).get("verdict") == "SAFE", "it is SAFE", 120)
 
 
 class Load:

@@ -15,15 +15,10 @@ from neumann.backup.files.access import opened
 from neumann.errors import BeyondArchive, NotFound, WrongHistory, WrongKey
 from neumann.format import names
 from neumann.node.protection.log_files import ensure_history
-from tests.protection.test_claim import new_history
+from tests.embedded.driving import DAY_S, SHIFTED_CLOCK
+from tests.protection.simulated import new_history
 
 FIRST = new_history(1)
-DAY_S = 86_400
-SHIFTED_CLOCK = """
-import os, time
-def shifted(real=time.time_ns): return real() + int(os.environ["AHEAD_S"]) * 10**9
-time.time_ns = shifted
-"""
 
 
 def killed_first_start(repo, after="claim", key_file=""):

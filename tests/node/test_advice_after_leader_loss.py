@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.node.discovery import quorum_loss
-from tests.campaigns.protection.test_restore_if_missing import PEERS, boot, is_ready, until
+from tests.campaigns.protection.booting import PEERS, boot, is_ready, until
 from tests.campaigns.protection.world import Host, World
 from tests.campaigns.sim.loop import SimLoop
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
@@ -12,9 +10,10 @@ from unittest.mock import patch
 import pytest
 
 import neumann
-from neumann.errors import NeumannError, OutcomeUnknown, StorageFailed, Unavailable
+from neumann.errors import OutcomeUnknown, StorageFailed, Unavailable
 from neumann.format.command import row_key
-from neumann.node.replica.responses import FutureSink, Version
+from neumann.node.replica.responses import FutureSink
+from tests.node.counting import CountingSink
 from tests.support.nodes import (
     cluster,
     config_of,
@@ -45,25 +44,6 @@ async def test_a_failed_node_responds(tmp_path: Path) -> None:
                     await waiting
 
 
-class _Counting:
-    """A sink that counts its answers by outcome."""
-
-    def __init__(self) -> None:
-        self.answers: Counter[str] = Counter()
-
-    def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
-        self.answers["ok"] += len(ids)
-
-    def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
-        self.answers["ok"] += len(ids)
-
-    def failed(self, ids: Sequence[int], error: NeumannError) -> None:
-        self.answers[error.code] += len(ids)
-
-    def flush(self) -> None:
-        """Does nothing: every answer was counted already."""
-
-
 async def test_forwarded_writes_are_bounded(tmp_path: Path) -> None:
     """Bug: a node that did not lead accepted any number of requests, with a task for each, and held them for
     seconds."""
@@ -76,7 +56,7 @@ async def test_forwarded_writes_are_bounded(tmp_path: Path) -> None:
         replica = following.node.replica
         assert replica is not None
         await until(lambda: not replica.raft.leader, "n2 knows that nobody leads")
-        sink = _Counting()
+        sink = CountingSink()
         count = 10_000
         following.node.submit_writes(sink, range(count), [put("a")] * count)
         half = count // 2  # the limit holds back the second run: the first may have any size

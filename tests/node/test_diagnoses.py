@@ -14,7 +14,7 @@ from neumann.node.discovery import diagnosis
 from neumann.node.discovery.decision import PeerReport
 from neumann.node.discovery.quorum_loss import NodeState, recovery_steps
 from neumann.server.running import running
-from tests.server.test_certificates import Authority
+from tests.server.authority import Authority
 from tests.support.nodes import cluster, config_of, configs_of, leads, start, until
 
 

@@ -14,7 +14,7 @@ from neumann.backup.restore.plan import Request, plan_restore
 from neumann.errors import RefusedByState
 from neumann.format.manifest import Archiving
 from neumann.runtime import real_env
-from tests.replica.test_archiving import archive_in, archiving, settings
+from tests.replica.archiving import archive_in, archiving, settings
 from tests.support.nodes import config_of, one_node, until, write_rows
 from tests.support.restores import restore
 

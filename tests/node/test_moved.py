@@ -15,7 +15,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.node.discovery.decision import Action, DiskState, PeerReport, look
 from neumann.runtime import real_env
-from tests.node.test_startup import OLD, choose, leader
+from tests.node.discovery.reports import OLD, choose, leader
 from tests.support.nodes import (
     Running,
     cluster,

@@ -6,7 +6,7 @@ import shlex
 
 from neumann.node.discovery.decision import Action, DiskState, GivenUp, PeerReport, remedy_elsewhere
 from neumann.node.discovery.quorum_loss import NodeState, only_here, recovery_steps
-from tests.node.test_startup import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
+from tests.node.discovery.reports import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
 
 MEMBER = NodeState(1, (3, 40), member=True, votes=True, data_dir="/d")
 

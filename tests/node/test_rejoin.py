@@ -13,7 +13,7 @@ from neumann.node.discovery.decision import DiskState, PeerReport
 from neumann.node.lifecycle import rejoin
 from neumann.node.lifecycle.rejoin import consenting_leader, refusal
 from neumann.node.replica.peers import SILENT_TIMEOUTS
-from tests.node.test_startup import ALL, NEW, OLD, leader
+from tests.node.discovery.reports import ALL, NEW, OLD, leader
 from tests.support.nodes import (
     Running,
     cluster,

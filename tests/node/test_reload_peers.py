@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from neumann.config import changes
 from neumann.node.lifecycle import readiness
-from tests.campaigns.protection.test_restore_if_missing import boot, is_ready, until
+from tests.campaigns.protection.booting import boot, is_ready, until
 from tests.campaigns.protection.world import Host, World
 from tests.campaigns.sim.loop import SimLoop
 

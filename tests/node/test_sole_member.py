@@ -14,7 +14,7 @@ from neumann.node.node import Node
 from neumann.node.replica.responses import FutureSink
 from neumann.runtime import real_env
 from neumann.storage.store.store import COLD
-from tests.node.test_answers import _Counting
+from tests.node.counting import CountingSink
 from tests.support.nodes import config_of, configs_of, leads, one_node, put, start, until
 
 ROW = row_key("t", "a")
@@ -88,7 +88,7 @@ async def test_only_a_lone_writer_is_answered_at_once(tmp_path, monkeypatch):
             await until(lambda: sum(s.answers["ok"] for s in {*sinks}) == total, "all are answered")
             return early, sum(buckets) - syncs
 
-        writers = [_Counting() for _ in range(4)]
+        writers = [CountingSink() for _ in range(4)]
         assert [await at_once(*writers) for _ in range(2)] == [(0, 1), (0, 1)]
         assert [await at_once(writers[0]) for _ in range(2)] == [(0, 1), (1, 1)]
         assert await at_once(writers[0], count=8) == (0, 1)

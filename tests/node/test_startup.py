@@ -9,46 +9,27 @@ import pytest
 from neumann.backup.restore import adopt
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import File
-from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Configuration, Timeline
 from neumann.format.names import Paths
-from neumann.node.discovery.decision import Action, Data, Decision, DiskState, PeerReport, decide, look
+from neumann.node.discovery.decision import Action, Data, DiskState, PeerReport, look
 from neumann.node.lifecycle.rejoin import refusal
 from tests.campaigns.sim.disk import SimDisk
+from tests.node.discovery.reports import (
+    ALL,
+    AUNT,
+    CLUSTER,
+    FOREIGN,
+    NEW,
+    OLD,
+    OTHER,
+    choose,
+    empty,
+    leader,
+)
 from tests.support.histories import Cluster, segment_files
 
-CLUSTER, OTHER = b"c" * 16, b"o" * 16
-ROOT = HistoryRecord(Timeline(1, 11), None, 0, 0, 0, 0, 1, "bootstrap")
-CHILD = HistoryRecord(Timeline(2, 22), Timeline(1, 11), 50, 5, 10**9, 3, 2, "restore")
-SIBLING = HistoryRecord(Timeline(2, 33), Timeline(1, 11), 60, 6, 10**9, 3, 2, "restore")
-OLD, NEW = History(CLUSTER, (ROOT,)), History(CLUSTER, (ROOT, CHILD))
-AUNT, FOREIGN = History(CLUSTER, (ROOT, SIBLING)), History(OTHER, (ROOT,))
 DATA = Data(Timeline(1, 11), 40, b"d" * 32, 4)
 PEERS = frozenset({"n2", "n3"})
-ALL = frozenset({"n1", "n2", "n3"})
-
-
-def choose(
-    on_disk: DiskState, *reports: PeerReport, bootstrap: bool = False, node_id: str = "n1"
-) -> Decision:
-    peers = {peer: f"{peer}:1" for peer in ALL - {node_id}}
-    return decide(on_disk, node_id, peers, {a.node_id: a for a in reports}, bootstrap=bootstrap)
-
-
-def leader(node_id: str = "n2", history: History = OLD, *, lists_us: bool = True) -> PeerReport:
-    return PeerReport(
-        node_id,
-        vote=True,
-        history=history,
-        leader=node_id,
-        leader_address="h:1",
-        lists_us=lists_us,
-        peers=ALL,
-    )
-
-
-def empty(node_id: str, data: Data | None = None) -> PeerReport:
-    return PeerReport(node_id, data=data, peers=ALL, lists_us=True)
 
 
 def test_restore_journal_is_finished_first() -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.procedures.disks import compare_disks
-from tests.support.cluster import Cluster, Member
+from tests.procedures.writer import Writer, scan
+from tests.support.cluster import Cluster
 
 WRITERS = 6
 LOAD_BEFORE_KILL_S, LOAD_AFTER_S = 1.5, 3.0
@@ -24,33 +23,6 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         running.start("--bootstrap")
         running.wait_voters(3)
         yield running
-
-
-class Writer(threading.Thread):
-    """Puts its own rows, one after the other, through changing nodes; keeps what was acknowledged."""
-
-    def __init__(self, name: str, members: list[Member]) -> None:
-        super().__init__(name=name, daemon=True)
-        self.ending = threading.Event()
-        self.acknowledged: dict[str, int] = {}
-        self._members = itertools.cycle(members)
-
-    def run(self) -> None:
-        member = next(self._members)
-        for number in itertools.count():
-            if self.ending.is_set():
-                return
-            key = f"{self.name}-{number}"
-            try:
-                response = member.request("PUT", f"/kv/load/{key}", {"n": number}, timeout_s=5)
-            except OSError:
-                member = next(self._members)
-                continue
-            if response.status == 200:
-                self.acknowledged[key] = response.body["revision"]
-            else:
-                assert response.status in (429, 503, 504), response
-                member = next(self._members)
 
 
 def test_any_node_takes_a_write_and_every_node_reads_it(cluster: Cluster) -> None:
@@ -98,16 +70,3 @@ def test_three_voters_of_which_two_are_down_are_waited_for(cluster: Cluster) -> 
     others[0].start()
     result = alone.admin("cluster-status", "--wait", "30", "--for", "voters=3")
     assert result.code == 0 and result.out.startswith("DEGRADED"), result
-
-
-def scan(member: Member, table: str) -> list[dict[str, object]]:
-    """All rows of a table over HTTP, page by page."""
-    rows: list[dict[str, object]] = []
-    cursor = ""
-    while True:
-        response = member.request("GET", f"/kv/{table}?limit=5000" + (f"&cursor={cursor}" if cursor else ""))
-        assert response.status == 200, response
-        rows += response.body["rows"]
-        cursor = response.body["cursor"]
-        if not cursor:
-            return rows

@@ -19,7 +19,7 @@ import neumann
 import neumann.sync
 from neumann.config import BackupConfig, Config
 from tests.procedures.old_process import field_names
-from tests.procedures.test_upgrade import ROOT, check_out, metric, version_of
+from tests.procedures.releases import ROOT, check_out, metric, version_of
 from tests.support.apps import App, node_pid, until
 from tests.support.cluster import BIN, Cluster, must, run
 

@@ -8,12 +8,10 @@ same with a higher FEATURE_LEVEL.
 from __future__ import annotations
 
 import functools
-import re
 import shutil
 import sys
 import time
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
@@ -21,45 +19,23 @@ import neumann.sync
 from neumann.errors import RefusedByState
 from neumann.format.limits import FEATURE_LEVEL
 from tests.procedures.disks import compare_disks
-from tests.procedures.test_cluster import Writer, scan
+from tests.procedures.releases import (
+    RELEASED,
+    ROOT,
+    VERSION_PATTERN,
+    Release,
+    change,
+    check_out,
+    metric,
+    version_of,
+)
+from tests.procedures.writer import Writer, scan
 from tests.support.cluster import Cluster, Member, must
 
-ROOT = Path(__file__).resolve().parent.parent.parent
-RELEASED = {
-    "0.1.0": ("2d20e1a", 1),
-    "0.2.0": ("f28885f", 2),
-    "0.3.0": ("2832651", 3),
-    "0.4.0": ("2d2d68c", 3),
-}
-"""Version -> its commit and its feature level."""
 BUILT = {"90.0": FEATURE_LEVEL, "91.0": FEATURE_LEVEL + 1}
 """This release and the next one: a made-up version, which /metrics shows -> its feature level."""
 THIS, NEXT = BUILT
 WRITERS = 3
-_VERSION = r'(?m)^__version__ = ".*"$'
-_SERVER = "import sys; from neumann.cli.server import main; sys.exit(main())"
-
-
-class Release(NamedTuple):
-    """An installed release."""
-
-    version: str
-    level: int
-    directory: Path
-
-    @property
-    def launcher(self) -> tuple[str, ...]:
-        return ("env", f"PYTHONPATH={self.directory}", sys.executable, "-P", "-c", _SERVER)
-
-
-def check_out(root: Path, version: str) -> Release:
-    """Unpack an earlier release below `root`. This needs the Git history, not a shallow clone."""
-    commit, level = RELEASED[version]
-    release = Release(version, level, root)
-    must(["git", "-C", ROOT, "archive", "--output", root / "source.tar", commit, "neumann"])
-    must(["tar", "-C", root, "-xf", root / "source.tar"])
-    change(root / "neumann/__init__.py", _VERSION, f'__version__ = "{release.version}"')
-    return release
 
 
 def build(root: Path, version: str) -> Release:
@@ -69,19 +45,13 @@ def build(root: Path, version: str) -> Release:
     shutil.copytree(ROOT / "neumann", source / "neumann", ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
-    change(source / "neumann/__init__.py", _VERSION, f'__version__ = "{release.version}"')
+    change(source / "neumann/__init__.py", VERSION_PATTERN, f'__version__ = "{release.version}"')
     change(source / "neumann/format/limits.py", r"(?m)^FEATURE_LEVEL = \d+$", f"FEATURE_LEVEL = {level}")
     must([sys.executable, "-m", "build", "--wheel", "--outdir", root, source], timeout_s=600)
     (wheel,) = root.glob("*.whl")
     assert release.version in wheel.name
     must([sys.executable, "-m", "pip", "install", "--no-deps", "--target", release.directory, wheel])
     return release
-
-
-def change(path: Path, pattern: str, text: str) -> None:
-    changed, count = re.subn(pattern, text, path.read_text())
-    assert count == 1, f"{path}: {pattern}"
-    path.write_text(changed)
 
 
 @pytest.fixture(scope="module")
@@ -95,19 +65,9 @@ def release_of(tmp_path_factory):
     return install
 
 
-def metric(member: Member, pattern: str) -> str:
-    """The group of the pattern in the one line of /metrics that it matches."""
-    (found,) = re.findall(f"^{pattern}", member.request("GET", "/metrics").body, re.MULTILINE)
-    return str(found)
-
-
 def level_of(member: Member) -> int:
     """The feature level in its newest marker."""
     return int(metric(member, r"neumann_feature_level (\d+)\.0"))
-
-
-def version_of(member: Member) -> str:
-    return metric(member, r'neumann_build_info{version="(.*)"}')
 
 
 def add_and_delete_rows(member: Member) -> None:

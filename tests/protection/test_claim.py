@@ -11,15 +11,11 @@ from neumann.backup.restore.adopt import INDEX_JUMP, Fork, empty_base, rebase
 from neumann.errors import Corrupt, WrongHistory
 from neumann.node.protection.log_files import ensure_history
 from tests.campaigns.sim.disk import SimDisk
-from tests.protection.test_simulated import BOTH, simulated
+from tests.protection.simulated import BOTH, new_history, simulated
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 
 OWNER = "records/claim/owner"
 USED = "records/claim/used"
-
-
-def new_history(number):
-    return empty_base("n1", "", b"s" * 16, 1, bytes([number]) * 16, number, 4096).history
 
 
 def unused_history(backend):

@@ -7,7 +7,7 @@ from neumann.backup.copy import copy
 from neumann.backup.files.repository import RepositoryFiles
 from tests.campaigns.protection.world import DAY_S
 from tests.protection import COPY_METRICS
-from tests.protection.test_simulated import BOTH, simulated
+from tests.protection.simulated import BOTH, simulated
 from tests.support.cluster import Cluster
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 

@@ -10,7 +10,7 @@ import pytest
 from neumann.node import change_log
 from neumann.node.replica.archiving import SHUTDOWN_S
 from tests.campaigns.protection.world import Host
-from tests.protection.test_simulated import restore_in_place, simulated
+from tests.protection.simulated import restore_in_place, simulated
 
 
 @pytest.mark.parametrize(("backup", "level"), [("slow", logging.INFO), ("failing", logging.WARNING)])

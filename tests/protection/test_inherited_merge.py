@@ -7,7 +7,7 @@ import pytest
 
 from neumann.storage.store.helper_jobs import MERGE
 from tests.campaigns.protection.world import Host
-from tests.protection.test_simulated import simulated
+from tests.protection.simulated import simulated
 
 
 class SlowMerges:

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.protection.test_simulated import simulated
+from tests.protection.simulated import simulated
 from tests.support.memory_backend import FILE_SYSTEM
 
 

@@ -13,8 +13,7 @@ from tests.campaigns.protection.world import Host
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.net import Network
 from tests.campaigns.sim.trace import Trace
-from tests.protection.test_simulated import BOTH, simulated
-from tests.protection.test_wait_protected import step, steps
+from tests.protection.simulated import BOTH, simulated, step, steps
 from tests.support.memory_backend import MemoryBackend
 
 

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 
 from tests.campaigns.protection.scenario import new_key_file
-from tests.protection.test_simulated import simulated
+from tests.protection.simulated import simulated
 
 
 @simulated

@@ -1,24 +1,20 @@
 """Protection in virtual time: a slice of the campaign, and single situations with their exact outcome."""
 
 import asyncio
-import inspect
 from dataclasses import replace
 
 import pytest
 
 from neumann.backup import manage, verify
 from neumann.backup.files.check_records import read_checks, verified
-from neumann.format.status import Status
 from neumann.node.protection import helper_jobs, leadership, monitor
 from neumann.node.protection.listings import Listings
 from neumann.node.protection.service import Protection
-from tests.campaigns.protection.scenario import Scenario, new_key_file, simulate
-from tests.campaigns.protection.world import DAY_S, Host, Unversioned
+from tests.campaigns.protection.scenario import new_key_file, simulate
+from tests.campaigns.protection.world import DAY_S, Unversioned
 from tests.campaigns.sim.disk import SimDisk
-from tests.campaigns.sim.loop import SimLoop
-from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE, MemoryBackend
-
-BOTH = pytest.mark.parametrize("kind", [OBJECT_STORE, FILE_SYSTEM], ids=["bucket", "directory"])
+from tests.protection.simulated import BOTH, restore_in_place, simulated
+from tests.support.memory_backend import FILE_SYSTEM
 
 
 @pytest.mark.parametrize("seed", [*range(6), 293])  # in 293, a backup finds the history file missing
@@ -57,63 +53,6 @@ def test_the_simulation_finds_a_planted_bug(fault, owner, name, bug, monkeypatch
     with pytest.raises(AssertionError, match="SAFE"):
         for seed in range(20):
             simulate(seed, faults=[fault])
-
-
-class Situation(Scenario):
-    """A cluster with fixed settings."""
-
-    async def start(
-        self, kind=OBJECT_STORE, backend=MemoryBackend, nodes=1, retain_entries=100_000, **settings
-    ):
-        world = self.world
-        world.capabilities, world.link.latency_s, world.backend_type = kind, 0.03, backend
-        defaults = {"backup_every": DAY_S, "backup_log_bytes": 0, "upload_interval": 0.0}
-        world.backup = replace(world.backup, **defaults | settings)
-        peers = {f"n{n}": f"n{n}:7878" for n in range(1, nodes + 1)}
-        configs = [world.config(name, peers) for name in peers]
-        wal = replace(configs[0].wal, retain_entries=retain_entries, archive_timeout=600.0)
-        world.hosts = [Host(world, world.network, replace(config, wal=wal)) for config in configs]
-        await asyncio.gather(*(host.boot() for host in world.hosts))
-        await asyncio.sleep(10)
-        await self.until_safe()
-        return world.storage
-
-    async def call(self, method, *arguments):
-        host = self.world.leader()
-        return await host.process.call(getattr(host.node, method)(*arguments))
-
-    async def ask(self):
-        return Status(await self.call("status"))
-
-    async def steps(self):
-        return {problem.step for problem in (await self.ask()).protection.problems}
-
-    async def segments(self, count):
-        for _ in range(count):
-            await self.world.write()
-            await self.call("archive_flush")
-        await asyncio.sleep(4)
-
-    def keys(self, suffix):
-        return sorted(key for key in self.world.storage.objects if key.endswith(suffix))
-
-    def is_uploaded(self):
-        return self.world.restore(SimDisk(), self.world.hosts[0].config)[1] >= self.world.acknowledged[-1][1]
-
-    async def heals(self):
-        self._damaged()
-        assert self.check_honest(await self.until_safe())
-
-
-def simulated(test):
-    """Run an async test with a Situation as its first argument."""
-
-    def run(**params):
-        with SimLoop() as loop:
-            loop.run(test(Situation(loop, 1, "", ["errors"]), **params), 10_000)
-
-    run.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
-    return run
 
 
 @BOTH
@@ -364,15 +303,6 @@ def record_expiries(monkeypatch):
         helper_jobs.Expire, "run", lambda *arguments: expiries.append(run(*arguments)) or expiries[-1]
     )
     return expiries
-
-
-async def restore_in_place(it):
-    """Stop the only node, and replace its disk by a restored one."""
-    [host], disk = it.world.hosts, SimDisk()
-    await host.stop()
-    it.world.restore(disk, host.config)
-    host.disk = disk
-    return host
 
 
 @BOTH

@@ -9,7 +9,7 @@ from neumann.errors import Unavailable
 from neumann.node.protection import log_files
 from tests.campaigns.protection.scenario import new_key_file
 from tests.campaigns.sim.disk import SimDisk
-from tests.protection.test_simulated import BOTH, simulated
+from tests.protection.simulated import BOTH, simulated
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
 
 

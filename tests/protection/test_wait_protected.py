@@ -2,19 +2,7 @@
 
 import asyncio
 
-from tests.protection.test_simulated import BOTH, simulated
-
-
-async def step(host, index=0):
-    return await host.process.call(host.node.admin.run("wait_protected", index=index))
-
-
-async def steps(host, reply, count):
-    """Repeat the operation as a client does, for half a second each time."""
-    for _ in range(count):
-        if not (reply := await step(host, reply["index"]))["problem"]:
-            return True
-    return False
+from tests.protection.simulated import BOTH, simulated, step, steps
 
 
 @BOTH

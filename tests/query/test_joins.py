@@ -7,7 +7,7 @@ import pytest
 from neumann.errors import BadInput
 from neumann.storage.query import columns
 from neumann.storage.query.statement import warnings_of
-from tests.query.test_statement import Counting
+from tests.query.counting import Counting
 from tests.support.query_state import State, rows_of, run_query
 
 ROWS = 600

@@ -16,6 +16,7 @@ from neumann.storage.query import columns
 from neumann.storage.query.columns import COLUMNS_MAX
 from neumann.storage.query.statement import run, warnings_of
 from neumann.storage.store.view import View
+from tests.query.counting import Counting
 from tests.support.query_state import INDEX, State, nothing, rows_of, run_query
 
 CITIES = {
@@ -31,23 +32,6 @@ def view(tmp_path: Path) -> View:
     for key, value in CITIES.items():
         state.put("cities", key, value)
     return state.view(tmp_path)
-
-
-class Counting(View):
-    """Counts the rows and lookups that a statement reads."""
-
-    def __init__(self, view: View) -> None:
-        super().__init__(view._newest, view._frozen, view._tables)
-        self.rows = self.points = 0
-
-    def runs(self, *args: Any, **options: Any) -> Any:
-        for run_ in super().runs(*args, **options):
-            self.rows += len(run_.keys)
-            yield run_
-
-    def get(self, row: str) -> Any:
-        self.points += 1
-        return super().get(row)
 
 
 # --- columns and cells ----------------------------------------------------------------------------

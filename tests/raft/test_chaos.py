@@ -6,14 +6,11 @@ import pytest
 
 from neumann.format.ids import LEARNER, VOTER, Configuration
 from tests.raft.disk import members
-from tests.raft.harness import ELECTION_TICKS, World, report_unreachable
+from tests.raft.harness import World, report_unreachable
+from tests.raft.recovering import current_leaders, recover
 
 SEEDS_PER_TEST = 8
 STEPS = 600
-
-
-def _leaders(world: World) -> list[str]:
-    return [node.name for node in world.running if node.core and node.core.role == "leader"]
 
 
 def _reconfigure(world: World, name: str) -> None:
@@ -112,7 +109,7 @@ def misbehave(world: World, steps: int) -> None:
         elif choice < 0.4:
             world.sync(chance.choice(running).name, chance.choice((1, None)))
         elif choice < 0.6:
-            leaders = _leaders(world)
+            leaders = current_leaders(world)
             if leaders:
                 _lead(world, chance.choice(leaders))
         elif choice < 0.7:
@@ -129,34 +126,6 @@ def _deliver_some(world: World, loss: float, in_order: bool) -> None:
             del world.packets[position]
         else:
             world.deliver(position, keep=chance.random() < loss / 2)
-
-
-def recover(world: World) -> None:
-    """Calm: all nodes run and reach each other. Within a bounded time one leads and all follow."""
-    world.heal()
-    world.packets.clear()
-    for node in world.nodes.values():
-        if node.core is None:
-            world.start(node.name)
-    for _ in range(30):
-        world.run(ELECTION_TICKS)
-        leaders = _leaders(world)
-        if len(leaders) == 1 and world[leaders[0]].own_term_committed:
-            break
-    if not _leaders(world):
-        cores = [node.up for node in world.nodes.values()]
-        floors = [core.floor for core in cores]
-        reached = max((core.last.term, core.last.index) for core in cores if core.is_voter)
-        assert max(floors) > reached, "no leader, and no floor that forbids one"
-        return  # every disk has lost entries that may be acknowledged: a person must decide
-    leader = world[_leaders(world)[0]]
-    frame = world.propose(leader.node_id)
-    token = world.read(leader.node_id)
-    world.run(6 * ELECTION_TICKS)
-    assert frame.header.last_index <= leader.commit_index
-    assert token in [t for t, _ in world.nodes[leader.node_id].reads]
-    for member in leader.configuration.members:
-        assert world[member.node_id].commit_index == leader.commit_index, f"{member.node_id} lags"
 
 
 def run_seed(seed: int, voters: str, blank: str) -> World:

@@ -21,7 +21,7 @@ from tests.campaigns.mutations.plant import planted
 from tests.campaigns.mutations.table import MUTATIONS
 from tests.raft.disk import members
 from tests.raft.harness import ELECTION_TICKS, World
-from tests.raft.test_chaos import recover
+from tests.raft.recovering import recover
 
 GENERATE = (Phase.generate,)
 POSITIONS = st.integers(0, 4)

@@ -26,7 +26,8 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.node.node import Node
-from tests.replica.test_repair import flip, write_stale
+from tests.replica.archiving import archive_in, archiving, settings
+from tests.replica.corrupting import flip, write_stale
 from tests.support.nodes import (
     config_of,
     configs_of,
@@ -40,24 +41,6 @@ from tests.support.nodes import (
 )
 
 REASON = "the backup host is gone"
-
-
-def archive_in(root: Path) -> Path:
-    archive = root / "archive"
-    archive.mkdir(exist_ok=True)
-    return archive
-
-
-def settings(root: Path, command: str | None = None) -> dict[str, Any]:
-    """Archive with cp or another command. No segment is sealed because of its age."""
-    archive = archive_in(root)
-    command = f"cp %p {archive}/%f" if command is None else command
-    return {"archive_command": command, "archive_timeout": 600.0, "retain_entries": 0}
-
-
-def archiving(node: Node) -> tuple[bool, int]:
-    assert node.replica is not None
-    return tuple(node.replica.state.archiving)  # type: ignore[return-value]
 
 
 async def test_archive_check_ends_with_a_file_that_can_be_read_back(tmp_path: Path) -> None:

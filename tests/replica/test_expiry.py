@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
-from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -13,43 +12,16 @@ import pytest
 import neumann
 from neumann import Extend, Put
 from neumann.client import Held
-from neumann.env.clock import RealClock
 from neumann.errors import BadInput, ConditionFailed, LockLost
 from neumann.format.command import EXPIRY_TABLE
-from neumann.runtime import real_env
+from tests.replica.expiring import Clock, gone
 from tests.support.nodes import cluster, leads
-
-
-class Clock(RealClock):
-    """A clock that the test moves: `wall_s` jumps, `passed_s` goes on."""
-
-    wall_s = passed_s = 0.0
-
-    def wall_ns(self) -> int:
-        return super().wall_ns() + round((self.wall_s + self.passed_s) * 1e9)
-
-    def elapsed_ns(self) -> int:
-        return super().elapsed_ns() + round(self.passed_s * 1e9)
-
-
-async def gone(db: neumann.Store, key: str) -> None:
-    """Wait until the row is deleted."""
-    async with asyncio.timeout(20):
-        while await db.get("t", key) is not None:
-            await asyncio.sleep(0.01)
 
 
 async def beat(db: neumann.Store) -> None:
     """A short row comes and goes: the leader has looked for what is due, and did it."""
     await db.put("t", "beat", 0, expires_in=0.05)
     await gone(db, "beat")
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    clock = Clock()
-    monkeypatch.setattr("neumann.embedded.in_process.real_env", lambda: replace(real_env(), clock=clock))
-    return clock
 
 
 async def test_a_row_goes_by_an_ordinary_delete_when_its_time_is_over(tmp_path: Path, clock: Clock) -> None:

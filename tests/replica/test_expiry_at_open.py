@@ -10,7 +10,7 @@ import neumann
 from neumann import Extend, Put
 from neumann.format import command, expiry_note
 from neumann.node.replica.expiry import Expiry
-from tests.replica.test_expiry import clock, gone
+from tests.replica.expiring import gone
 
 __all__ = ["clock"]
 

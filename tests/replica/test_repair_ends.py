@@ -19,7 +19,7 @@ from neumann.format.names import Paths
 from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.repair import Repair, _CorruptFile
 from neumann.runtime import real_env
-from tests.replica.test_repair import flip, tables, with_a_snapshot
+from tests.replica.corrupting import flip, tables, with_a_snapshot
 from tests.support.nodes import TIMEOUT_S, cluster, leads, until
 
 

@@ -17,7 +17,7 @@ from neumann.format import manifest, names, record
 from neumann.node.node import Node
 from neumann.storage.store import manifests
 from neumann.storage.store.checkpoint import _Merge
-from tests.replica.test_repair import flip, scrubbed
+from tests.replica.corrupting import flip, scrubbed
 from tests.support.nodes import cluster, config_of, keys_of, leads, one_node, start, until, write_rows
 
 SNAPSHOTS = 10

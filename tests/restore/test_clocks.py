@@ -14,7 +14,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import BeyondArchive, RefusedByState
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.special import Marker, Noop
-from tests.restore.test_restore import by_time, own, request, run_restore
+from tests.restore.restoring import by_time, own, request, run_restore
 from tests.support.histories import SECOND, Cluster, Frame, make_env
 
 DISK = RealDisk()

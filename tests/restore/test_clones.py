@@ -11,7 +11,7 @@ from neumann.backup.restore.plan import plan_restore
 from neumann.errors import WrongHistory
 from neumann.format.names import Paths
 from neumann.storage.store.manifests import load_newest
-from tests.restore.test_restore import DISK, own, recover, request, run_restore
+from tests.restore.restoring import DISK, own, recover, request, run_restore
 from tests.support.histories import Cluster, make_env
 
 LATEST = parse_target(until="latest")

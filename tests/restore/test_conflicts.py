@@ -13,7 +13,7 @@ from neumann.errors import WrongHistory
 from neumann.format import command, names
 from neumann.format.frame import Kind
 from neumann.format.special import Ended
-from tests.restore.test_restore import DISK, own, recover, request
+from tests.restore.restoring import DISK, own, recover, request
 from tests.support.histories import SECOND, T0, Cluster, make_env
 
 HOUR = 3600 * SECOND

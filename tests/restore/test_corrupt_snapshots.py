@@ -10,7 +10,7 @@ from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore.plan import plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt
-from tests.restore.test_restore import request
+from tests.restore.restoring import request
 from tests.support.histories import Cluster, make_env, segment_files
 
 DISK = RealDisk()

@@ -16,7 +16,7 @@ import pytest
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
 from neumann.backup.archive.targets import Target, TargetKind, parse_target
-from neumann.backup.restore.plan import Plan, Request, plan_restore
+from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk, RealFile
 from neumann.errors import (
     ArchiveGap,
@@ -33,10 +33,9 @@ from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.command import row_key
 from neumann.format.table import fingerprints_of
+from tests.restore.restoring import DISK, plan
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in, segment_files
 from tests.support.restores import restore
-
-DISK = RealDisk()
 
 
 @pytest.fixture
@@ -48,19 +47,6 @@ def cluster(tmp_path: Path) -> Cluster:
         made.put(f"b{number}", number)
         made.seal()
     return made
-
-
-def plan(cluster: Cluster, target: Target | None = None, **more: object) -> Plan:
-    wanted = Request(
-        target or parse_target(until="latest"),
-        data_dir=f"{cluster.archive}-none",
-        node_id="n1",
-        address="h:1",
-        wal_dir=cluster.archive,
-        segment_bytes=SEGMENT_BYTES,
-        **more,  # type: ignore[arg-type]
-    )
-    return plan_restore(make_env(DISK), wanted)
 
 
 def at(time_ns: int) -> Target:

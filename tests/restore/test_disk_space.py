@@ -14,7 +14,7 @@ from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import DiskFull
 from neumann.format import names
-from tests.restore.test_restore import request
+from tests.restore.restoring import request
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in
 from tests.support.restores import restore
 

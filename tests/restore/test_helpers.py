@@ -23,7 +23,7 @@ from neumann.format.frame import Kind
 from neumann.format.table import Columns
 from neumann.storage.store.helper_jobs import FLUSH_FRAMES, VERIFY
 from neumann.storage.store.table_writer import write_runs
-from tests.restore.test_restore import DISK, request, run_restore
+from tests.restore.restoring import DISK, request, run_restore
 from tests.support.histories import Cluster, rows_in
 from tests.support.process import own_children
 

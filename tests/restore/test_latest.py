@@ -13,7 +13,7 @@ from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import NotFound
 from neumann.format.special import Noop
-from tests.restore.test_restore import by_time, request, run_restore
+from tests.restore.restoring import by_time, request, run_restore
 from tests.support.histories import Cluster, make_env, rows_in, segment_files
 
 DISK = RealDisk()

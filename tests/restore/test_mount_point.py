@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from neumann.backup.archive.targets import parse_target
-from tests.restore.test_restore import DISK, request, run_restore
+from tests.restore.restoring import DISK, request, run_restore
 from tests.support.histories import Cluster, copy_tree, rows_in
 
 

@@ -16,8 +16,7 @@ from neumann.format import names
 from neumann.format.frame import decode_run
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader, encode_header
 from neumann.storage.wal.segment_file import intact_frames
-from tests.restore.test_corruption import plan
-from tests.restore.test_restore import request, run_restore
+from tests.restore.restoring import plan, request, run_restore
 from tests.support.histories import Cluster, Rows, rows_in
 
 DISK = RealDisk()

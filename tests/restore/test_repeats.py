@@ -12,7 +12,7 @@ from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore.plan import plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError, RefusedByState
-from tests.restore.test_restore import by_time, own, request, run_restore
+from tests.restore.restoring import by_time, own, request, run_restore
 from tests.support.histories import Cluster, make_env, rows_in
 
 DISK = RealDisk()

@@ -15,12 +15,11 @@ from pathlib import Path
 import pytest
 
 from neumann.backup.archive.sources import Source
-from neumann.backup.archive.targets import Target, parse_target
+from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore import replay
 from neumann.backup.restore.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
-from neumann.backup.restore.execute import RestoreReport
 from neumann.backup.restore.path import survey
-from neumann.backup.restore.plan import Request, plan_restore
+from neumann.backup.restore.plan import plan_restore
 from neumann.cli.restore import plan_json, plan_lines
 from neumann.env.disk import RealDisk
 from neumann.errors import (
@@ -37,54 +36,17 @@ from neumann.format.node_files import Vote, decode_vote, encode_vote_slot
 from neumann.format.special import Marker
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.wal.slots import TwoSlotFile
+from tests.restore.restoring import DISK, by_time, own, recover, request, run_restore
 from tests.support.histories import (
     SECOND,
-    SEGMENT_BYTES,
     T0,
     Cluster,
     Peers,
-    Rows,
     make_env,
     rows_in,
     segment_files,
 )
 from tests.support.restores import restore
-
-DISK = RealDisk()
-
-
-def request(target: Target, cluster: Cluster, to: str = "", **more: object) -> Request:
-    snapshots = f"{cluster.archive}-snapshots"
-    return Request(
-        target=target,
-        data_dir=f"{cluster.archive}-none" if to else cluster.root,
-        node_id="n1",
-        address="h1:7878",
-        wal_dir=cluster.archive,
-        snapshot_dir=snapshots if DISK.exists(snapshots) else "",
-        segment_bytes=SEGMENT_BYTES,
-        to=to,
-        **more,  # type: ignore[arg-type]
-    )
-
-
-def run_restore(wanted: Request, peers: Peers | None = None) -> RestoreReport:
-    env = make_env(DISK, peers=peers)
-    return asyncio.run(restore(env, plan_restore(env, wanted)))
-
-
-def recover(target: Target, cluster: Cluster, to: str, **more: object) -> Rows:
-    report = run_restore(request(target, cluster, to, **more))
-    assert report.restored.rows == len(rows_in(DISK, to))
-    return rows_in(DISK, to)
-
-
-def own(cluster: Cluster) -> str:
-    return str(cluster.manifest.history.timeline)
-
-
-def by_time(time_ns: int, exclusive: bool = False) -> Target:
-    return Target(parse_target(until="2024-01-01T00:00:00Z").kind, str(time_ns), time_ns, exclusive=exclusive)
 
 
 @pytest.mark.parametrize("seed", range(6))

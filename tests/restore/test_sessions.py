@@ -12,7 +12,7 @@ from neumann.backup.archive.targets import parse_target
 from neumann.format.frame import Kind
 from neumann.format.names import Paths
 from neumann.storage.store.manifests import load_newest
-from tests.restore.test_restore import DISK, recover
+from tests.restore.restoring import DISK, recover
 from tests.support.histories import Cluster
 
 

@@ -15,7 +15,7 @@ from neumann.backup.restore.path import survey
 from neumann.backup.restore.plan import plan_restore
 from neumann.errors import ArchiveGap, BeyondArchive, NeumannError, NotFound
 from neumann.format.manifest import Archiving
-from tests.restore.test_restore import DISK, request, run_restore
+from tests.restore.restoring import DISK, request, run_restore
 from tests.support.histories import SECOND, T0, Cluster, make_env, segment_files
 from tests.support.restores import restore
 

@@ -10,93 +10,26 @@ import shutil
 import ssl
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import NamedTuple
 
 import aiohttp
 import pytest
 import trustme
-from click.testing import CliRunner
 
 import neumann
-from neumann.cli import commands
 from neumann.config import ROLES, Config, SecurityConfig
 from neumann.env.tls import client_context
 from neumann.errors import BadInput, ConfigError, Forbidden, NeumannError, Unauthorized, Unavailable
 from neumann.format import command, rpc
-from neumann.node.node import Node
-from neumann.runtime import real_env
 from neumann.server import admin
-from neumann.server import rpc as rpc_server
 from neumann.server.access import METHODS, Access, load
 from neumann.server.connections import Connections
-from neumann.server.reload import Reload
 from neumann.server.routes import routes_of
 from neumann.server.tokens import create_token, parse_tokens
-
-
-class Closed(NamedTuple):
-    """A node that takes nobody without a credential. `tokens`: role -> token."""
-
-    config: Config
-    node: Node
-    reload: Reload
-    tokens: dict[str, str]
-    files: Path
-
-    def context(self, name: str = "") -> ssl.SSLContext:
-        """TLS for a caller, with the certificate of that name."""
-        own = (f"{self.files}/{name}.pem", f"{self.files}/{name}.key") if name else ("", "")
-        return client_context(f"{self.files}/ca.pem", *own)
-
-
-def run(*words: str) -> str:
-    """One call of neumann-admin in this process."""
-    result = CliRunner().invoke(commands.group, words, catch_exceptions=False)
-    assert result.exit_code == 0, result.output
-    return result.output
-
-
-def make_credentials(files: Path) -> dict[str, str]:
-    """Certificates of n1 and n2, and a token for each role."""
-    run("cert-create", "--dir", str(files), "n1=127.0.0.1", "n2=127.0.0.1", "stranger=127.0.0.1")
-    tokens = {}
-    for role in ROLES:
-        output = run("token-create", f"a-{role}", role, "--tokens-file", str(files / "tokens"))
-        tokens[role] = output.split()[1]
-    return tokens
-
-
-def with_tls(config: Config, files: Path, mode: str) -> Config:
-    """The same configuration with these certificates and tokens."""
-    security = SecurityConfig(
-        tls=mode,
-        tls_cert_file=str(files / "n1.pem"),
-        tls_key_file=str(files / "n1.key"),
-        tls_ca_file=str(files / "ca.pem"),
-        tokens_file=str(files / "tokens"),
-    )
-    peers = {"n1": config.node.listen, "n2": "127.0.0.1:1"}
-    return replace(config, security=security, node=replace(config.node, peers=peers))
-
-
-@asynccontextmanager
-async def serving(config: Config, tokens: dict[str, str], files: Path) -> AsyncIterator[Closed]:
-    """A node that serves HTTP and RPC."""
-    guard = Access(load(real_env().disk, config))
-    alone = replace(config, node=replace(config.node, peers={}))
-    async with AsyncExitStack() as stack:
-        node = await Node.start(alone, real_env(guard.tls), bootstrap=True)
-        stack.push_async_callback(node.stop)
-        node.take_config(config)
-        stack.push_async_callback((await rpc_server.serve(node, config.node.listen, guard)).close)
-        reload = Reload(node, config, None, guard)
-        stack.push_async_callback((await admin.serve(node, config, reload)).close)
-        await node.barrier()
-        yield Closed(config, node, reload, tokens, files)
+from tests.server.secured import Closed, make_credentials, run, serving, with_tls
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from neumann.format.find import make_query
 from neumann.node.replica.responses import FutureSink
 from neumann.server import flow_control
 from neumann.storage.store.store import COLD
-from tests.server.test_rpc import Wire
+from tests.server.wire import Wire
 from tests.support.nodes import cluster, config_of, leads, put, start, unhandled_errors, until
 
 VALUE = "x" * 1_000_000

@@ -8,7 +8,7 @@ from neumann.format.names import Paths
 from neumann.storage.snapshot.prune import Ages, Policy, choose, prune
 from neumann.storage.snapshot.publish import Published, list_published, publish
 from tests.campaigns.sim.disk import SimDisk
-from tests.snapshot.test_publish import snapshot
+from tests.snapshot.published import snapshot
 
 SECOND = 1_000_000_000
 HOUR = 3600 * SECOND

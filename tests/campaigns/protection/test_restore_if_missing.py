@@ -8,26 +8,9 @@ import pytest
 from neumann.backup.restore import swap
 from neumann.format import names
 from neumann.node.discovery.decision import Action, DiskState, PeerReport, decide
-from neumann.node.lifecycle import readiness
+from tests.campaigns.protection.booting import PEERS, boot, is_ready, until
 from tests.campaigns.protection.world import TABLE, Host, World
 from tests.campaigns.sim.loop import SimLoop
-
-PEERS = {f"n{n}": f"n{n}:7878" for n in (1, 2, 3)}
-
-
-async def until(condition, limit_s=120):
-    async with asyncio.timeout(limit_s):
-        while not condition():
-            await asyncio.sleep(0.02)
-
-
-def is_ready(host):
-    return host.node is not None and readiness.problem(host.node.host, is_embedded=False) is None
-
-
-async def boot(hosts):
-    for host in hosts:
-        await host.boot()
 
 
 def simulate(seed, script):

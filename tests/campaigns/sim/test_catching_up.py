@@ -10,40 +10,13 @@ from typing import Any
 
 from neumann.config import Config
 from neumann.errors import OutcomeUnknown
-from neumann.format.command import encode_put, pack_value
 from neumann.node.node import Node
 from neumann.node.replica.responses import FutureSink
-from tests.campaigns.sim.interfaces import Pace
+from tests.campaigns.sim.formed import LIMIT_S, formed, put_command, write
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.machine import Machine
 from tests.campaigns.sim.settings import make_config
 from tests.campaigns.sim.world import World
-
-LIMIT_S = 20.0
-
-
-class _QuickHelper(Pace):
-    """The slower the disk, the faster the helper process."""
-
-    def job_s(self, random: Random) -> float:
-        return Pace.job_s(self, random) / self.slowness**2
-
-
-def _put(key: int) -> bytes:
-    return encode_put("t", f"{key:05d}", pack_value(key))
-
-
-async def write(machine: Machine, keys: range) -> None:
-    process, node = machine.running
-    for key in keys:
-        await process.call(node.write(_put(key)))
-
-
-async def formed(world: World) -> Machine:
-    """Start everything; the leader's machine."""
-    for machine in world.machines:
-        machine.pace = _QuickHelper()
-    return await form(world)
 
 
 def _snapshots(world: World) -> int:
@@ -68,7 +41,7 @@ def test_a_flush_waits_for_the_log_that_replaced_another() -> None:
         old = await formed(world)
         world.network.isolate(old.name, (machine.name for machine in world.machines))
         assert old.process is not None and old.node is not None
-        never_committed = [_put(key) for key in range(1000)]
+        never_committed = [put_command(key) for key in range(1000)]
         sink = FutureSink()
         old.process.run(old.node.submit_writes, sink, range(1000), never_committed)
         await world.until(

@@ -18,13 +18,13 @@ from neumann.format.record import SLOT_BYTES
 from neumann.node.replica.durability import MARK_INTERVAL_S
 from tests.campaigns.sim.checkers.archive import is_corrupt
 from tests.campaigns.sim.checkers.replicas import compare_rows
+from tests.campaigns.sim.formed import LIMIT_S, formed, write
 from tests.campaigns.sim.interfaces import Pace
 from tests.campaigns.sim.keeping import form, keep_all_up, watch
 from tests.campaigns.sim.machine import Machine, Rotten
 from tests.campaigns.sim.repairing import move_corrupt_away, repair_file
 from tests.campaigns.sim.rot import log_spots, rot
 from tests.campaigns.sim.settings import ARCHIVE, make_config
-from tests.campaigns.sim.test_catching_up import LIMIT_S, formed, write
 from tests.campaigns.sim.world import World
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from neumann.node.replica.reader import Reader
 from tests.campaigns.sim.checkers.violation import Violation
-from tests.campaigns.sim.test_teeth import found
+from tests.campaigns.sim.planted import found
 
 
 def test_a_read_from_a_state_below_its_index(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,8 +11,8 @@ from neumann.storage.store import checkpoint
 from neumann.storage.store.compaction import next_manifest
 from tests.campaigns.sim.checkers.sessions import Sessions as Checker
 from tests.campaigns.sim.checkers.violation import Violation
+from tests.campaigns.sim.planted import found
 from tests.campaigns.sim.scenario import run
-from tests.campaigns.sim.test_teeth import found
 
 
 def test_commands_are_repeated(monkeypatch: pytest.MonkeyPatch) -> None:

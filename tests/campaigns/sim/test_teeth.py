@@ -22,21 +22,9 @@ from neumann.raft.follower import Follower
 from neumann.raft.state import State
 from neumann.storage.store import helper_jobs
 from neumann.storage.wal import recover
-from tests.campaigns.sim import scenario
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.disk import SimFile
-
-SEEDS = 30
-
-
-def found(*kinds: str) -> BaseException:
-    """The error of the first seed that fails."""
-    for seed in range(SEEDS):
-        try:
-            scenario.run(seed, kinds)
-        except Exception as error:
-            return error
-    pytest.fail(f"not found in {SEEDS} seeds")
+from tests.campaigns.sim.planted import found
 
 
 def test_a_disk_that_does_not_sync(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,6 @@
 The result is complete or an error, nothing false is recorded, and a second attempt succeeds.
 """
 
-from functools import cache
 from random import Random
 
 import pytest
@@ -13,22 +12,19 @@ from neumann.backup import expire, manage, verify
 from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.copy import copy as copy_repository
 from neumann.backup.files import losses
-from neumann.backup.files.check_records import READ, Check, read_checks, write_check
-from neumann.backup.files.repository import BACKUP, RepositoryFiles
+from neumann.backup.files.check_records import read_checks
+from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.retention import inventory
 from neumann.backup.retention.policy import DAY_NS, Keep
-from neumann.env.files import read_file, write_new
 from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.storage.snapshot.publish import table_path
-from neumann.storage.wal.segment_file import intact_frames
-from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sweeps.failing import sweep
+from tests.campaigns.sweeps.history import history
 from tests.campaigns.sweeps.site import LATER, NOW, Site, restore
-from tests.support.histories import SECOND, T0, Cluster, rows_in
+from tests.support.histories import SECOND, rows_in
 
 KEEP = Keep(1, 1, 1)
-DATA = "/old/n1"
 
 
 def check(scope):
@@ -41,39 +37,6 @@ def pin_oldest(env, repository):
 
 def run_expiry(env, repository):
     return expire.expire(repository, KEEP, env.clock.wall_ns, confirm=True)
-
-
-@cache
-def history():
-    """(disk, cluster). Its repository has two timelines, three backups, and a log that ends in a part."""
-    site = Site(disk := SimDisk())
-    site.location = "/old/repo"
-    cluster = Cluster.fresh(disk, "/old", archive="/old/repo/wal")
-
-    def back_up(day):
-        cluster.wall_ns = T0 + day * DAY_NS
-        cluster.put(f"day {day}", day)
-        manifest = cluster.snapshot(backup="/old/repo/snapshots")
-        point = str(manifest.history.timeline), manifest.point.index, manifest.time_ns
-        passed = Check(manifest.snapshot_id, READ, manifest.time_ns, "", *point)
-        site.run(lambda env, repository: write_check(repository, passed))
-        if day == 1:
-            site.run(
-                lambda env, repository: repository.write_record(BACKUP, passed.backup, {"name": "first"})
-            )
-
-    back_up(1)
-    back_up(5)
-    site.run(restore(DATA), now_ns=T0 + 6 * DAY_NS)
-    cluster = Cluster.restored(cluster, DATA, cluster.rows)
-    back_up(10)
-    cluster.put("sealed", 1)
-    cluster.seal()
-    cluster.put("streamed", 2)
-    tail = cluster.log.segments()[-1]
-    data = read_file(disk, tail.path)
-    write_new(disk, f"/old/repo/wal/{tail.name}.part", data[: intact_frames(data, tail.path).bytes])
-    return disk, cluster
 
 
 @pytest.fixture

@@ -1,0 +1,55 @@
+"""`wal-receive` in a test."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+from neumann.backends.directory import DirectoryBackend
+from neumann.backup.archive.receive import ReceiverLag, receive
+from neumann.env.disk import RealDisk
+from neumann.env.net import RealNet
+
+DISK = RealDisk()
+
+
+class Receiving:
+    """A receiver in this process."""
+
+    def __init__(self, address: str, archive: Path) -> None:
+        self.address = address
+        self.archive = archive
+        self.through = 0
+        self.asks = 0
+
+    async def run(self) -> None:
+        net = RealNet()
+
+        async def ask(address: str, method: str, params: list[object], timeout_s: float) -> Any:
+            self.asks += 1
+            return await net.call(address, method, params, timeout_s)
+
+        try:
+            await receive(ask, [self.address], self.target(), self.report)
+        finally:
+            await net.close()
+
+    def target(self) -> Any:
+        return DirectoryBackend(DISK, str(self.archive), b"12345678")
+
+    def report(self, lag: ReceiverLag) -> None:
+        self.through = lag.last_index
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        self.through = 0
+        task = asyncio.create_task(self.run())
+        try:
+            yield
+        finally:
+            task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await task

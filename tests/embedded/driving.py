@@ -1,0 +1,46 @@
+"""Drives an embedded store from outside: scripts, commands, signals and a shifted clock."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+
+from tests.support.apps import node_pid
+from tests.support.cluster import BIN
+from tests.support.cluster import run as run_command
+
+
+def run(code, *arguments, python=sys.executable, **options):
+    done = subprocess.run(
+        [python, "-c", code, *map(str, arguments)], capture_output=True, text=True, timeout=120, **options
+    )
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+def admin(*words):
+    return run_command([BIN / "neumann-admin", *words])
+
+
+def keys(db):
+    return [row.key for row in db.scan("t")]
+
+
+@contextmanager
+def suspended(data):
+    os.kill(pid := node_pid(data), signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+DAY_S = 86_400
+SHIFTED_CLOCK = """
+import os, time
+def shifted(real=time.time_ns): return real() + int(os.environ["AHEAD_S"]) * 10**9
+time.time_ns = shifted
+"""

@@ -1,0 +1,28 @@
+"""Counts the responses that a node gives."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from neumann.errors import NeumannError
+from neumann.node.replica.responses import Version
+
+
+class CountingSink:
+    """A sink that counts its answers by outcome."""
+
+    def __init__(self) -> None:
+        self.answers: Counter[str] = Counter()
+
+    def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
+        self.answers["ok"] += len(ids)
+
+    def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
+        self.answers["ok"] += len(ids)
+
+    def failed(self, ids: Sequence[int], error: NeumannError) -> None:
+        self.answers[error.code] += len(ids)
+
+    def flush(self) -> None:
+        """Does nothing: every answer was counted already."""

@@ -1,0 +1,59 @@
+"""Checks out an earlier release, and reads which release a node runs."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.support.cluster import Member, must
+
+ROOT = Path(__file__).resolve().parent.parent.parent
+RELEASED = {
+    "0.1.0": ("2d20e1a", 1),
+    "0.2.0": ("f28885f", 2),
+    "0.3.0": ("2832651", 3),
+    "0.4.0": ("2d2d68c", 3),
+}
+"""Version -> its commit and its feature level."""
+VERSION_PATTERN = r'(?m)^__version__ = ".*"$'
+_SERVER = "import sys; from neumann.cli.server import main; sys.exit(main())"
+
+
+class Release(NamedTuple):
+    """An installed release."""
+
+    version: str
+    level: int
+    directory: Path
+
+    @property
+    def launcher(self) -> tuple[str, ...]:
+        return ("env", f"PYTHONPATH={self.directory}", sys.executable, "-P", "-c", _SERVER)
+
+
+def check_out(root: Path, version: str) -> Release:
+    """Unpack an earlier release below `root`. This needs the Git history, not a shallow clone."""
+    commit, level = RELEASED[version]
+    release = Release(version, level, root)
+    must(["git", "-C", ROOT, "archive", "--output", root / "source.tar", commit, "neumann"])
+    must(["tar", "-C", root, "-xf", root / "source.tar"])
+    change(root / "neumann/__init__.py", VERSION_PATTERN, f'__version__ = "{release.version}"')
+    return release
+
+
+def change(path: Path, pattern: str, text: str) -> None:
+    changed, count = re.subn(pattern, text, path.read_text())
+    assert count == 1, f"{path}: {pattern}"
+    path.write_text(changed)
+
+
+def metric(member: Member, pattern: str) -> str:
+    """The group of the pattern in the one line of /metrics that it matches."""
+    (found,) = re.findall(f"^{pattern}", member.request("GET", "/metrics").body, re.MULTILINE)
+    return str(found)
+
+
+def version_of(member: Member) -> str:
+    return metric(member, r'neumann_build_info{version="(.*)"}')

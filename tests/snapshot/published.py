@@ -1,0 +1,24 @@
+"""Publishes a snapshot."""
+
+from __future__ import annotations
+
+from neumann.backup.restore.adopt import empty_base
+from neumann.env.interfaces import Disk
+from neumann.format.command import row_key
+from neumann.format.ids import LogPoint
+from neumann.format.manifest import Manifest
+from neumann.format.names import Paths
+from tests.support.tables import write_table
+
+
+def snapshot(disk: Disk, paths: Paths, index: int, rows: int = 50) -> Manifest:
+    """A manifest at that index, with two tables that are in store/."""
+    disk.make_dirs(paths.store)
+    base = empty_base("n1", "h:1", b"s" * 16, 1, b"c" * 16, 7, 1024)
+    refs = []
+    for part in range(2):
+        keys = sorted(row_key("t", f"{part}-{number}") for number in range(rows))
+        ref = write_table(disk, paths.store, [(k, (b"\x01", index, index)) for k in keys], 1024)
+        assert ref is not None
+        refs.append(ref)
+    return base._replace(point=LogPoint(index, 1, index), time_ns=index, tables=tuple(refs))
