@@ -18,8 +18,8 @@ class Lesson(NamedTuple):
     reason: str = ""
 
 
-PUSH = "archive/test_lessons.py::"
-RESTORE = "restore/test_lessons.py::"
+PUSH = "backup/archive/test_lessons.py::"
+RESTORE = "backup/restore/test_lessons.py::"
 PROCEDURE = "procedures/test_lessons.py::"
 
 LESSONS = {
@@ -58,7 +58,7 @@ LESSONS = {
         "An archiver that was killed after the copy was refused for ever.",
         (
             PUSH + "test_barman_507_killed_between_the_copy_and_the_note_of_it",
-            "archive/test_faults.py::"
+            "backup/archive/test_faults.py::"
             "test_test_and_cp_never_gets_past_its_own_short_file_and_wal_push_replaces_it",
         ),
     ),
@@ -83,7 +83,7 @@ LESSONS = {
         (
             RESTORE + "test_wal_g_1126_an_error_in_reading_is_not_the_archives_end",
             PUSH + "test_wal_g_1126_an_error_is_not_the_same_as_nothing_there",
-            "archive/test_locations.py::test_a_store_that_does_not_respond_has_failed_and_is_not_empty",
+            "backup/archive/test_locations.py::test_a_store_that_does_not_respond_has_failed_and_is_not_empty",
         ),
     ),
     12: Lesson(
@@ -102,7 +102,7 @@ LESSONS = {
     14: Lesson(
         "wal_g#230, #1152, #1203",
         "Retention by count deleted all logs, nothing at all, or failed with fewer than N.",
-        ("snapshot/test_prune.py::test_random_policies_always_leave_the_newest_complete_one",),
+        ("storage/snapshot/test_prune.py::test_random_policies_always_leave_the_newest_complete_one",),
     ),
     15: Lesson(
         "wal_g#use_sentinel_time",
@@ -113,7 +113,7 @@ LESSONS = {
         "pg_probackup#150",
         "Retention of the log forgot what pinned backups need.",
         (
-            "backup/test_lessons.py::"
+            "backup/retention/test_lessons.py::"
             "test_pg_probackup_150_a_pinned_backup_is_restored_after_its_log_has_expired",
         ),
     ),
@@ -163,7 +163,7 @@ LESSONS = {
     25: Lesson(
         "consul#6669",
         "A second cluster joined by mistake, and its metadata went into the snapshots.",
-        ("archive/test_receive.py::test_consul_6669_only_committed_frames_of_the_own_log_are_read",),
+        ("backup/archive/test_receive.py::test_consul_6669_only_committed_frames_of_the_own_log_are_read",),
     ),
     26: Lesson(
         "rqlite#1561",
@@ -195,7 +195,7 @@ LESSONS = {
         "The archive was not contiguous, and nobody had looked when it was written or the log was cut.",
         (
             PUSH + "test_litestream_753_847_the_archive_is_contiguous_when_it_is_written",
-            "replica/test_retention.py::test_nothing_is_dropped_while_archiving_is_being_switched_on",
+            "node/replica/test_retention.py::test_nothing_is_dropped_while_archiving_is_being_switched_on",
         ),
     ),
     32: Lesson(
@@ -213,7 +213,7 @@ LESSONS = {
         "The status said NORMAL while nothing had been archived for hours.",
         (
             PUSH + "test_tidb_53047_lag_grows_while_the_command_hangs",
-            "replica/test_archiving.py::test_archive_trouble_is_judged_by_what_the_archive_lacks",
+            "node/replica/test_archiving.py::test_archive_trouble_is_judged_by_what_the_archive_lacks",
         ),
     ),
     35: Lesson(
@@ -249,7 +249,9 @@ LESSONS = {
     41: Lesson(
         "rke2#4771; etcd#16377",
         "A fixed time limit cut the transfer of a big snapshot off, each time anew.",
-        ("snapshot/test_install.py::test_an_interrupted_file_is_continued_even_after_a_power_failure",),
+        (
+            "storage/snapshot/test_install.py::test_an_interrupted_file_is_continued_even_after_a_power_failure",
+        ),
     ),
     42: Lesson(
         "cockroachdb#34031, #47050",
@@ -259,7 +261,7 @@ LESSONS = {
     43: Lesson(
         "cockroachdb#173234",
         "An edit of the schedule dropped the protection.",
-        ("replica/test_archiving.py::test_an_empty_command_pauses_keeps_the_log_and_degrades",),
+        ("node/replica/test_archiving.py::test_an_empty_command_pauses_keeps_the_log_and_degrades",),
     ),
     44: Lesson(
         "pg_stat_archiver#every_failure",

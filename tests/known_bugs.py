@@ -54,13 +54,13 @@ BUGS = {
         "The applied index is saved apart from the data: after a crash replicas hold different rows.",
         "etcd #13766 and the postmortem of v3.5",
         (
-            "store/test_checkpoint.py::test_the_layout_does_not_depend_on_a_loss_of_power_at_any_change_of_the_disk",
+            "storage/store/test_checkpoint.py::test_the_layout_does_not_depend_on_a_loss_of_power_at_any_change_of_the_disk",
         ),
     ),
     6: Bug(
         "The same, through a rewrite of the store (defragment).",
         "etcd #14685",
-        ("store/test_checkpoint.py::test_one_loss_of_power_at_each_change_of_the_disk",),
+        ("storage/store/test_checkpoint.py::test_one_loss_of_power_at_each_change_of_the_disk",),
     ),
     7: Bug(
         "A cluster of one node answers before its log is synced.",
@@ -75,28 +75,28 @@ BUGS = {
         "etcd #6368",
         (
             "campaigns/sim/test_disk_conformance.py::test_a_name_is_lost_or_kept_without_sync_dir",
-            "wal/test_crash.py::test_a_crash_at_every_change_of_the_disk",
+            "storage/wal/test_crash.py::test_a_crash_at_every_change_of_the_disk",
         ),
     ),
     9: Bug(
         "The log is dropped before what replaces it is durable: `tocommit is out of range`.",
         "etcd #10219",
-        ("snapshot/test_install.py::test_every_crash_point_of_placing",),
+        ("storage/snapshot/test_install.py::test_every_crash_point_of_placing",),
     ),
     10: Bug(
         "A torn last batch can't be repaired, and the node never starts again.",
         "etcd #6515, #6271, #14098, #2736",
         (
-            "wal/test_recover.py::test_a_torn_batch_is_cut_also_when_valid_frames_follow",
-            "wal/test_crash.py::test_random_schedules",
+            "storage/wal/test_recover.py::test_a_torn_batch_is_cut_also_when_valid_frames_follow",
+            "storage/wal/test_crash.py::test_random_schedules",
         ),
     ),
     11: Bug(
         "A full disk leaves a log that is damaged, or acknowledges what was not written.",
         "etcd #3591, #2819; cockroach #32631; RaftKeeper #287; canonical/raft #470",
         (
-            "wal/test_writer.py::test_a_seal_is_durable_though_there_is_no_space_for_the_next_segment",
-            "wal/test_writer.py::test_a_restart_while_the_next_segment_waits_for_space",
+            "storage/wal/test_writer.py::test_a_seal_is_durable_though_there_is_no_space_for_the_next_segment",
+            "storage/wal/test_writer.py::test_a_restart_while_the_next_segment_waits_for_space",
         ),
     ),
     12: Bug(
@@ -110,7 +110,7 @@ BUGS = {
     13: Bug(
         "Term and vote are two writes, and a crash comes between them.",
         "hashicorp/raft #661",
-        ("wal/test_slots.py::test_a_crash_at_every_change",),
+        ("storage/wal/test_slots.py::test_a_crash_at_every_change",),
     ),
     14: Bug(
         "A leader commits an entry of an earlier term because a majority has it (figure 8).",
@@ -213,7 +213,7 @@ BUGS = {
         "camunda #6092, #10202; NuRaft #407; RedisLabs/raft #49",
         (
             FRAMES + "test_an_offer_of_what_the_log_has_is_only_a_commit_index",
-            "replica/test_install.py::test_a_snapshot_older_than_the_log_is_not_installed",
+            "node/replica/test_install.py::test_a_snapshot_older_than_the_log_is_not_installed",
         ),
     ),
     31: Bug(
@@ -225,7 +225,7 @@ BUGS = {
         "A client sends again what was committed, and it is applied twice.",
         "Jepsen jetcd 0.8.2; raftos #2",
         (
-            "machine/test_sessions.py::test_a_repeated_command_changes_nothing_and_gets_the_same_response",
+            "storage/machine/test_sessions.py::test_a_repeated_command_changes_nothing_and_gets_the_same_response",
             "campaigns/sim/test_sessions.py::test_a_repeat_that_is_applied",
         ),
     ),
@@ -266,7 +266,7 @@ BUGS = {
     38: Bug(
         "A lock is taken for mutual exclusion, and its late holder still writes.",
         "Jepsen, etcd 3.4.3",
-        ("machine/test_apply.py::test_the_revision_of_a_lock_fences_its_late_holder",),
+        ("storage/machine/test_apply.py::test_the_revision_of_a_lock_fences_its_late_holder",),
     ),
     39: Bug(
         "A vote or an acknowledgement of an earlier term is counted: two leaders in a term.",

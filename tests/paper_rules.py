@@ -162,12 +162,14 @@ RULES = (
     Rule(
         "figure 13, InstallSnapshot 2..4",
         "Chunks are written at their offsets until the last one is there.",
-        ("snapshot/test_install.py::test_lost_calls_are_repeated_and_what_arrived_is_not_fetched_again",),
+        (
+            "storage/snapshot/test_install.py::test_lost_calls_are_repeated_and_what_arrived_is_not_fetched_again",
+        ),
     ),
     Rule(
         "figure 13, InstallSnapshot 5",
         "Save the snapshot, discard any with a smaller index.",
-        ("snapshot/test_install.py::test_every_crash_point_of_placing",),
+        ("storage/snapshot/test_install.py::test_every_crash_point_of_placing",),
     ),
     Rule(
         "figure 13, InstallSnapshot 6",
@@ -288,7 +290,7 @@ RULES = (
     Rule(
         "thesis 6.4, steps 4 and 5",
         "It is answered when that index is applied.",
-        ("node/test_queries.py::test_a_query_sees_what_was_acknowledged_on_every_node",),
+        ("node/reads/test_queries.py::test_a_query_sees_what_was_acknowledged_on_every_node",),
     ),
     Rule(
         "thesis 6.4, batches",

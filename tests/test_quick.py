@@ -16,8 +16,8 @@ def test_every_entry_exists():
 
 
 def test_an_entry_selects_exactly_what_it_names():
-    assert is_quick("tests/wal/test_log.py::test_one[1]")
+    assert is_quick("tests/storage/wal/test_log.py::test_one[1]")
     assert not is_quick("tests/walk/test_log.py::test_one")
     assert is_quick("tests/backends/test_contract.py::test_deleting[directory]")
     assert not is_quick("tests/backends/test_contract.py::test_deleting[ssh]")
-    assert not is_quick("tests/restore/test_mount_point.py::test_one")
+    assert not is_quick("tests/backup/restore/test_mount_point.py::test_one")

@@ -10,8 +10,8 @@ from neumann.env.disk import RealDisk
 from neumann.format import command
 from neumann.format.frame import Kind
 from neumann.format.times import time_text
-from tests.archive.restored import restored
-from tests.restore.restoring import own
+from tests.backup.archive.restored import restored
+from tests.backup.restore.restoring import own
 from tests.support.cli import Admin, Server
 from tests.support.histories import Cluster, rows_in, segment_files
 from tests.support.pushing import make_node

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.restore import swap
-from tests.archive.restored import number_of, restored
-from tests.restore.restoring import DISK, recover, request, run_restore
+from tests.backup.archive.restored import number_of, restored
+from tests.backup.restore.restoring import DISK, recover, request, run_restore
 from tests.support.cli import Admin
 from tests.support.histories import Cluster, rows_in
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from neumann.client.row_cache import MISS, RowCache
 from neumann.format import command
 from neumann.format.change_page import PAGE_BYTES, ChangePage
-from tests.machine.frames import ENTRIES, apply, data_frame
+from tests.storage.machine.frames import ENTRIES, apply, data_frame
 
 ROW = (b"\x01", 5, 50)
 

@@ -23,7 +23,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import ConfigError
 from neumann.runtime import real_env
 from tests.embedded.driving import run
-from tests.replica.expiring import Clock
+from tests.node.replica.expiring import Clock
 from tests.support.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[2]

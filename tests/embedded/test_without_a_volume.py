@@ -16,7 +16,7 @@ from neumann.errors import BeyondArchive, NotFound, WrongHistory, WrongKey
 from neumann.format import names
 from neumann.node.protection.log_files import ensure_history
 from tests.embedded.driving import DAY_S, SHIFTED_CLOCK
-from tests.protection.simulated import new_history
+from tests.node.protection.simulated import new_history
 
 FIRST = new_history(1)
 

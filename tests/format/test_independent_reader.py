@@ -22,9 +22,9 @@ from neumann.format.special import Archived, Break, Ended, Marker, Noop, Pause, 
 from neumann.storage.store.manifests import write_manifest
 from neumann.storage.wal import Log, LogFiles
 from tests.format import independent_reader
+from tests.storage.wal.bench import BASE, CLUSTER, SEGMENT_BYTES, TIMELINE
 from tests.support.rows import Rows, in_order, live, manifest_of, some_rows
 from tests.support.tables import write_table
-from tests.wal.bench import BASE, CLUSTER, SEGMENT_BYTES, TIMELINE
 
 COMMANDS = [
     command.encode_put("cities", "berlin", command.pack_value({"population": 3_700_000})),

@@ -1,5 +1,5 @@
 """Blocks, index and footer of a sorted table: round trips, with every bit checked (whole files:
-tests/store)."""
+tests/storage/store)."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 import asyncio
 
 from neumann.node import status
-from tests.replica.corrupting import flip, scrubbed, tables
+from tests.node.replica.corrupting import flip, scrubbed, tables
 from tests.support.nodes import cluster, leads, until, write_rows
 
 

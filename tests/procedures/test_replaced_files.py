@@ -13,11 +13,11 @@ import signal
 import sys
 
 import pytest
-from neumann.protection.jobs import _RequestUnpickler
 
 import neumann
 import neumann.sync
 from neumann.config import BackupConfig, Config
+from neumann.node.protection.helper_jobs import _RequestUnpickler
 from tests.procedures.old_process import field_names
 from tests.procedures.releases import ROOT, check_out, metric, version_of
 from tests.support.apps import App, node_pid, until

@@ -162,7 +162,7 @@ def test_the_driver_is_as_short_as_documented() -> None:
 
 def test_replies_go_before_the_core_hears_that_its_disk_is_done() -> None:
     """The core may answer at once, and would overtake the answers that wait for the disk.
-    replica/durability.py has the same order (tests/replica/test_durability.py)."""
+    replica/durability.py has the same order (tests/node/replica/test_durability.py)."""
     calls: list[str] = []
     core = SimpleNamespace(
         vote_persisted=lambda *vote: calls.append("vote"),

@@ -21,7 +21,7 @@ from neumann.server import admin
 from neumann.server.access import Access
 from neumann.server.metrics import METRICS, PREFIX
 from neumann.server.reload import Reload
-from tests.protection import COPY_METRICS, PROTECTION_METRICS
+from tests.node.protection import COPY_METRICS, PROTECTION_METRICS
 from tests.server.conftest import Web, serving
 
 

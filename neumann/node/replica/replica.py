@@ -74,7 +74,7 @@ _STALL_NS = 1_000_000_000
 
 
 class Replica(Context):
-    """The parts see it as their Context (replica/context.py), which documents its events and questions."""
+    """The parts see it as their Context (context.py), which documents its events and questions."""
 
     def __init__(
         self,

@@ -118,7 +118,7 @@ MAY_BE_MISSING = {
     "sealed segment": "the oldest: retention drops it",
     "older manifest": "the next snapshot drops it",
     "restored": "only a restore leaves one",
-    "archived segment": "the next one says that it is missing: tests/restore",
+    "archived segment": "the next one says that it is missing: tests/backup/restore",
     "history": "manifests hold it as well",
     "own history": "the same",
 }

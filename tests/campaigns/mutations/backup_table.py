@@ -18,7 +18,7 @@ class Bug(NamedTuple):
 POLICY, EXPIRE, COPY = "retention/policy.py", "backup/expire.py", "backup/copy.py"
 LEADERSHIP, PROBE = "protection/leadership.py", "protection/probe.py"
 STREAM, WATCH = "protection/stream.py", "protection/monitor.py"
-EDGES, SIMULATED = "backup/test_edges.py::", "protection/test_simulated.py::"
+EDGES, SIMULATED = "backup/test_boundary_cases.py::", "node/protection/test_simulated.py::"
 
 BUGS = (
     Bug(
@@ -82,7 +82,7 @@ BUGS = (
         "files/check_records.py",
         "not check.error for check in reversed(checks)}",
         "not check.error for check in checks}",
-        "backup/test_corrupt_records.py::test_a_corrupt_check_has_failed_until_a_later_one_passes",
+        "backup/files/test_corrupt_records.py::test_a_corrupt_check_has_failed_until_a_later_one_passes",
     ),
     Bug(
         "a segment is taken to end one entry early",
@@ -124,7 +124,7 @@ BUGS = (
         "files/repository.py",
         "self.remove_record(BACKUP, backup.id)",
         "self.remove_record(PIN, backup.id)",
-        "backup/test_repository.py::test_a_published_snapshot_is_a_backup_wherever_its_tables_lie[directory]",
+        "backup/files/test_repository.py::test_a_published_snapshot_is_a_backup_wherever_its_tables_lie[directory]",
     ),
     Bug(
         "verification does not compare the digest that the cluster computed",
@@ -152,7 +152,7 @@ BUGS = (
         "backup/verify.py",
         "    if not report.failures:\n",
         "    if report.problems:\n",
-        "backup/test_losses.py::test_what_latest_needs_fails_until_a_newer_backup_exists",
+        "backup/files/test_losses.py::test_what_latest_needs_fails_until_a_newer_backup_exists",
     ),
     Bug(
         "the lag limit for SAFE is ten times too large",
@@ -236,7 +236,7 @@ BUGS = (
         WATCH,
         "listed[name] < size",
         "listed[name] > size",
-        "protection/test_parts.py::test_a_part_that_grows_during_a_probe_is_kept",
+        "node/protection/test_parts.py::test_a_part_that_grows_during_a_probe_is_kept",
     ),
     Bug(
         "a backup is written to a repository whose log has vanished",

@@ -11,7 +11,7 @@ FOLLOWER = "neumann.raft.follower"
 LEADING = "neumann.raft.replication"
 STATE = "neumann.raft.state"
 LOCKS = "neumann.client.locks.lock"
-LOCK_TESTS = "client/test_locks_simulated.py::"
+LOCK_TESTS = "client/locks/test_locks_simulated.py::"
 
 MUTATIONS = (
     Mutation(
@@ -210,7 +210,9 @@ MUTATIONS = (
         "if response is not None:",
         "if False:",
         (32,),
-        ("machine/test_sessions.py::test_a_repeated_command_changes_nothing_and_gets_the_same_response",),
+        (
+            "storage/machine/test_sessions.py::test_a_repeated_command_changes_nothing_and_gets_the_same_response",
+        ),
     ),
     Mutation(
         "a node without a vote record votes",

@@ -28,8 +28,8 @@ from neumann.backup.restore.path import survey
 from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError
-from tests.restore.branches import BEYOND, Branch, Branches
-from tests.restore.wrong_clocks import KINDS, WrongResult, run_clocks
+from tests.backup.restore.branches import BEYOND, Branch, Branches
+from tests.backup.restore.wrong_clocks import KINDS, WrongResult, run_clocks
 from tests.support.histories import make_env, rows_in
 from tests.support.restores import restore
 

@@ -1,0 +1,349 @@
+"""The archiver with real commands and files: order, retries, time limits, stepping down, a truthful log."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from neumann.backup.archive.archiver import Archiver, PeerSearch, Settings, substitute
+from neumann.env import Env
+from neumann.format import history as history_format
+from neumann.format.manifest import Archiving
+from neumann.format.names import Paths
+from neumann.format.node_files import encode_note
+from neumann.format.special import Break
+from tests.backup.archive.archiving import HISTORY, HISTORY_NAME, Log, World
+
+ADMIN = Path(sys.executable).parent / "neumann-admin"
+
+
+async def test_switched_on_then_history_then_segments_oldest_first(world: World) -> None:
+    order = world.root / "order"
+    world.settings = Settings(f"cp %p {world.archive}/%f && echo %f >> {order}", 20.0)
+    world.log.add(3)
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 30)
+        world.log.add()
+        world.archiver.wake()
+        await world.until(lambda: world.log.state.through == 40)
+    assert world.log.proposed == [0, 10, 20, 30, 40]
+    assert order.read_text().split() == world.names()
+    assert history_format.decode((world.archive / HISTORY_NAME).read_bytes(), "archived") == HISTORY
+    assert world.archiver.status.files_total == 5 and not world.archiver.status.failures
+    assert world.archiver.lag() == (0, 0, 0, 0.0)
+
+
+async def test_a_log_that_begins_later_is_archived_from_there(world: World) -> None:
+    world.log.first = 101
+    world.log.add(1)
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 110)
+    assert world.log.proposed == [0, 100, 110]
+
+
+async def test_entries_dropped_while_archiving_was_off_are_declared_lost_and_not_archived(
+    world: World,
+) -> None:
+    """A second `archived` that jumped over the gap declared lost entries archived."""
+    world.log.state = Archiving(False, 50)
+    world.log.first = 101
+    world.log.add(1)
+    async with world.leading():
+        await world.until(lambda: world.log.state == Archiving(True, 110))
+    assert world.log.breaks == [Break(51, 100, "archiving was off, and the log is gone")]
+    assert world.log.proposed == [100, 110]
+
+
+async def test_archiving_continues_after_a_stop_where_it_was(world: World) -> None:
+    world.log.add(3)
+    world.log.state = Archiving(False, 10)
+    async with world.leading():
+        await world.until(lambda: world.log.state == Archiving(True, 30))
+    assert (world.log.breaks, world.log.proposed) == ([], [10, 20, 30])
+
+
+@pytest.mark.parametrize(
+    "copy", ["cp %p", "cp '%p'", 'cp "%p"', "cp $(echo %p)", 'cd / && cp "$OLDPWD/%p"'], ids=range(5)
+)
+async def test_a_path_that_a_shell_would_split_is_one_word(tmp_path: Path, env: Env, copy: str) -> None:
+    """Bug: with a space in the path of the data directory, `cp %p DIR/%f` never archived anything."""
+    root = tmp_path / "Bob's $HOME; (my data)"
+    root.mkdir()
+    world = World(root, env, Log(root))
+    (tmp_path / "wal").mkdir()
+    world.settings = Settings(f"{copy} {tmp_path}/wal/%f", 20)
+    world.log.add(1)
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 10 or bool(world.archiver.status.last_error))
+    assert world.archiver.status.last_error == ""
+    assert len(list((tmp_path / "wal").iterdir())) == 2
+
+
+async def test_failures_are_counted_by_reason_and_repeated_without_skipping(world, caplog):
+    world.log.add(2)
+    stop = world.root / "stop"
+    stop.touch()
+    world.settings = Settings(
+        f"test ! -e {stop} || {{ echo no room >&2; exit 3; }}; cp %p {world.archive}/%f", 20
+    )
+    async with world.leading():
+        await world.until(lambda: world.archiver.status.failures["exit"] >= 5)
+        assert world.log.proposed == [0] and world.archived() == []
+        assert world.archiver.status.last_error.startswith(f"{HISTORY_NAME}: exit: exit status 3")
+        assert "no room" in caplog.text and "no room" not in world.archiver.status.last_error
+        assert world.archiver.lag().segments == 2 and world.archiver.lag().seconds > 0
+        stop.unlink()
+        await world.until(lambda: world.log.state.through == 20)
+    assert world.archiver.status.last_error == ""
+    assert world.archived() == sorted(world.names())
+
+
+async def test_a_directory_in_the_place_of_the_history_is_a_failure_like_others(world: World) -> None:
+    """Opening something that is no file raises Corrupt. That ended the archiver without a word."""
+    world.log.add(1)
+    (world.root / "raft" / HISTORY_NAME).mkdir()
+    async with world.leading():
+        await world.until(lambda: world.archiver.status.failures["disk"] > 0)
+        assert "is a directory" in world.archiver.status.last_error
+        (world.root / "raft" / HISTORY_NAME).rmdir()
+        await world.until(lambda: world.log.state.through == 10)
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [("exit 1 # %p", "exit"), ("no-such-command %p", "not_found"), ("kill -9 $$ # %p", "signal")],
+)
+async def test_every_end_but_zero_is_a_failure(world: World, command: str, reason: str) -> None:
+    world.log.add()
+    world.settings = Settings(command, 20.0)
+    async with world.leading():
+        await world.until(lambda: world.archiver.status.failures[reason] >= 2)
+    assert world.log.proposed == [0]
+
+
+async def test_a_command_that_hangs_is_killed_with_all_it_started(world: World) -> None:
+    world.log.add()
+    started = world.root / "started"
+    world.settings = Settings(f"sleep 600 & echo $! > {started}; wait # %p", 0.5)
+    async with world.leading():
+        await world.until(lambda: world.archiver.status.failures["timeout"] >= 1)
+    process = Path("/proc", started.read_text().strip(), "cmdline")
+    await world.until(lambda: not process.exists() or not process.read_bytes())  # a zombie has no words
+
+
+async def test_stepping_down_kills_the_command_and_the_next_leader_continues(world: World) -> None:
+    world.log.add(2)
+    started = world.root / "started"
+    world.settings = Settings(f"touch {started}; sleep 30; cp %p {world.archive}/%f", 60.0)
+    async with world.leading():
+        await world.until(started.exists)
+    assert world.archived() == []
+    world.settings = Settings(f"cp %p {world.archive}/%f", 20.0)
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 20)
+    assert world.log.proposed == [0, 10, 20]
+
+
+async def test_a_segment_is_not_pushed_twice_because_the_log_refused_to_say_so(world: World) -> None:
+    """`test ! -f` refuses a second copy for good; a lost proposal alone must not cause one."""
+    world.log.add(2)
+    world.settings = Settings(f"test ! -f {world.archive}/%f && cp %p {world.archive}/%f", 20.0)
+    async with world.leading():
+        await world.until(lambda: world.log.state.through >= 10)
+        world.log.refuse = 3
+        world.log.add(2)
+        world.archiver.wake()
+        await world.until(lambda: world.log.state.through == 40)
+    assert not world.archiver.status.failures
+
+
+@pytest.mark.parametrize("is_other_node", [False, True])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "test ! -f {place}/%f && cp %p {place}/%f",
+        "[ ! -e '{place}/%f' ] && cp %p {place}/part && mv {place}/part '{place}/%f'",
+    ],
+)
+async def test_a_command_that_refuses_what_is_there_goes_on_after_a_restart(
+    world: World, env: Env, command: str, is_other_node: bool
+) -> None:
+    """PostgreSQL's manual recommends the first one. After one restart the archive stood still for good."""
+    world.settings = Settings(command.format(place=world.archive), 20.0)
+    async with world.leading():
+        await world.until(lambda: world.archiver.status.files_total == 1)
+    world.log.add(2)
+    world.log.refuse = 1_000_000  # the segment is archived, and the leader falls before the log says so
+    async with world.leading():
+        await world.until(lambda: world.archiver.status.last_file == world.log.segments[0].name)
+    world.log.refuse = 0
+    root = world.root / ("n2" if is_other_node else "")
+    (root / "raft").mkdir(parents=True, exist_ok=True)
+    world.archiver = Archiver(env, Paths(str(root)), world.log)
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 20)
+    assert not world.archiver.status.failures and world.archived() == sorted(world.names())
+
+
+async def test_a_restart_runs_no_command_again_for_what_it_has_archived(world: World, env: Env) -> None:
+    """A command of which the archiver knows nothing may refuse a file that is there, too."""
+    world.log.add(1)
+    world.settings = Settings(f"mkdir {world.archive}/%f", 20.0)
+    world.log.state, world.log.refuse = Archiving(True, 0), 1_000_000
+    async with world.leading():
+        await world.until(lambda: world.log.refuse < 1_000_000)
+    world.log.refuse = 0
+    world.archiver = Archiver(env, Paths(str(world.root)), world.log)
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 10)
+    assert not world.archiver.status.failures
+
+
+async def test_the_note_of_an_earlier_release_still_counts_and_loses_the_command(world, env):
+    world.log.add(1)
+    world.settings = Settings("PASSWORD=marker false %f", 20.0)
+    note = Path(Paths(str(world.root)).archived)
+    note.write_bytes(encode_note([world.settings.command, HISTORY_NAME, world.log.segments[0].name]))
+    world.archiver = Archiver(env, Paths(str(world.root)), world.log)
+    assert b"marker" not in note.read_bytes()
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 10)
+    assert not world.archiver.status.failures
+
+
+async def test_another_file_in_the_place_of_a_segment_is_named(world, caplog):
+    """A copy that broke off stays there, and `test ! -f` never lets it be replaced."""
+    world.log.add(1)
+    half = world.archive / world.log.segments[0].name
+    half.write_text("entr")
+    world.settings = Settings(f"test ! -f {world.archive}/%f && cp %p {world.archive}/%f", 20.0)
+    async with world.leading():
+        await world.until(lambda: world.archiver.status.failures["exit"] > 0)
+        assert "different file" in world.archiver.status.last_error and str(half) in caplog.text
+        assert world.log.state.through == 0
+        half.unlink()
+        await world.until(lambda: world.log.state.through == 10)
+
+
+async def test_failures_are_logged_at_doubling_intervals_and_then_the_success(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The archive once failed for days, and the log had no line of it."""
+    world.log.add(1)
+    place = world.root / "mount"
+    world.settings = Settings(f"cp %p {place}/%f", 20.0)
+    async with world.leading():
+        await world.until(lambda: world.archiver.status.failures_in_a_row >= 9)
+        place.mkdir()
+        await world.until(lambda: world.log.state.through == 10)
+    *failed, works = [record.getMessage() for record in caplog.records]
+    begins = [line.partition("):")[0] for line in failed[:4]]
+    assert begins == [f"archiving fails, and is tried again (failure {n}" for n in (1, 2, 4, 8)]
+    assert HISTORY_NAME in failed[0] and str(place) in failed[0]
+    assert works.startswith(f"archiving works again: {HISTORY_NAME}")
+
+
+async def test_an_empty_command_pauses_archiving_until_a_reload(world: World) -> None:
+    world.log.add()
+    world.settings = Settings("", 20.0)
+    async with world.leading():
+        await world.look_again()
+        assert world.log.proposed == [] and not world.log.state.on
+        world.settings = Settings(f"cp %p {world.archive}/%f", 20.0)
+        world.archiver.wake()
+        await world.until(lambda: world.log.state.through == 10)
+        world.settings = Settings("", 20.0)
+        world.log.add()
+        await world.look_again()
+        assert world.log.state == Archiving(True, 10) and len(world.archived()) == 2
+
+
+async def test_a_hole_in_the_own_log_is_never_jumped_over(world: World) -> None:
+    world.log.add(3)
+    del world.log.segments[1]
+    async with world.leading():
+        await world.until(lambda: world.archiver.status.failures["missing"] >= 2)
+    assert world.log.state.through == 10 and set(world.log.asked) == {(11, 20)}
+    assert "entries 11..20 are neither archived nor" in world.archiver.status.last_error
+    assert "n2 did not report whether they have them" in world.archiver.status.last_error
+
+
+async def test_missing_entries_are_archived_from_a_peer_that_has_them(world: World) -> None:
+    """A new leader, installed from a snapshot, lacks a sealed segment that the archive lacks too."""
+    world.log.add(3)
+    gone, path = world.log.segments.pop(1), world.root / "brought"
+
+    def peers(first: int, last: int) -> PeerSearch:
+        path.write_bytes(b"entries 11")
+        return PeerSearch(str(path), gone.name, gone.last_index)
+
+    world.log.peers = peers
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 30)
+    assert (world.archive / gone.name).read_bytes() == b"entries 11" and not path.exists()
+    assert world.log.proposed == [0, 10, 20, 30] and world.log.breaks == []
+
+
+async def test_entries_that_no_voter_has_are_declared_lost_and_a_snapshot_is_made(world: World) -> None:
+    """The break names exactly the lost range: a peer has what follows."""
+    world.log.add(4)
+    del world.log.segments[1:3]
+    left = [PeerSearch(gone_through=15), PeerSearch(silent=("n3",)), PeerSearch(gone_through=30)]
+    world.log.peers = lambda first, last: left.pop(0)
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 40)
+    assert world.log.asked == [(11, 30), (16, 30), (16, 30)]
+    reason = "no voter has them any more"
+    assert world.log.breaks == [Break(11, 15, reason), Break(16, 30, reason)] and world.log.snapshots == 2
+    assert world.log.proposed == [0, 10, 40]
+
+
+async def test_a_missing_beginning_is_searched_for_too(world: World) -> None:
+    """The log begins after the archived part, and no sealed segment waits."""
+    world.log.state = Archiving(True, 10)
+    world.log.first = 21
+    world.log.peers = lambda first, last: PeerSearch(gone_through=last)
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 20)
+    assert world.log.breaks == [Break(11, 20, "no voter has them any more")]
+
+
+async def test_an_archived_history_is_only_written_for_an_operator(world: World) -> None:
+    """If each new leader sent it again, it would mark a directory that is not mounted as an archive."""
+    world.log.add(2)
+    world.log.state = Archiving(True, 10)
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 20)
+    assert world.archived() == [world.log.segments[1].name]
+    assert history_format.decode((world.root / "raft" / HISTORY_NAME).read_bytes(), "here") == HISTORY
+
+
+@pytest.mark.parametrize("command", ["cp %p {place}/%f", f"{ADMIN} wal-push %p {{place}}"])
+async def test_the_next_leader_archives_the_history_that_the_first_one_could_not(
+    real: World, env: Env, command: str
+) -> None:
+    """When archiving was switched on late, the log said at once that everything before it is archived. The
+    next leader then took the history file for archived too. It never reached the archive, and wal-push
+    refused every segment."""
+    real.log.add(3)
+    real.log.first = real.log.segments.pop(0).last_index + 1
+    dropped = real.log.first - 1
+    real.log.peers = lambda first, last: PeerSearch(gone_through=last)
+    place = real.root / "mount"
+    real.settings = Settings(command.format(place=place), 20.0)
+    async with real.leading():
+        await real.until(lambda: real.archiver.status.failures.total() >= 1)
+    assert real.log.state == Archiving(True, 0)
+    place.mkdir()
+    (real.root / "n2" / "raft").mkdir(parents=True)
+    real.archiver = Archiver(env, Paths(str(real.root / "n2")), real.log)
+    async with real.leading():
+        await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
+    assert sorted(path.name for path in place.iterdir()) == sorted(real.names())
+    assert real.log.breaks == [Break(1, dropped, "no voter has them any more")]
+
+
+def test_placeholders() -> None:
+    assert substitute("x %p '%f' 100%% %%p", "/a/b", "b") == "x /a/b 'b' 100% %p"

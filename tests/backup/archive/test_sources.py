@@ -1,0 +1,70 @@
+"""Where archives are read from: what counts as a place, and what is refused, with the reason."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from neumann.backends.location import normalize
+from neumann.backup.archive.search import Query, search
+from neumann.backup.archive.sources import Source, source
+from neumann.backup.restore.path import survey
+from neumann.env.disk import RealDisk
+from neumann.errors import BadInput, NeumannError, NotFound
+from tests.backup.archive.refusals import raises_with
+
+DISK = RealDisk()
+
+
+def test_a_repository_is_a_wal_and_a_snapshot_directory(tmp_path: Path) -> None:
+    (tmp_path / "snapshots").mkdir()
+    assert source(DISK, repo=str(tmp_path)) == Source("", f"{tmp_path}/snapshots")
+    (tmp_path / "wal").mkdir()
+    assert source(DISK, repo=f"{tmp_path}/") == Source(f"{tmp_path}/wal", f"{tmp_path}/snapshots")
+    assert source(DISK, wal_dir=f"{tmp_path}/wal") == Source(f"{tmp_path}/wal", "")
+
+
+def test_an_archive_without_a_segment_is_empty_and_no_failure(tmp_path: Path) -> None:
+    """wal-list ended with a traceback if the archive had only a history file."""
+    found = survey(DISK, source(DISK, wal_dir=str(tmp_path)), bodies=True)
+    assert found.check == ([], [], 0) and found.recoverable == {}
+    problems: list[NeumannError] = []
+    assert list(search(found.catalog, Query(), problems)) == [] and problems == []
+
+
+def test_options_that_name_no_source(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("")
+    with pytest.raises(BadInput, match="name one source"):
+        source(DISK)
+    with pytest.raises(BadInput, match="name one source"):
+        source(DISK, repo="/a", wal_dir="/b")
+    with pytest.raises(BadInput, match="exclude each other"):
+        source(DISK, repo=str(tmp_path), snapshot_dir=str(tmp_path))
+    with pytest.raises(NotFound, match="neither wal/ nor snapshots/"):
+        source(DISK, repo=str(tmp_path))
+    with pytest.raises(NotFound):
+        source(DISK, wal_dir=f"{tmp_path}/nothing")
+    with raises_with(BadInput, kind="file"):
+        source(DISK, wal_dir=f"{tmp_path}/file")
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["ftp://host/wal", "s3://", "s3://a/wal", "S3://bucket/wal", "wal", "-x:wal", "s3:/backups/x", "s3:x"],
+)
+def test_an_invalid_location_is_refused_in_one_line(name: str) -> None:
+    with pytest.raises(BadInput) as refused:
+        source(DISK, wal_dir=name)
+    assert "\n" not in str(refused.value) and name in str(refused.value)
+
+
+def test_a_location_has_one_form() -> None:
+    names = {
+        "/a//b/": "/a/b",
+        "backup:/a/b/": "backup:/a/b",
+        "me@backup:": "me@backup:.",
+        "backup:x": "backup:x",
+    }
+    names |= {f"s3://bucket{path}": "s3://bucket/a/b" for path in ("/a/b/", "//a/b", "/a///b//")}
+    assert {name: normalize(name, "--wal-dir") for name in names} == names

@@ -1,0 +1,50 @@
+"""A clone made with --as-new-cluster, and the archive of its original."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.plan import plan_restore
+from neumann.errors import WrongHistory
+from neumann.format.names import Paths
+from neumann.storage.store.manifests import load_newest
+from tests.backup.restore.restoring import DISK, own, recover, request, run_restore
+from tests.support.histories import Cluster, make_env
+
+LATEST = parse_target(until="latest")
+
+
+def clone(cluster: Cluster, root: str) -> Cluster:
+    """A restored new cluster that was started and writes."""
+    run_restore(request(LATEST, cluster, root, as_new_cluster=True))
+    return Cluster.restored(cluster, root, cluster.rows)
+
+
+def test_an_archive_with_files_of_a_clone_needs_a_timeline(tmp_path: Path) -> None:
+    """Bug: a clone archived with cp into the archive of production. After that nothing could be restored from
+    it, not even with --timeline, and the refusal named no remedy."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    cluster.put("a", 1)
+    cluster.snapshot(f"{cluster.archive}-snapshots")
+    cluster.put("b", 2)
+    cluster.seal()
+    copy = clone(cluster, f"{tmp_path}/clone")
+    copy.put("c", 3)
+    copy.seal()
+    copy.put("d", 4)
+    copy.seal()
+    ours, theirs = own(cluster), own(copy)
+    Path(cluster.archive, min(copy.archived)).write_bytes(b"")
+    with pytest.raises(WrongHistory) as refused:
+        plan_restore(make_env(DISK), request(LATEST, cluster, f"{tmp_path}/x"))
+    assert len(refused.value.detail["clusters"]) == 2
+    assert f"--timeline {ours}" in refused.value.remedy and f"--timeline {theirs}" in refused.value.remedy
+    wanted = request(LATEST, cluster, f"{tmp_path}/y", timeline=ours)
+    notes = plan_restore(make_env(DISK), wanted).notes
+    assert any("not used" in note and copy.manifest.history.cluster_id.hex() in note for note in notes)
+    assert recover(LATEST, cluster, f"{tmp_path}/y", timeline=ours) == cluster.rows
+    restored = load_newest(DISK, Paths(f"{tmp_path}/y").store)
+    assert restored is not None and restored.history.cluster_id == cluster.manifest.history.cluster_id

@@ -1,0 +1,159 @@
+"""Which writes make `latest` ambiguous after restores that were meant to keep everything."""
+
+from pathlib import Path
+
+import pytest
+
+from neumann.backup.archive import timelines
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.targets import LATEST, parse_target
+from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.plan import plan_restore
+from neumann.errors import WrongHistory
+from neumann.format import command, names
+from neumann.format.frame import Kind
+from neumann.format.special import Ended
+from tests.backup.restore.restoring import DISK, own, recover, request
+from tests.support.histories import SECOND, T0, Cluster, make_env
+
+HOUR = 3600 * SECOND
+EITHER_CLOCK_IS_FAST = pytest.mark.parametrize("hours", [(1, 9), (9, 1)])
+
+
+@pytest.fixture
+def first(tmp_path):
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    write(cluster)
+    cluster.snapshot(f"{cluster.archive}-snapshots")
+    return cluster
+
+
+def write(cluster):
+    """The time of the write is earlier than that of every restore."""
+    cluster.put(f"{own(cluster)} {len(cluster.frames)}", 1)
+    cluster.seal()
+
+
+def restore(parent, name, target=LATEST, hour=1, **options):
+    """Restore now, and return a function that starts the result."""
+    root = f"{parent.archive}-{name}"
+    rows = dict(parent.rows)
+    env = make_env(DISK, T0 + hour * HOUR)
+    execute_plan(env, plan_restore(env, request(target, parent, root, **options)))
+
+    def start():
+        child = Cluster.restored(parent, root, rows)
+        child.seal()
+        return child
+
+    return start
+
+
+def latest(cluster):
+    return str(timelines.lineage_of(Catalog(DISK, cluster.archive), LATEST).timeline)
+
+
+def refusal(cluster):
+    with pytest.raises(WrongHistory) as refused:
+        latest(cluster)
+    return refused.value.detail
+
+
+def retire(cluster, wanted):
+    for timeline in Catalog(DISK, cluster.archive).histories:
+        if str(timeline) in wanted:
+            Path(cluster.archive, names.retired_name(timeline)).touch()
+
+
+@pytest.mark.parametrize("keeps_first", [False, True])
+@pytest.mark.parametrize("is_automatic", [False, True])
+def test_a_late_write_of_any_ancestor_conflicts_and_either_side_can_be_kept(
+    first, tmp_path, is_automatic, keeps_first
+):
+    last = first
+    for name in "abc":
+        last = restore(last, name, is_automatic=is_automatic)()
+        write(last)
+    first.seal()
+    assert latest(first) == own(last)
+    write(first)
+    kept = first if keeps_first else last
+    retire(first, refusal(first)["retire"][own(kept)])
+    assert recover(LATEST, first, f"{tmp_path}/result") == kept.rows
+
+
+def test_a_fenced_parent_is_no_rival(first):
+    child = restore(first, "child")()
+    write(first)
+    first.write_special(Ended(child.manifest.history.timeline, "fenced"))
+    first.seal()
+    assert latest(first) == own(child)
+
+
+def test_an_unreadable_file_beyond_the_fork_may_hold_a_write(first):
+    child = restore(first, "child")()
+    write(first)
+    max(Path(first.archive).glob("00000001-*.wal")).write_bytes(b"garbage")
+    assert refusal(first)["timelines"] == [own(first), own(child)]
+
+
+def test_a_restore_to_an_earlier_point_discards_the_branches_that_it_saw(first):
+    point = parse_target(until_index=first.archived_end.last)
+    write(first)
+    write(restore(first, "abandoned")())
+    chosen = restore(first, "chosen", point)()
+    successor = restore(chosen, "successor")()
+    assert latest(first) == own(successor)
+
+
+@EITHER_CLOCK_IS_FAST
+@pytest.mark.parametrize("writer_ranks_higher", [False, True])
+def test_of_two_siblings_the_one_with_writes_is_latest_and_two_writers_conflict(
+    first, hours, writer_ranks_higher
+):
+    starts = [restore(first, str(hour), hour=hour, is_automatic=True) for hour in hours]
+    writer, other = sorted((start() for start in starts), key=own, reverse=writer_ranks_higher)
+    assert latest(first) == max(own(writer), own(other))
+    write(writer)
+    assert latest(first) == own(writer)
+    assert not timelines.competitors(Catalog(DISK, first.archive), writer.manifest.history.timeline)
+    write(other)
+    assert set(refusal(first)["timelines"]) == {own(writer), own(other)}
+
+
+@EITHER_CLOCK_IS_FAST
+def test_a_restore_to_a_point_does_not_discard_a_sibling_that_it_never_saw(first, hours):
+    start_chosen = restore(first, "chosen", parse_target(until_index=first.archived_end.last), hours[0])
+    automatic = restore(first, "automatic", hour=hours[1], is_automatic=True)()
+    write(automatic)
+    chosen = start_chosen()
+    assert refusal(first)["timelines"] == [own(automatic), own(chosen)]
+
+
+def test_the_deletion_of_an_expired_row_is_no_client_write(first):
+    def delete_with_record_of_token(key):
+        rows = [(command.EXPIRY_TABLE, command.expiry_key("t", "token")), ("t", key)]
+        batch = [(command.DELETE, *row, (command.REVISION, 1), None) for row in rows]
+        first.write(Kind.DATA, [command.encode_batch(batch)])
+        first.seal()
+
+    child = restore(first, "child")()
+    delete_with_record_of_token("token")
+    assert latest(first) == own(child)
+    delete_with_record_of_token("another row")
+    delete_with_record_of_token("token")
+    assert refusal(first)["timelines"] == [own(first), own(child)]
+
+
+@pytest.mark.parametrize("idle_runs", [1, 2])
+def test_idle_runs_do_not_yield_if_the_log_of_an_earlier_write_has_expired(first, idle_runs):
+    start_late = restore(first, "late", hour=2, is_automatic=True)
+    writer = last = restore(first, "writer", is_automatic=True)()
+    write(writer)
+    for number in range(idle_runs):
+        last = restore(last, f"idle{number}", is_automatic=True)()
+    for segment in Catalog(DISK, first.archive).segments(writer.manifest.history.timeline):
+        Path(segment.path).unlink()
+    late = start_late()
+    write(late)
+    assert refusal(first)["timelines"] == [own(late), own(last)]

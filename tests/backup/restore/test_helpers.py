@@ -1,0 +1,156 @@
+"""A restore with helper processes. The oracles are the truth, and the same restore without helpers."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore import replay
+from neumann.env import helpers, worker
+from neumann.errors import Corrupt, DiskFull, StorageFailed
+from neumann.format import names
+from neumann.format.command import encode_put
+from neumann.format.frame import Kind
+from neumann.format.table import Columns
+from neumann.storage.store.helper_jobs import FLUSH_FRAMES, VERIFY
+from neumann.storage.store.table_writer import write_runs
+from tests.backup.restore.restoring import DISK, request, run_restore
+from tests.support.histories import Cluster, rows_in
+from tests.support.process import own_children
+
+
+@pytest.fixture(autouse=True)
+def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
+    """The jobs that helpers got. They get the smallest work too, and none of them may be left over."""
+    given, submit, before = [], helpers.Helpers.submit, own_children()
+
+    def noting(self: helpers.Helpers, function: str, params: Any) -> None:
+        given.append(function)
+        submit(self, function, params)
+
+    monkeypatch.setattr(helpers.Helpers, "submit", noting)
+    monkeypatch.setattr(helpers, "useful_count", lambda _: 2)
+    monkeypatch.setattr(replay, "FLUSH_ROWS", 6)
+    monkeypatch.setattr(replay, "FLUSHED_TABLES_MAX", 7)
+    monkeypatch.setattr(replay, "HELPED_ROWS", 0)
+    yield given
+    assert own_children() <= before
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_helpers_change_no_row(
+    tmp_path: Path, jobs: list[str], monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """The log has conditions, deletes, batches, repetitions and pauses. The cut is inside a frame."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), seed)
+    cluster.work(150)
+    index = cluster.data(12).last - 3
+    cluster.seal()
+    target = parse_target(until_index=index)
+    helped = run_restore(request(target, cluster, f"{tmp_path}/helped"))
+    assert set(jobs) == {FLUSH_FRAMES, VERIFY}
+    assert rows_in(DISK, f"{tmp_path}/helped") == cluster.rows_at(index)
+    monkeypatch.setattr(helpers, "useful_count", lambda _: 0)
+    assert (
+        run_restore(request(target, cluster, f"{tmp_path}/alone")).restored.digest == helped.restored.digest
+    )
+
+
+def plain_puts(tmp_path: Path) -> Cluster:
+    cluster = Cluster.fresh(DISK, str(tmp_path))
+    for number in range(30):
+        cluster.put(f"{number}", number)
+    cluster.seal()
+    return cluster
+
+
+def test_no_helper_gets_the_frame_of_the_cut(tmp_path: Path) -> None:
+    """It would write the entries behind the cut too. No condition keeps this frame from the helpers."""
+    cluster = plain_puts(tmp_path)
+    frame = cluster.write(Kind.DATA, [encode_put("cut", f"{number}", b"\x01") for number in range(10)])
+    cluster.seal()
+    run_restore(request(parse_target(until_index=frame.first + 6), cluster, f"{tmp_path}/to"))
+    assert [key for table, key in rows_in(DISK, f"{tmp_path}/to") if table == "cut"] == list("0123456")
+
+
+def test_a_helper_that_dies_changes_nothing(tmp_path: Path) -> None:
+    cluster = plain_puts(tmp_path)
+    wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/to")
+    submit, others = helpers.Helpers.submit, own_children()
+
+    def killing(*job: Any) -> None:
+        submit(*job)
+        for pid in own_children() - others:
+            os.kill(pid, signal.SIGKILL)
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(StorageFailed, match="run it again"):
+        patch.setattr(helpers.Helpers, "submit", killing)
+        run_restore(wanted)
+    assert not list((tmp_path / "to").rglob("*.table"))
+    run_restore(wanted)
+    assert rows_in(DISK, f"{tmp_path}/to") == cluster.rows
+
+
+@pytest.mark.parametrize(("keys", "cause"), [("abcd", "invalid table file header"), ("cdba", "out of order")])
+def test_a_bad_table_is_found(tmp_path: Path, keys: str, cause: str) -> None:
+    """Only the helper reads the first bytes of a table. Rows out of order would keep a merge from ending."""
+    ref = write_runs(DISK, str(tmp_path), [Columns(list(keys), [b"1"] * 4, [1] * 4, [1] * 4)], 1000)
+    assert ref is not None
+    with (tmp_path / names.table_name(ref.digest)).open("r+b") as file:
+        file.write(b"X")
+    manifest = Cluster.fresh(DISK, str(tmp_path)).manifest._replace(tables=(ref,))
+    with pytest.raises(Corrupt, match=cause):
+        replay.read_content(DISK, str(tmp_path), manifest)
+
+
+def test_a_helper_dies_with_its_command() -> None:
+    """Its input stays open here, as a busy helper doesn't see it end. It holds stderr while it lives."""
+    script = f"""
+import signal, socket
+from neumann.env.helpers import Helpers
+helper = Helpers(1)
+helper.submit({VERIFY!r}, {{"tables": []}})
+helper.results()
+socket.send_fds(socket.socket(fileno=0), [b"."], [each.fileno() for each in helper._channels.values()])
+signal.pause()
+"""
+    ours, theirs = socket.socketpair()
+    streams = {"stdin": theirs, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with ours, theirs, subprocess.Popen([sys.executable, "-c", script], **streams) as command:
+        theirs.close()
+        [channel] = socket.recv_fds(ours, 1, 1)[1]
+        with socket.socket(fileno=channel):
+            command.kill()
+            assert command.communicate(timeout=60) == (b"", b"")
+
+
+@pytest.mark.parametrize(
+    "before", ["helpers.priority.be_idle()", "os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])"]
+)
+def test_idle_work_and_one_core_take_no_helper(before: str) -> None:
+    script = f"import os; from neumann.env import helpers; {before}; "
+    script += "print(helpers.useful_count(helpers.RealDisk()))"
+    assert subprocess.check_output([sys.executable, "-c", script]) == b"0\n"
+
+
+@pytest.mark.parametrize(("cores", "count"), [(2, 2), (64, 3)])
+def test_more_cores_take_up_to_three_helpers(cores: int, count: int) -> None:
+    script = f"import os; from neumann.env import helpers; os.sched_getaffinity = lambda _: range({cores}); "
+    script += "print(helpers.useful_count(helpers.RealDisk()))"
+    assert int(subprocess.check_output([sys.executable, "-c", script])) == count
+
+
+def test_a_full_disk_under_a_helper_has_a_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    full = "import os; os.pwrite = lambda _, data, at: os.write(os.open('/dev/full', os.O_WRONLY), data); "
+    monkeypatch.setattr(worker, "PROGRAM", full + worker.PROGRAM)
+    with pytest.raises(DiskFull, match="what was there is unchanged; free disk space"):
+        run_restore(request(parse_target(until="latest"), plain_puts(tmp_path), f"{tmp_path}/to"))

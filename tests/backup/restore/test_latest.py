@@ -1,0 +1,137 @@
+"""`latest` is the end of the whole log, or a refusal. It is never a part of the log without a note."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.plan import Request, plan_restore
+from neumann.env.disk import RealDisk
+from neumann.errors import NotFound
+from neumann.format.special import Noop
+from tests.backup.restore.restoring import by_time, request, run_restore
+from tests.support.histories import Cluster, make_env, rows_in, segment_files
+
+DISK = RealDisk()
+LATEST = parse_target(until="latest")
+
+
+def repository(tmp_path: Path) -> tuple[Cluster, Path, Request]:
+    """A cluster, `wal/` and `snapshots/` of its repository, and the request for its latest state."""
+    repo = tmp_path / "repo"
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1, archive=f"{repo}/wal")
+    cluster.put("a", 1)
+    cluster.snapshot(f"{repo}/snapshots")
+    cluster.put("b", 2)
+    cluster.seal()
+    wanted = replace(request(LATEST, cluster, f"{tmp_path}/r"), repo=str(repo), wal_dir="", snapshot_dir="")
+    return cluster, repo, wanted
+
+
+@pytest.mark.parametrize("left", ["an empty directory", "no directory", "something else"])
+def test_a_log_that_is_not_mounted_is_not_the_end_of_the_log(tmp_path: Path, left: str) -> None:
+    """Bug: if wal/ was an empty mount point, or was not copied, `latest` was the snapshot alone."""
+    cluster, repo, wanted = repository(tmp_path)
+    assert plan_restore(make_env(DISK), wanted).path.cut.index == cluster.archived_end.last
+    shutil.rmtree(repo / "wal")
+    if left != "no directory":
+        (repo / "wal").mkdir()
+    if left == "something else":
+        (repo / "wal" / "lost+found").mkdir()
+    at = cluster.manifest.point.index
+    with pytest.raises(NotFound, match=f"{repo}/wal holds no log") as refused:
+        plan_restore(make_env(DISK), wanted)
+    assert "mounted" in refused.value.remedy and f"--until-index {at}" in refused.value.remedy
+    for target in (parse_target(until_index=at), by_time(cluster.manifest.time_ns)):
+        assert plan_restore(make_env(DISK), replace(wanted, target=target)).path.cut.index == at
+
+
+def test_a_log_that_is_not_mounted_beside_the_log_of_a_node(tmp_path: Path) -> None:
+    """With a node's own log the restore works, and a note says what may be missing. A log that ends before
+    the snapshot does not count."""
+    cluster, repo, wanted = repository(tmp_path)
+    shutil.rmtree(repo / "wal")
+    cluster.log.close()
+    plan = plan_restore(make_env(DISK), replace(wanted, include_tail=cluster.root))
+    assert plan.path.cut.index == cluster.log.last.index
+    assert any("holds no log" in note for note in plan.notes)
+    segment_files(cluster.paths.wal)[-1].unlink()
+    segment_files(cluster.paths.wal)[-1].unlink()
+    with pytest.raises(NotFound) as refused:
+        plan_restore(make_env(DISK), replace(wanted, include_tail=cluster.root))
+    assert "snapshot_index" in refused.value.detail
+
+
+def test_a_tail_without_segments_is_refused(tmp_path: Path) -> None:
+    """Bug: a wrong directory counted as an empty log, and the restore left out the node's writes."""
+    cluster, _, wanted = repository(tmp_path)
+    with pytest.raises(NotFound):
+        plan_restore(make_env(DISK), replace(wanted, include_tail=cluster.paths.raft))
+
+
+def test_a_cluster_that_did_not_archive_has_no_log(tmp_path: Path) -> None:
+    """Its snapshot is the latest state."""
+    cluster, repo, wanted = repository(tmp_path)
+    cluster.manifest = cluster.manifest._replace(archiving=cluster.manifest.archiving._replace(on=False))
+    shutil.rmtree(repo / "snapshots")
+    manifest = cluster.snapshot(f"{repo}/snapshots")
+    shutil.rmtree(repo / "wal")
+    plan = plan_restore(make_env(DISK), wanted)
+    assert plan.path.cut.index == manifest.point.index and not plan.notes
+
+
+def test_an_empty_source_is_not_replaced_by_the_data_directory(tmp_path: Path) -> None:
+    """Bug: with wal-receive, manifests say that archiving is off. If its directory was not mounted, `latest`
+    was the node's own last snapshot."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    cluster.manifest = cluster.manifest._replace(archiving=cluster.manifest.archiving._replace(on=False))
+    at = cluster.snapshot().point.index
+    cluster.put("a", 1)
+    (tmp_path / "unmounted").mkdir()
+    wanted = replace(request(LATEST, cluster), wal_dir=f"{tmp_path}/unmounted")
+    with pytest.raises(NotFound):
+        plan_restore(make_env(DISK), wanted)
+    by_index = replace(wanted, target=parse_target(until_index=at))
+    assert plan_restore(make_env(DISK), by_index).path.cut.index == at
+    with_tail = replace(wanted, include_tail=cluster.root)
+    assert plan_restore(make_env(DISK), with_tail).path.cut.index == cluster.log.last.index
+
+
+def test_the_own_log_goes_further_than_the_archive(tmp_path: Path) -> None:
+    """Bug: after a disaster, a node's own log may have the only copy of the writes since the last archived
+    segment. It went to aside/ without a note. Only an operator who knew --include-tail could use it."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    cluster.put("a", 1)
+    archived = cluster.seal()
+    cluster.write_special(Noop())
+    wanted = request(LATEST, cluster)
+    assert not plan_restore(make_env(DISK), wanted).notes, "no data are left out"
+    last = cluster.put("b", 2)
+    cluster.log.close()
+    plan = plan_restore(make_env(DISK), wanted)
+    (note,) = plan.notes
+    assert plan.path.cut.index == archived.last
+    assert f"continues to index {last.last}" in note and f"--include-tail {cluster.root}" in note
+    assert not plan_restore(make_env(DISK), replace(wanted, target=parse_target(until_index=1))).notes
+    run_restore(replace(wanted, include_tail=cluster.root))
+    assert rows_in(DISK, cluster.root) == cluster.rows
+
+
+def test_a_corrupt_local_log_hinders_no_restore(tmp_path: Path) -> None:
+    """Many restores happen because a disk is corrupt."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    cluster.put("a", 1)
+    cluster.seal()
+    cluster.put("b", 2)
+    cluster.log.close()
+    for path in segment_files(cluster.paths.wal):
+        path.write_bytes(bytes(100))
+    assert not plan_restore(make_env(DISK), request(LATEST, cluster)).notes
+    shutil.rmtree(cluster.paths.wal)
+    Path(cluster.paths.wal).write_text("no directory")
+    (note,) = plan_restore(make_env(DISK), request(LATEST, cluster)).notes
+    assert "can't be read" in note

@@ -1,0 +1,34 @@
+"""Client sessions in a replay: a repeated command changes nothing there either, and a new timeline has no
+sessions.
+
+tests/support/histories.py also puts commands with sessions, and repeats of them, into every archive.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from neumann.backup.archive.targets import parse_target
+from neumann.format.frame import Kind
+from neumann.format.names import Paths
+from neumann.storage.store.manifests import load_newest
+from tests.backup.restore.restoring import DISK, recover
+from tests.support.histories import Cluster
+
+
+def test_a_restore_replays_sessions_and_begins_without_them(tmp_path: Path) -> None:
+    """A repeated command after the snapshot must not be applied. A client of the old timeline must not find
+    its session, because its replies may be of entries after the restored point."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), 4)
+    while len(cluster.sent) < 5:
+        cluster.data()
+    snapshot = cluster.snapshot(f"{cluster.archive}-snapshots")
+    cluster.put("k", "after")
+    index = cluster.log.last.index + 1
+    repeats = cluster.write(Kind.DATA, cluster.sent[-5:], [dict(cluster.rows)] * 5)
+    cluster.seal()
+    assert snapshot.sessions and repeats.first == index
+    rows = recover(parse_target(until_index=repeats.last), cluster, f"{tmp_path}/to")
+    assert rows == cluster.rows
+    restored = load_newest(DISK, Paths(f"{tmp_path}/to").store)
+    assert restored is not None and restored.sessions == ()

@@ -1,0 +1,96 @@
+"""One cluster claims a repository, and an unused claim differs from a repository that has lost its files."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from neumann.backends.router import Backends
+from neumann.backup.archive import claim
+from neumann.backup.restore.adopt import INDEX_JUMP, Fork, empty_base, rebase
+from neumann.errors import Corrupt, WrongHistory
+from neumann.node.protection.log_files import ensure_history
+from tests.campaigns.sim.disk import SimDisk
+from tests.node.protection.simulated import BOTH, new_history, simulated
+from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
+
+OWNER = "records/claim/owner"
+USED = "records/claim/used"
+
+
+def unused_history(backend):
+    files = Backends(SimDisk())
+    files.mount(backend)
+    return claim.unused_history(files, backend.location)
+
+
+def backend_on(storage, kind=OBJECT_STORE):
+    return MemoryBackend(storage=storage, capabilities=kind)
+
+
+def race(kind, overtaken_at):
+    """A second start runs completely before that request of the first. Returns the files and the winners."""
+    storage = Storage()
+    winners = []
+
+    def start(history):
+        with contextlib.suppress(WrongHistory):
+            ensure_history(backend_on(storage, kind), history, is_new=True)
+            winners.append(history)
+
+    def overtake(*_):
+        if storage.requests.total() == overtaken_at:
+            storage.on_request = None
+            start(new_history(2))
+
+    storage.on_request = overtake
+    start(new_history(1))
+    return storage, winners
+
+
+@BOTH
+def test_the_loser_of_two_first_starts_uploads_nothing(kind):
+    undisturbed, _ = race(kind, overtaken_at=None)
+    for request in range(undisturbed.requests.total()):
+        storage, (winner,) = race(kind, request)
+        alone = Storage()
+        ensure_history(backend_on(alone, kind), winner, is_new=True)
+        assert storage.objects == alone.objects
+
+
+def test_a_claim_that_the_owner_recreates_in_an_emptied_bucket_is_not_unused():
+    storage = Storage()
+    backend = backend_on(storage)
+    ensure_history(backend, new_history(1), is_new=True)
+    assert unused_history(backend) == new_history(1)
+    storage.objects.clear()
+    ensure_history(backend, new_history(1))
+    assert OWNER in storage.objects
+    assert unused_history(backend) is None
+
+
+def test_the_index_jump_after_an_empty_state_counts_from_its_creation():
+    """Counted from 1970, a few killed starts would push revisions beyond what a JSON number holds."""
+    now_ns = 1_800_000_000 * 10**9
+    empty = empty_base("n1", "", b"s" * 16, now_ns, b"c" * 16, 1, 4096)
+    continued = rebase(empty, Fork("continued"), empty.configuration.members[0], now_ns=now_ns, random64=2)
+    assert continued.point.index == INDEX_JUMP
+
+
+def test_a_corrupt_claim_is_not_taken_over():
+    storage = Storage({OWNER: b"garbage"})
+    with pytest.raises(Corrupt):
+        ensure_history(backend_on(storage), new_history(1), is_new=True)
+    assert storage.objects == {OWNER: b"garbage"}
+
+
+@BOTH
+@simulated
+async def test_the_owner_recreates_a_missing_claim(it, kind):
+    storage = await it.start(kind, nodes=3)
+    owners = claim.owners(backend_on(storage))
+    del storage.objects[OWNER]
+    del storage.objects[USED]
+    await asyncio.sleep(90)
+    assert claim.owners(backend_on(storage)) == owners
+    assert USED in storage.objects

@@ -1,0 +1,51 @@
+"""A compaction that outlives the run that chose it, in virtual time."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from neumann.storage.store.helper_jobs import MERGE
+from tests.campaigns.protection.world import Host
+from tests.node.protection.simulated import simulated
+
+
+class SlowMerges:
+    """A merge takes longer than a start."""
+
+    def __init__(self, jobs):
+        self._jobs = jobs
+        self.close = jobs.close
+
+    async def run(self, function, params, *, is_idle=False):
+        await asyncio.sleep(20 if function == MERGE else 0)
+        return await self._jobs.run(function, params, is_idle=is_idle)
+
+
+class SlowHost(Host):
+    def env(self, process):
+        env = super().env(process)
+        return replace(env, jobs=SlowMerges(env.jobs))
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@simulated
+async def test_the_first_snapshot_of_the_next_run_installs_it_on_every_node(it, nodes):
+    await it.start(nodes=nodes)
+    world = it.world
+    while world.leader().node.replica.manifest.compaction is None:
+        await world.write()
+        await it.call("snapshot", 60)
+    chosen = world.leader().node.replica.manifest
+    await asyncio.sleep(5)
+    await asyncio.gather(*(host.stop() for host in world.hosts))
+    for position, old in enumerate(world.hosts):
+        world.hosts[position] = SlowHost(world, world.network, old.config)
+        world.hosts[position].disk = old.disk
+    await asyncio.gather(*(host.boot() for host in world.hosts))
+    while world.leader() is None:
+        await asyncio.sleep(0.1)
+    await it.call("snapshot", 60)
+    await asyncio.sleep(5)
+    [tables] = {host.node.replica.manifest.tables for host in world.hosts}
+    assert len(tables) < len(chosen.tables)

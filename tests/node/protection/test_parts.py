@@ -1,0 +1,16 @@
+"""The probe compares the parts in the repository with what the leader has appended to them."""
+
+import asyncio
+
+from tests.node.protection.simulated import simulated
+from tests.support.memory_backend import FILE_SYSTEM
+
+
+@simulated
+async def test_a_part_that_grows_during_a_probe_is_kept(it):
+    await it.start(FILE_SYSTEM)
+    segments = it.keys(".wal")
+    for _ in range(20):
+        await asyncio.gather(it.ask(), it.world.write())
+        await asyncio.sleep(0.7)
+    assert it.keys(".wal") == segments

@@ -1,0 +1,128 @@
+"""`wait_protected` and the last `close` beside other instances and earlier timelines, in virtual time."""
+
+import asyncio
+import re
+from random import Random
+
+import pytest
+
+from neumann.errors import AccessDenied
+from neumann.format import names
+from neumann.node.protection import seen_rivals
+from tests.campaigns.protection.world import Host
+from tests.campaigns.sim.disk import SimDisk
+from tests.campaigns.sim.net import Network
+from tests.campaigns.sim.trace import Trace
+from tests.node.protection.simulated import BOTH, simulated, step, steps
+from tests.support.memory_backend import MemoryBackend
+
+
+class NoBackupsAfterRestore(MemoryBackend):
+    """Denies the manifests of restored timelines, whose indexes have at least ten digits."""
+
+    def write(self, key, *arguments, **options):
+        if re.fullmatch(r"snapshots/\d{10,}-\d+/manifest", key):
+            raise AccessDenied(key)
+        return super().write(key, *arguments, **options)
+
+
+async def is_protected(host):
+    return await steps(host, await step(host), 6)
+
+
+async def missing_at_close(host):
+    protection = host.node.host.protector
+    replica = host.node.replica
+    protection.expect_last_upload(0, retries=True)
+    await host.stop()
+    return protection.missing_writes(replica)
+
+
+async def start_other(world, disk):
+    other = Host(world, Network(world.loop, Random(1), Trace()), world.hosts[0].config)
+    other.disk = disk
+    await other.boot()
+    await asyncio.sleep(2)
+    return other
+
+
+def restored_disk(world):
+    disk = SimDisk()
+    world.restore(disk, world.hosts[0].config)
+    return disk
+
+
+@BOTH
+@pytest.mark.parametrize("writes_again", [False, True])
+@simulated
+async def test_beside_a_successor_only_the_writes_before_its_fork_are_protected(it, kind, writes_again):
+    await it.start(kind)
+    old = it.world.leader()
+    paths = old.node.paths
+    await it.world.write()
+    assert await is_protected(old)
+    new = await start_other(it.world, restored_disk(it.world))
+    if writes_again:
+        await it.world.write()
+    assert await is_protected(old) != writes_again
+    assert await is_protected(new) != writes_again
+    assert "timeline" in await it.steps()
+    assert bool(await missing_at_close(old)) == writes_again
+    assert seen_rivals.read(old.disk, paths) == {str(new.node.replica.identity.timeline)}
+
+
+@pytest.mark.parametrize("closes", [False, True])
+@simulated
+async def test_a_retirement_just_after_a_probe_is_noticed(it, closes):
+    storage = await it.start()
+    host = it.world.leader()
+    await it.ask()
+    marker = f"wal/{names.retired_name(host.node.replica.identity.timeline)}"
+    storage.objects[marker] = b"retired"
+    await it.world.write()
+    if closes:
+        assert await missing_at_close(host)
+    else:
+        assert not await is_protected(host)
+        del storage.objects[marker]
+        assert await is_protected(host)
+
+
+@BOTH
+@simulated
+async def test_a_part_that_the_segment_of_a_copy_hides_is_not_protected(it, kind):
+    await it.start(kind)
+    host = it.world.leader()
+    await start_other(it.world, host.disk.fork().kill())
+    await it.world.write()
+    assert not await steps(host, {"index": host.node.replica.raft.last.index}, 6)
+    assert await missing_at_close(host)
+
+
+@simulated
+async def test_concurrent_callers_share_one_listing(it):
+    storage = await it.start()
+    host = it.world.leader()
+    await asyncio.sleep(5)
+    await it.ask()
+    await it.world.write()
+    storage.requests.clear()
+    assert all(await asyncio.gather(*(is_protected(host) for _ in range(16))))
+    assert storage.requests["list"] == 1
+
+
+@pytest.mark.parametrize("lost", [None, "manifest", ".wal", ".part"])
+@simulated
+async def test_close_without_a_backup_needs_the_whole_path_through_the_parent(it, lost):
+    storage = await it.start(backend=NoBackupsAfterRestore)
+    await it.segments(2)
+    await it.world.write()
+    assert not await missing_at_close(it.world.leader())
+    disk = restored_disk(it.world)
+    if lost == "manifest":
+        del storage.objects[it.keys(".wal")[0]]  # or the log would reach from the empty state
+    if lost:
+        del storage.objects[it.keys(lost)[-1]]
+    new = await start_other(it.world, disk)
+    await it.world.write(new)
+    assert bool(await missing_at_close(new)) == bool(lost)

@@ -1,0 +1,210 @@
+"""The applier on a real log and store: events that come while it waits for a lane."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from neumann.config import Config, StoreConfig
+from neumann.env import Env, File
+from neumann.env.disk import RealDisk
+from neumann.format.command import VALUE, encode_put, pack_value, row_key
+from neumann.format.frame import Frame, Kind
+from neumann.format.names import Paths
+from neumann.node.replica import applier
+from neumann.node.replica.applier import Applier, ArchiveLag
+from neumann.node.replica.log_time import LogTime
+from neumann.node.replica.opening import open_replica
+from neumann.node.replica.peers import Peers
+from neumann.node.replica.proposer import Proposer
+from neumann.node.replica.repair import ReplicaRepair, SealedSegments
+from neumann.node.replica.replica import make_core
+from neumann.runtime import real_env
+from neumann.storage.machine.state import MachineState
+from tests.node.replica.context import LoneContext
+from tests.support.nodes import config_of, one_node, put, unhandled_errors, until
+
+
+class HeldDisk(RealDisk):
+    """A disk on which opening a segment for reading waits for `gate`. `held` is set while something waits."""
+
+    def __init__(self) -> None:
+        self.gate, self.held = threading.Event(), threading.Event()
+        self.gate.set()
+
+    def open(self, path: str, *, write: bool = False, create: bool = False) -> File:
+        if path.endswith(".wal") and not write:
+            self.held.set()
+            assert self.gate.wait(10)
+        return super().open(path, write=write, create=create)
+
+
+class Alone:
+    """An applier on a member's directory, without the rest of the replica. `frames` are not applied yet."""
+
+    def __init__(self, config: Config, env: Env) -> None:
+        opened = open_replica(env.disk, Paths(config.node.data_dir), config, 1)
+        self.log, self.store = opened.wal, opened.store
+        self.frames: list[Frame] = list(
+            self.log.read_frames(opened.manifest.point.index, self.log.last.index)
+        )
+        context = self.context = LoneContext(env, config)
+        context.identity, context.wal, context.store = opened.identity, opened.wal, opened.store
+        context.state = MachineState.from_manifest(opened.manifest)
+        context.raft = make_core(env, config, opened)
+        self.failures = context.failures
+        repair = ReplicaRepair(context, SealedSegments(context))
+        proposer = Proposer(context, LogTime(context, Peers(context, repair)))
+        self.applier = Applier(context, repair, proposer, ArchiveLag(), 0)
+
+    async def reached(self, frame: Frame) -> None:
+        """Wait until this index is applied, or something has failed, and nothing is left to do."""
+        last = frame.header.last_index
+        await until(lambda: bool(self.failures) or self.applier.applied_index == last, "it is applied")
+        read: list[object] = []
+        self.context.io_threads.read.submit(lambda: None, lambda *_: read.append(1))
+        await until(lambda: bool(read), "all reads before this one have ended")
+        await until(lambda: not self.applier._scheduled, "no other turn follows")
+        assert not self.failures and self.applier.applied_index == last
+
+    def close(self) -> None:
+        """Close everything in the directory."""
+        self.context.close()
+        self.log.close()
+
+
+@asynccontextmanager
+async def alone(root: Path, *commands: bytes) -> AsyncIterator[Alone]:
+    """An applier whose store has the row `cold` in a table, and no cache. The commands are still to be
+    applied, each in a frame of its own."""
+    config = replace(config_of(root), store=StoreConfig(cache_bytes_max=0, disk_free_bytes_min=0))
+    async with one_node(config) as node:
+        await node.write(put("cold", 1))
+        await node.snapshot()
+        for command in commands:
+            await node.write(command)
+    env = real_env()
+    env.disk = HeldDisk()
+    one = Alone(config, env)
+    try:
+        *one.frames, stop = one.frames  # a leader logs a marker when it stops: Replica.record_activity
+        assert stop.header.kind == Kind.MARKER and len(one.frames) == len(commands)
+        yield one
+    finally:
+        one.close()
+
+
+async def test_a_frame_that_waits_for_its_rows_is_applied_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: a long run of frames is cut off, and another turn is scheduled. That turn also began while a frame
+    waited for rows from the disk, and applied the frame a second time."""
+    condition = (VALUE, pack_value(1))
+    conditional = encode_put("t", "cold", pack_value(2), condition)
+    async with alone(tmp_path, put("a"), conditional) as one:
+        with unhandled_errors() as errors, monkeypatch.context() as patch:
+            patch.setattr(applier, "_ENTRIES_PER_TURN", 1)
+            one.applier.appended(one.frames, None)
+            one.applier.committed(one.frames[-1].header.last_index, soon=False)
+            one.applier.wake()
+            await one.reached(one.frames[-1])
+        assert not errors
+        version = one.store.get(row_key("t", "cold"))
+        assert version is not None and version[0] == pack_value(2)
+
+
+async def test_committed_entries_are_read_back_during_a_truncation(tmp_path: Path) -> None:
+    """Bug: during a truncation above the commit index, the log refused reads below it. The applier failed,
+    and the node stopped."""
+    async with alone(tmp_path, put("a"), put("b"), put("c")) as one:
+        disk = one.log.files.disk
+        assert isinstance(disk, HeldDisk)
+        committed = one.frames[1]
+        disk.held.clear()
+        disk.gate.clear()
+        one.applier.committed(committed.header.last_index, soon=False)
+        await until(disk.held.is_set, "the log is being read")
+        one.log.stage((), committed.header.last_index)
+        one.applier.appended((), committed.header.last_index)
+        disk.gate.set()
+        await one.reached(committed)
+
+
+async def test_a_frame_that_is_read_back_is_counted_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: a frame that was both in memory and read back took up room for ever, until no frame was kept in
+    memory."""
+    async with alone(tmp_path, put("a"), put("b"), put("c")) as one:
+        first, second, third = one.frames
+        monkeypatch.setattr(applier, "_TAIL_BYTES_MAX", len(second.data))
+        one.applier.appended([second], None)
+        one.applier.committed(second.header.last_index, soon=False)
+        assert one.applier.applied_index < first.header.first_index, "the first frame is read back"
+        await one.reached(second)
+        one.applier.appended([third], None)
+        one.applier.committed(third.header.last_index, soon=False)
+        assert one.applier.applied_index == third.header.last_index, "the third is in memory"
+
+
+async def test_applying_lets_the_event_loop_do_its_other_work_first(tmp_path: Path) -> None:
+    async with alone(tmp_path, put("a")) as one:
+        seen: list[int] = []
+        before = one.applier.applied_index
+        asyncio.get_running_loop().call_soon(lambda: seen.append(one.applier.applied_index))
+        one.applier.appended(one.frames, None)
+        one.applier.committed(one.frames[-1].header.last_index, soon=True)
+        await one.reached(one.frames[-1])
+        assert seen == [before]
+
+
+@pytest.mark.parametrize("waits", [False, True], ids=["soon", "behind its rows"])
+async def test_an_error_while_applying_a_frame_ends_the_replica(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits: bool
+) -> None:
+    """Bug: if a frame was applied in a later turn of the event loop, an error was only logged. The next
+    commit read the frame back and applied it again, on top of the results of the first attempt."""
+    condition = (VALUE, pack_value(1)) if waits else None
+    async with alone(tmp_path, encode_put("t", "cold", pack_value(2), condition)) as one:
+        with unhandled_errors() as errors, monkeypatch.context() as patch:
+            patch.setattr(applier, "apply_data", Mock(side_effect=AssertionError("no")))
+            one.applier.appended(one.frames, None)
+            one.applier.committed(one.frames[-1].header.last_index, soon=True)
+            await until(lambda: bool(errors), "it is applied")
+        assert [str(error) for error in one.failures] == ["no"]
+
+
+async def test_the_next_frame_is_made_before_the_last_one_is_applied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So followers can write and sync it meanwhile."""
+    async with one_node(config_of(tmp_path)) as node:
+        assert node.replica is not None
+        raft = node.replica.raft
+        events: list[str] = []
+        second: list[asyncio.Task[tuple[int, int]]] = []
+        propose, applied = raft.propose, raft.applied
+
+        def proposing(frame: Frame) -> None:
+            events.append(f"made {frame.header.first_index - start}")
+            propose(frame)
+            if not second:
+                second.append(asyncio.create_task(node.write(put("b"))))
+
+        def applying(index: int) -> None:
+            events.append(f"applied {index - start}")
+            applied(index)
+
+        start = raft.last.index
+        monkeypatch.setattr(raft, "propose", proposing)
+        monkeypatch.setattr(raft, "applied", applying)
+        await node.write(put("a"))
+        await second[0]
+        assert events == ["made 1", "made 2", "applied 1", "applied 2"]

@@ -1,0 +1,218 @@
+"""What a replica makes durable, what it reports, and what happens if the disk fails meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+from unittest.mock import patch
+
+from neumann.config import Config
+from neumann.env import Disk, File
+from neumann.env.disk import RealDisk
+from neumann.errors import StorageFailed
+from neumann.format import frame as frame_format
+from neumann.format import names, node_files
+from neumann.format.frame import Frame, Kind
+from neumann.format.ids import Candidate, LogPoint, Timeline
+from neumann.format.message import Message, VoteReply
+from neumann.format.node_files import SyncMark, Vote
+from neumann.node.replica.durability import Durability, SyncMarkWriter
+from neumann.node.replica.peers import Peers
+from neumann.node.replica.replica import Replica
+from neumann.runtime import real_env
+from neumann.storage.wal import Log, LogFiles, Synced, TwoSlotFile
+from tests.node.replica.context import LoneContext
+from tests.support.nodes import configs_of, is_formed, leads, start, until, write_rows
+
+BASE = LogPoint(0, 0, 1)
+
+
+class _FailingFile:
+    """A file whose fdatasync fails."""
+
+    def __init__(self, file: File) -> None:
+        self._file = file
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._file, name)
+
+    def sync(self) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+
+class _FailingDisk(RealDisk):
+    """A disk that can't sync the sync mark."""
+
+    def open(self, path: str, *, write: bool = False, create: bool = False) -> File:
+        file = super().open(path, write=write, create=create)
+        return _FailingFile(file) if path.endswith(names.SYNC_MARK) else file  # type: ignore[return-value]
+
+
+def _frame(last: LogPoint) -> Frame:
+    return frame_format.encode(Kind.DATA, last.index + 1, 1, last.index + 1, last.chain, [b"\xc0"])
+
+
+class _Bench(LoneContext):
+    """An empty log after BASE, with its Durability. `sent` has the answers in the order in which they went
+    out. `notified` has the reported durable ends, each with the number of truncations after it. With
+    `writes_again`, newly staged frames are written as soon as something is durable, as the replica does."""
+
+    def __init__(self, root: Path, mark: SyncMark, mark_disk: Disk, *, writes_again: bool) -> None:
+        super().__init__(real_env(), Config())
+        disk = RealDisk()
+        self.wal = Log.create(LogFiles(disk, f"{root}/wal", b"c" * 16, Timeline(1, 1)), BASE, 1 << 20)
+        self.raft = SimpleNamespace(floor=(0, 0))  # type: ignore[assignment]
+        path = f"{root}/{names.SYNC_MARK}"
+        TwoSlotFile(disk, path, node_files.encode_mark_slot, node_files.decode_mark).create(mark)
+        mark_file = TwoSlotFile(mark_disk, path, node_files.encode_mark_slot, node_files.decode_mark)
+        vote_file = TwoSlotFile(disk, f"{root}/vote", node_files.encode_vote_slot, node_files.decode_vote)
+        vote_file.create(Vote())
+        self.files = (mark_file, vote_file)
+        for file in self.files:
+            file.read()
+        self.sent: list[Message] = []
+        self.notified: list[tuple[int, int]] = []
+        self.writes_again = writes_again
+        peers = cast(Peers, SimpleNamespace(send=lambda _, message: self.sent.append(message)))
+        marks = SyncMarkWriter(self, mark_file, mark)
+        self.durability = Durability(self, peers, marks, Vote(), vote_file)
+
+    def durable(self, synced: Synced | None, vote: tuple[int, Candidate] | None, truncations: int) -> None:
+        if synced is not None:
+            self.notified.append((synced.point.index, truncations))
+        if self.writes_again:
+            self.durability.write()
+
+    def close(self) -> None:
+        super().close()
+        for held in (self.wal, *self.files):
+            held.close()
+
+
+@contextmanager
+def _bench(
+    tmp_path: Path, mark: SyncMark, mark_disk: Disk, *, writes_again: bool = False
+) -> Iterator[_Bench]:
+    bench = _Bench(tmp_path, mark, mark_disk, writes_again=writes_again)
+    try:
+        yield bench
+    finally:
+        bench.close()
+
+
+async def test_a_replica_fails_and_stops_if_its_sync_mark_can_not_be_lowered(tmp_path: Path) -> None:
+    """Bug: a truncation waits for a lower sync mark. If that could not be written, the waiting work was never
+    ended, and stopping the node took for ever."""
+    with _bench(tmp_path, SyncMark(1, 0, 2, 1, 0, 0, 0), _FailingDisk()) as bench:
+        first = _frame(BASE)
+        bench.wal.stage([first, _frame(first.header.end)])
+        bench.wal.stage((), 1)
+        bench.durability.write()
+        await until(lambda: bool(bench.failures), "the failure is told")
+        assert isinstance(bench.failures[0], StorageFailed)
+        async with asyncio.timeout(5):
+            await bench.durability.stop()
+
+
+async def test_replies_go_out_in_the_order_of_staging(tmp_path: Path) -> None:
+    """Bug: an answer that came while the disk wrote overtook those that waited for the disk. The core heard
+    of the durable frames first, and its next answers were sent first. A refused vote arrived before the
+    granted one."""
+    replies = [VoteReply(1, number == 0, False, bytes([number]) * 16) for number in range(3)]
+    mark = SyncMark(1, 0, 0, 0, 1, 0, 0)
+    with _bench(tmp_path, mark, RealDisk(), writes_again=True) as bench:
+        durability, sent = bench.durability, bench.sent
+        durability.stage((1, Candidate("n2", replies[0].candidate)), [("n2", replies[0])], 0)
+        durability.write()
+        for reply in replies[1:]:
+            durability.stage(None, [("n2", reply)], 0)
+            durability.write()
+        assert sent == [], "nothing is promised before it is durable"
+        await until(lambda: len(sent) == 3 or bool(bench.failures), "three answers")
+        assert sent == replies and not bench.failures
+        await durability.stop()
+
+
+async def test_a_durable_end_is_reported_with_the_truncations_before_it(
+    tmp_path: Path,
+) -> None:
+    """Bug 29: a frame that is written, cut off and written again looks the same each time. So the core must
+    know which of the two is durable. A batch that begins with a truncation waits for the sync mark, and more
+    is staged meanwhile."""
+    mark = SyncMark(1, 0, 2, 1, 0, 0, 0)
+    with _bench(tmp_path, mark, RealDisk(), writes_again=True) as bench:
+        log, durability, notified = bench.wal, bench.durability, bench.notified
+        first = _frame(BASE)
+        again = _frame(first.header.end)
+        for frames, cut, truncations in [([first, again], None, 0), ([again], 1, 1), ([again], 1, 2)]:
+            log.stage(frames, cut)
+            durability.stage(None, [], truncations)
+            durability.write()
+            if truncations == 0:
+                await until(lambda: len(notified) == 1, "the first write")
+        await until(lambda: len(notified) == 3 or bool(bench.failures), "the others")
+        assert notified == [(2, 0), (2, 1), (2, 2)] and not bench.failures
+        await durability.stop()
+
+
+async def test_the_sync_mark_never_points_beyond_the_durable_log(tmp_path: Path) -> None:
+    """Bug: a batch had frames and then a truncation, while a sync mark was being written. The mark was then
+    "lowered" to an index that was not synced yet. After a crash the node took its own log for corrupt
+    (R16)."""
+    context = LoneContext(real_env(), Config())
+    path = f"{tmp_path}/{names.SYNC_MARK}"
+    file = TwoSlotFile(RealDisk(), path, node_files.encode_mark_slot, node_files.decode_mark)
+    written = SyncMark(1, 10, 40, 1, 0, 0, 0)
+    file.create(written)
+    file.read()
+    gate = threading.Event()
+    keeper = SyncMarkWriter(context, file, written)
+    context.io_threads.mark.submit(lambda: gate.wait(10), lambda *_: None)
+    keeper.synced(1, 20, 60, 1, 0)
+    await until(lambda: keeper._in_flight is not None, "the mark is being written")
+    lowered: list[object] = []
+    keeper.lower(written._replace(index=80, offset=30), lowered.append)
+    gate.set()
+    await until(lambda: bool(lowered), "the log may be cut")
+    context.close()
+    assert file.read()[1].index == 60
+
+
+async def test_frames_of_an_earlier_term_count_as_durable(tmp_path: Path) -> None:
+    """Bug: only frames of the current term counted as durable. A node that returned after a change of leader
+    made no snapshot, and gave nobody a segment, until it had the end of the log."""
+    settings = [replace(c, raft=replace(c.raft, inflight_bytes_max=4096)) for c in configs_of(tmp_path, 3)]
+    running = [await start(config) for config in settings]
+    seen: list[tuple[Synced, int, int]] = []
+    real = Replica.durable
+
+    def durable(replica: Replica, synced: Synced | None, *rest: tuple[int, Candidate] | int | None) -> None:
+        real(replica, synced, *rest)  # type: ignore[arg-type]
+        if synced is not None and replica.raft.node_id == behind.node.config.node.id:
+            seen.append((synced, replica.raft.term, replica.raft.durable_index))
+
+    try:
+        await until(lambda: is_formed(running), "formed")
+        leader = next(one for one in running if leads(one.node))
+        behind, other = (one for one in running if one is not leader)
+        running.remove(behind)
+        await behind.stop()
+        for key in range(30):
+            await write_rows(leader.node, range(key, key + 1), "x" * 500)
+        written = leader.node.applied_index
+        await leader.node.leader_transfer(other.node.config.node.id)
+        with patch.object(Replica, "durable", durable):
+            again = await start(behind.node.config)
+            running.append(again)
+            await until(lambda: again.node.applied_index > written, "it has caught up")
+    finally:
+        await asyncio.gather(*(one.stop() for one in running))
+    earlier = [(synced.point.index, index) for synced, term, index in seen if synced.point.term < term]
+    assert earlier and all(synced == believed for synced, believed in earlier)

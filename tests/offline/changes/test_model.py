@@ -1,0 +1,130 @@
+"""`diff`, `history` and `revert` agree with a model, over random histories."""
+
+import time
+
+import pytest
+
+import neumann.sync
+from neumann.backup.restore import replay
+from neumann.errors import ConditionFailed
+from neumann.offline.changes.lines import change_line, read_changes
+from tests.offline.changes.model import ROWS, World
+from tests.support.histories import SECOND, T0
+
+USER_ROWS = sorted(row for row in ROWS if row[0] != "locks")
+
+
+@pytest.fixture(scope="module", params=range(12))
+def world(request, tmp_path_factory):
+    """In the past, the short lifetimes are over. In the future, log time is ahead of every clock."""
+    start_ns = T0 if request.param < 8 else time.time_ns() + 60 * SECOND
+    world = World(tmp_path_factory.mktemp("world"), request.param, start_ns)
+    world.work(15)
+    for _ in range(request.param % 4):
+        world.restore(world.rng.choice(world.states))
+        world.work(8)
+    return world
+
+
+def pairs(world, count):
+    world.rng.seed(len(world.states))
+    return [sorted(world.rng.sample(world.states, 2)) for _ in range(count)]
+
+
+def sides(change):
+    return (change.before, change.before_expires_ns), (change.after, change.after_expires_ns)
+
+
+def test_diff(world, monkeypatch):
+    monkeypatch.setattr(replay, "FLUSH_ROWS", 12)  # so that bounds fall on both sides of a flush
+    monkeypatch.setattr(replay.helpers, "useful_count", lambda _: 0)
+    for since, until in pairs(world, 10):
+        tables = world.rng.choice((None, None, ["t"]))
+        prefix = world.rng.choice(("", "", "a"))
+        between = since.lineage().keys() ^ until.lineage().keys()
+        writes = [row for state in world.states if state.index in between for row in state.written]
+        expected = [
+            (*row, world.side(since, row), world.side(until, row), writes.count(row))
+            for row in USER_ROWS
+            if world.content(since, row) != world.content(until, row)
+            if row[1].startswith(prefix) and (tables is None or row[0] in tables)
+        ]
+        changes = world.repo.diff(since.bound, until.bound, tables, prefix)
+        assert [(one.table, one.key, *sides(one), one.writes) for one in changes] == expected
+
+
+def test_history(world):
+    for since, until in pairs(world, 10):
+        row = world.rng.choice(USER_ROWS)
+        expected = []
+        previous = since
+        for index, state in until.lineage().items():
+            if index <= since.index:
+                continue
+            before = world.side(previous, row)
+            after = world.side(state, row)
+            if before[0] != after[0] or world.content(previous, row) != world.content(state, row):
+                time_ns = world.times.get(index, state.history.records[-1].time_ns)
+                expected.append((index, time_ns, before, after))
+            previous = state
+        changes = world.repo.history(*row, since.bound, until.bound)
+        assert [(one.index, one.time_ns, *sides(one)) for one in changes] == expected
+
+
+def expected_revert(world, since, until):
+    """The values after a revert that skips conflicts, the number of its writes, and the conflicting rows."""
+    now = world.states[-1]
+    values = {row: now.rows[row].value for row in USER_ROWS if row in now.rows}
+    reverted = 0
+    conflicts = []
+    for row in USER_ROWS:
+        if world.content(since, row) in (world.content(until, row), world.content(now, row)):
+            continue
+        before, expires_ns = world.side(since, row)
+        is_gone = before is None or (expires_ns is not None and expires_ns < time.time_ns())
+        if is_gone and row not in now.rows:
+            continue
+        if now.rows.get(row) != until.rows.get(row):
+            conflicts.append(row)
+            continue
+        reverted += 1
+        if is_gone:
+            del values[row]
+        else:
+            values[row] = before.value
+    return values, reverted, conflicts
+
+
+def values_in(db):
+    return {(table, row.key): row.value for table in ("t", "t2") for row in db.scan(table)}
+
+
+@pytest.mark.parametrize("later_entries", [0, 8])
+def test_revert(world, later_entries, tmp_path):
+    world.rng.seed(len(world.states) + later_entries)
+    until = world.states[-1 - later_entries]
+    since = world.rng.choice(world.states[: -1 - later_entries])
+    values, reverted, conflicts = expected_revert(world, since, until)
+    changes = list(world.repo.diff(since.bound, until.bound))
+    world.repo.restore(tmp_path / "data", until="latest")
+    with neumann.sync.open(tmp_path / "data", shared=False) as db:
+        if conflicts:
+            untouched = values_in(db)
+            with pytest.raises(ConditionFailed):
+                db.revert(changes)
+            assert values_in(db) == untouched
+        for count in (reverted, 0):
+            result = db.revert(changes, skip_conflicts=bool(conflicts))
+            assert [(one.table, one.key) for one in result.conflicts] == conflicts
+            assert result.reverted == count
+            assert values_in(db) == values
+
+
+def test_a_restore_of_the_earlier_state_leaves_nothing_to_revert(world, tmp_path):
+    """Earlier restores have postponed the expiry times of that state."""
+    last = world.states[-1]
+    since = [state for state in world.states if state.history == last.history][1]
+    lines = [change_line(change).encode() for change in world.repo.diff(since.bound, last.bound)]
+    world.repo.restore(tmp_path / "data", until_index=since.index)
+    with neumann.sync.open(tmp_path / "data", shared=False) as db:
+        assert db.revert(read_changes(lines, "diff")) == (0, [])

@@ -1,5 +1,0 @@
-"""The fixtures that several test files here share."""
-
-from tests.replica.expiring import clock
-
-__all__ = ["clock"]

@@ -1,0 +1,155 @@
+"""What a join costs, in rows read from the store and in values decoded."""
+
+import resource
+
+import pytest
+
+from neumann.errors import BadInput
+from neumann.storage.query import columns
+from neumann.storage.query.statement import warnings_of
+from tests.storage.query.counting import Counting
+from tests.support.query_state import State, rows_of, run_query
+
+ROWS = 600
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    state = State()
+    for n in range(ROWS):
+        state.put("users", f"{n}", {"id": n, "mail": f"U{n}@x", "kind": "a"})
+        state.put("orders", f"o{n}", {"id": n, "user": f"{n}", "mail": f"u{n}@x", "state": "Open", "item": n})
+        state.put("items", f"i{n}", {"item": n, "kind": "a"})
+    return state.view(tmp_path_factory.mktemp("shop"))
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        "orders o JOIN users u ON u.id = o.id",
+        "orders o LEFT JOIN users u ON u.id IS o.id",
+        "orders o RIGHT JOIN users u ON u.id = o.id",
+        "orders o FULL JOIN users u ON u.id = o.id",
+        "orders o JOIN users u USING (id)",
+        "orders o NATURAL JOIN (SELECT id FROM users)",
+        "orders o, users u WHERE u.kind = :kind AND o.state = 'Open' AND u.id = o.id",
+        "orders o LEFT JOIN users u ON u.key = o.id + 0",
+        "orders o LEFT JOIN users u ON u.key = o.user COLLATE NOCASE",
+        "orders o LEFT JOIN users u ON u.mail = o.mail COLLATE NOCASE",
+        "orders o LEFT JOIN users u ON u.revision = o.revision - 1",
+        "orders o JOIN users u ON lower(u.mail) = o.mail",
+        "(WITH u AS MATERIALIZED (SELECT lower(mail) m FROM users)"
+        " SELECT 1 FROM orders JOIN u ON m = lower(mail))",
+        "orders o JOIN users u ON u.id = o.id AND u.key < o.key",
+        "orders o JOIN users u ON u.id = o.id WHERE o.key >= 'o' AND o.key < 'o' || x'ff'",
+        "orders o JOIN users u ON u.id = o.id OR u.mail = o.mail",
+        "orders o WHERE EXISTS (SELECT 1 FROM users u WHERE u.id = o.id)",
+        "orders o WHERE (SELECT COUNT(*) FROM users u WHERE u.id = o.id) = 1",
+        "users u, items i, orders o WHERE u.kind = :kind AND i.kind = :kind"
+        " AND o.id = u.id AND o.item = i.item",
+        "orders o LEFT JOIN users u ON u.key = o.user WHERE lower(o.state) IN ('open', 'new') AND u.id >= 0",
+        "orders o JOIN users u ON u.id = o.id WHERE (o.state, u.kind) IN (VALUES ('Open', 'a'), ('b', 'c'))",
+    ],
+)
+def test_an_equality_join_is_linear(shop, tables, monkeypatch):
+    view, decoded, unpack = Counting(shop), [], columns.unpack_value
+    monkeypatch.setattr(columns, "unpack_value", lambda packed: decoded.append(1) or unpack(packed))
+    assert rows_of(view, f"SELECT COUNT(*) FROM {tables}", {"kind": "a"}) == [(ROWS,)]
+    assert view.rows + view.points <= 5 * 2 * ROWS
+    assert len(decoded) <= 5 * 2 * ROWS
+
+
+@pytest.mark.parametrize(
+    "where",
+    [
+        "lower(o.state) IN ('open')",
+        "(o.state, 1) IN (SELECT 'Open', 1)",
+        "o.state IN (SELECT 'open' COLLATE NOCASE)",
+    ],
+)
+def test_another_in_leaves_lookups_alone(shop, where):
+    view = Counting(shop)
+    sql = f"SELECT u.key FROM orders o JOIN users u ON u.key = o.user WHERE o.key IN ('o1', 'o2') AND {where}"
+    assert rows_of(view, sql) == [("1",), ("2",)]
+    assert view.points == 4 and view.rows < ROWS
+
+
+@pytest.mark.parametrize("tables", ["users chosen JOIN users other", "users other JOIN users chosen"])
+@pytest.mark.parametrize(
+    "where",
+    [
+        "chosen.id IN (1, 2)",
+        "chosen.id IN (SELECT 1 UNION SELECT 2)",
+        "chosen.id = 1 OR chosen.id = 2",
+        "chosen.id BETWEEN 1 AND 2",
+        "chosen.id < 2",
+        "chosen.mail GLOB '?[12]@x'",
+        "chosen.id IN (1, 2) AND other.id BETWEEN 0 AND 1000",
+        "chosen.id < 2 AND other.id IS NOT NULL",
+    ],
+)
+def test_a_join_starts_with_the_filtered_table(shop, tables, where, monkeypatch):
+    decoded = []
+    unpack = columns.unpack_value
+    monkeypatch.setattr(columns, "unpack_value", lambda packed: decoded.append(1) or unpack(packed))
+    sql = f"SELECT COUNT(*) FROM {tables} ON other.kind = chosen.kind WHERE {where}"
+    assert rows_of(shop, sql) == [(2 * ROWS,)]
+    assert len(decoded) <= 5 * 2 * ROWS
+
+
+def test_short_scans_do_not_index_a_whole_table(shop):
+    view = Counting(shop)
+    on = "u.key > o.user AND u.key < o.user || '1' AND u.kind = 'a'"
+    sql = f"SELECT u.key FROM orders o LEFT JOIN users u ON {on} WHERE o.key IN ('o11', 'o12', 'o13')"
+    assert rows_of(view, sql) == [("110",), ("120",), ("130",)]
+    assert view.rows < ROWS
+
+
+def test_an_index_refuses_no_row_that_the_statement_skips(tmp_path):
+    state = State()
+    for key, number in {"a": 2**64 - 1, "b": 1, "c": 2, "d": 2}.items():
+        state.put("t", key, {"n": number})
+    view = state.view(tmp_path)
+    sql = "SELECT COUNT(*) FROM t x JOIN t y ON x.n = y.n WHERE x.key > 'a'"
+    assert rows_of(view, f"{sql} AND y.key > 'a'") == [(5,)]
+    with pytest.raises(BadInput):
+        run_query(view, sql)
+
+
+@pytest.mark.parametrize(
+    "where", ["id = 1 OR id = 10", "id = ?1 OR item = 1 OR mail = 'x'", "id = 10 OR key < 'o10'"]
+)
+def test_or_needs_one_scan(shop, where):
+    sql, params = f"SELECT key FROM orders WHERE {where}", [10] * where.count("?")
+    whole, page = Counting(shop), Counting(shop)
+    assert rows_of(whole, sql, params)[-2:] == [("o1",), ("o10",)]
+    assert len(rows_of(page, f"{sql} ORDER BY key LIMIT 2", params)) == 2
+    assert whole.rows < 2 * ROWS and page.rows < ROWS
+
+
+def test_a_field_that_using_misses_is_pointed_out(tmp_path):
+    state = State()
+    state.put("a", "1", {"time": 5})
+    state.put("b", "1", {"time": 5})
+    view = state.view(tmp_path)
+    missed, meant = (
+        run_query(view, f"SELECT COUNT(*) FROM a JOIN b USING ({name})") for name in ("time", "_time")
+    )
+    assert (missed.rows, len(warnings_of(missed))) == ([(0,)], 2)
+    assert repr(missed) == repr(meant._replace(rows=[(0,)]))
+    assert (meant.rows, warnings_of(meant)) == ([(1,)], [])
+
+
+def test_a_join_needs_no_temporary_file(tmp_path):
+    state = State()
+    for n in range(2000):  # more than SQLite's cache holds
+        state.put("t", f"{n:04}", {"n": n, "text": "x" * 1900})
+    view = state.view(tmp_path)
+    sql = "SELECT y.key FROM t x LEFT JOIN t y ON y.n = x.n + 1 WHERE x.key < '0003'"
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+    try:
+        rows = rows_of(view, sql)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert rows == [("0001",), ("0002",), ("0003",)]
