@@ -22,38 +22,39 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 
-# Read from the top, imports go down only; names on one line do not import each other.
-LAYERS = (
-    ("__main__",),
-    ("cli", "contrib"),
-    ("__init__",),
-    ("sync",),
-    ("opening",),
-    ("shared",),
-    ("embedded",),
-    ("repository",),
-    ("past", "changes"),
-    ("server", "client"),
-    ("protection",),
-    ("node",),
-    ("replica",),
-    ("query", "tools"),
-    ("backup",),
-    ("restore",),
-    ("archive",),
-    ("snapshot",),
-    ("store", "wal"),
-    ("machine", "raft"),
-    ("runtime",),
-    ("backends",),
-    ("env",),
-    ("format",),
-    ("config",),
-    ("errors", "pickling", "progress", "remedy", "upgrade_guard_0_5"),
-)
-PURE = ("machine", "raft", "format")
+# The parts of each package, from the top. Imports go down only, and names on one line do not import each
+# other. Every sub-package needs a rank, and so does every module of `neumann` itself. Other modules only
+# have to stay off cycles.
+LAYERS = {
+    "neumann": (
+        ("cli", "contrib"),
+        ("__init__",),
+        ("sync",),
+        ("opening",),
+        ("shared",),
+        ("embedded", "offline"),
+        ("server", "client"),
+        ("node",),
+        ("backup",),
+        ("storage", "raft"),
+        ("runtime",),
+        ("backends",),
+        ("env",),
+        ("format",),
+        ("config",),
+        ("errors", "pickling", "progress", "remedy", "upgrade_guard_0_5"),
+    ),
+    "neumann.cli": (("changes", "checks"), ("backups", "rows")),
+    "neumann.offline": (("changes", "tools"),),
+    "neumann.client": (("transactions",), ("queues",), ("locks", "typed", "undo", "rpc")),
+    "neumann.node": (("protection",), ("admin",), ("reads",), ("lifecycle",), ("discovery",), ("replica",)),
+    "neumann.backup": (("retention",), ("files",), ("restore",), ("archive",)),
+    "neumann.storage": (("query", "snapshot"), ("store", "wal"), ("machine",)),
+}
+PACKAGES_MAX = 16
+PURE = ("storage.machine", "raft", "format")
 # These alone touch the operating system. The simulation replaces the first two, and does not run the others.
-DOORS = ("env", "backends", "cli", "__main__", "server", "embedded", "tools")
+IO_LAYER = ("env", "backends", "cli", "server", "embedded", "offline.tools")
 
 OS_IMPORTS = re.compile(
     r"(concurrent|ctypes|fcntl|glob|mmap|multiprocessing|os|platform|pty|pwd|random|resource|secrets"
@@ -66,6 +67,8 @@ OS_CALLS = re.compile(
     r"|asyncio\.(open_(unix_)?connection|start_(unix_)?server|create_subprocess_\w+|to_thread)"
 )
 BACKEND_KINDS = re.compile(r"neumann\.backends\.(directory|ssh|sftp|s3|encrypted)(\..+)?|botocore.*")
+
+TEST_MODULE = re.compile(r"test_\w+")
 
 FILE_LINES_MAX = 900  # a file is split by meaning, never to please this number
 FUNCTION_LINES_MAX, FUNCTION_LINES_AIM = 80, 70
@@ -96,10 +99,9 @@ class Module:
     def nodes(self) -> list[ast.AST]:
         return list(ast.walk(ast.parse(self.source)))
 
-    @property
-    def part(self) -> str:
-        """The word of LAYERS that this module belongs to: neumann.raft.core -> raft."""
-        return _part(self.name)
+    def is_in(self, *packages: str) -> bool:
+        """Whether this module belongs to one of these packages, which are named without `neumann.`."""
+        return f"{self.name}.".startswith(tuple(f"neumann.{package}." for package in packages))
 
     @cached_property
     def imports(self) -> list[Import]:
@@ -124,8 +126,25 @@ class Module:
 Rule = Callable[[list[Module]], list[str]]
 
 
-def _part(name: str) -> str:
-    return name.split(".")[1] if "." in name else "__init__"
+def _parts(importer: str, imported: str) -> tuple[str, str, str]:
+    """The innermost package that has both modules, and the part of it that each belongs to."""
+    ours, theirs = [*importer.split("."), "__init__"], [*imported.split("."), "__init__"]
+    depth = 1
+    while depth < len(ours) - 1 and ours[depth] == theirs[depth]:
+        depth += 1
+    return ".".join(ours[:depth]), ours[depth], theirs[depth]
+
+
+def _ranks(package: str) -> dict[str, int]:
+    return {part: number for number, line in enumerate(LAYERS.get(package, ())) for part in line}
+
+
+def _on_cycles(graph: dict[str, set[str]]) -> list[str]:
+    """The names that are on a cycle, or above one."""
+    while leaves := [name for name, below in graph.items() if not below & graph.keys()]:
+        for name in leaves:
+            del graph[name]
+    return sorted(graph)
 
 
 def read_modules(*folders: str) -> list[Module]:
@@ -165,39 +184,43 @@ def edges(modules: list[Module]) -> Iterator[tuple[Module, int, str]]:
 
 
 def imports_go_down(modules: list[Module]) -> list[str]:
-    rank = {part: number for number, line in enumerate(LAYERS) for part in line}
-    wrong = [
-        f"{module.name}: `{module.part}` has no place in LAYERS"
-        for module in modules
-        if module.part not in rank
-    ]
+    problems = []
+    for module in modules:
+        package, _, part = module.name.rpartition(".")
+        if package and (module.is_package or package == "neumann") and part not in _ranks(package):
+            problems.append(f"{module.name}: has no rank in LAYERS")
     for module, line, target in edges(modules):
-        source, below = rank.get(module.part), rank.get(_part(target))
-        if source is None or below is None or module.part == _part(target):
-            continue
-        if below <= source:
-            wrong.append(f"{module.name}:{line}: imports {target}, which is not below it")
-    return wrong
+        package, ours, theirs = _parts(module.name, target)
+        ranks = _ranks(package)
+        if ours != theirs and {ours, theirs} <= ranks.keys() and ranks[theirs] <= ranks[ours]:
+            problems.append(f"{module.name}:{line}: imports {target}, which is not below it")
+    return problems
 
 
 def no_cycles(modules: list[Module]) -> list[str]:
-    graph: dict[str, set[str]] = {module.name: set() for module in modules}
+    """Between the parts of each package: its `__init__.py`, its modules, and each sub-package as a whole."""
+    graph: dict[str, set[str]] = {}
     for module, _, target in edges(modules):
-        if target in graph:
-            graph[module.name].add(target)
-    while leaves := [name for name, below in graph.items() if not below]:
-        for name in leaves:
-            del graph[name]
-        for below in graph.values():
-            below.difference_update(leaves)
-    return [f"{name}: on, or above, a cycle of imports" for name in sorted(graph)]
+        package, ours, theirs = _parts(module.name, target)
+        graph.setdefault(f"{package}.{ours}", set()).add(f"{package}.{theirs}")
+    return [f"{name}: on, or above, a cycle of imports" for name in _on_cycles(graph)]
+
+
+def no_test_file_is_imported(modules: list[Module]) -> list[str]:
+    """What several test files need belongs in a module beside them, or in tests/support."""
+    return [
+        f"{module.name}:{found.line}: imports {found.path}"
+        for module in modules
+        for found in module.imports
+        if found.path.startswith("tests.") and any(map(TEST_MODULE.fullmatch, found.path.split(".")))
+    ]
 
 
 def pure_packages_do_no_io(modules: list[Module]) -> list[str]:
     return [
         f"{module.name}:{found.line}: a pure package imports {found.path}"
         for module in modules
-        if module.part in PURE
+        if module.is_in(*PURE)
         for found in module.imports
         if OS_IMPORTS.fullmatch(found.path) or IO_IMPORTS.fullmatch(found.path)
     ]
@@ -206,14 +229,14 @@ def pure_packages_do_no_io(modules: list[Module]) -> list[str]:
 def only_the_io_layer_touches_the_os(modules: list[Module]) -> list[str]:
     wrong = []
     for module in modules:
-        if module.part in DOORS:
+        if module.is_in(*IO_LAYER):
             continue
         for found in module.imports:
             if OS_IMPORTS.fullmatch(found.path):
-                wrong.append(f"{module.name}:{found.line}: imports {found.path}; only {DOORS} may")
+                wrong.append(f"{module.name}:{found.line}: imports {found.path}; only {IO_LAYER} may")
         for node in module.nodes:
             if isinstance(node, ast.Call) and OS_CALLS.fullmatch(called := ast.unparse(node.func)):
-                wrong.append(f"{module.name}:{node.lineno}: calls {called}(); only {DOORS} may")
+                wrong.append(f"{module.name}:{node.lineno}: calls {called}(); only {IO_LAYER} may")
     return wrong
 
 
@@ -221,7 +244,7 @@ def only_backends_know_their_kinds(modules: list[Module]) -> list[str]:
     """Other code asks for capabilities. It imports no implementation, and does not inspect a location."""
     wrong = []
     for module in modules:
-        if module.part == "backends":
+        if module.is_in("backends"):
             continue
         for found in module.imports:
             if BACKEND_KINDS.fullmatch(found.path):
@@ -295,7 +318,8 @@ def no_dead_modules(modules: list[Module], entry_points: frozenset[str]) -> list
     for module in modules:
         constants = {str(node.value) for node in module.nodes if isinstance(node, ast.Constant)}
         below[module.name] |= constants & by_name.keys()
-    public = {name for name in by_name if _part(name) in ("__main__", "sync", "client", "shared", "contrib")}
+    public = {module.name for module in modules if module.is_in("shared", "contrib")}
+    public |= {"neumann.sync", *(name for name in by_name if name.startswith("neumann.client.blocking_"))}
     waiting, alive = {*entry_points, *public, "neumann"} & by_name.keys(), set[str]()
     while waiting:
         name = waiting.pop()
@@ -325,6 +349,7 @@ ON_EVERYTHING: tuple[Rule, ...] = (
     sizes_are_bounded,
     nothing_is_left_over,
     modules_say_what_they_are,
+    no_test_file_is_imported,
 )
 
 
@@ -342,6 +367,17 @@ def test_no_dead_modules() -> None:
     assert no_dead_modules(product(), entry_points()) == []
 
 
+def test_few_packages_are_at_the_top() -> None:
+    assert sum(module.is_package and module.name.count(".") == 1 for module in product()) <= PACKAGES_MAX
+
+
+def test_the_tests_mirror_the_packages() -> None:
+    """The commands are tested together, and `shared` has no logic."""
+    packages = {module.name for module in product() if module.is_package and not module.is_in("shared")}
+    mirrored = {module.name.replace("tests", "neumann", 1) for module in everything() if module.is_package}
+    assert {name for name in packages - mirrored if not name.startswith("neumann.cli.")} == set()
+
+
 def test_the_tree_was_read() -> None:
     """Rules over nothing would all hold."""
     assert {"neumann", "neumann.errors"} <= {module.name for module in product()}
@@ -356,22 +392,24 @@ LONG_FUNCTION = "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX
 @pytest.mark.parametrize(
     ("rule", "name", "source"),
     [
-        (imports_go_down, "neumann.wal.scan", "from neumann.snapshot import publish"),
-        (imports_go_down, "neumann.wal.scan", "import neumann.store"),
-        (imports_go_down, "neumann.wal.scan", "from ..node import host"),
-        (imports_go_down, "neumann.wal.scan", "def f():\n    from neumann import client"),
-        (imports_go_down, "neumann.wal.scan", "from neumann import connect"),
+        (imports_go_down, "neumann.storage.wal.scan", "from neumann.storage.snapshot.publish import p"),
+        (imports_go_down, "neumann.storage.wal.scan", "import neumann.storage.store"),
+        (imports_go_down, "neumann.storage.wal.scan", "from ...node import host"),
+        (imports_go_down, "neumann.storage.wal.scan", "def f():\n    from neumann import client"),
+        (imports_go_down, "neumann.storage.wal.scan", "from neumann import connect"),
         (imports_go_down, "neumann.node.x", "if TYPE_CHECKING:\n    import neumann.cli.admin"),
         (imports_go_down, "neumann.misc", ""),
+        (imports_go_down, "neumann.client.queues.job", "from neumann.client.transactions.attempt import A"),
+        (imports_go_down, "neumann.node.replica.x", "from neumann.node.lifecycle.host import Host"),
         (pure_packages_do_no_io, "neumann.raft.core", "import asyncio"),
         (pure_packages_do_no_io, "neumann.format.names", "from pathlib import Path"),
-        (pure_packages_do_no_io, "neumann.machine.apply", "from neumann.env import clock"),
-        (pure_packages_do_no_io, "neumann.machine.x", "from ..env.clock import Clock"),
+        (pure_packages_do_no_io, "neumann.storage.machine.apply", "from neumann.env import clock"),
+        (pure_packages_do_no_io, "neumann.storage.machine.x", "from ...env.clock import Clock"),
         (only_the_io_layer_touches_the_os, "neumann.node.node", "import os.path"),
         (only_the_io_layer_touches_the_os, "neumann.node.node", "def f():\n    from time import time"),
-        (only_the_io_layer_touches_the_os, "neumann.archive.x", "from pathlib import Path"),
+        (only_the_io_layer_touches_the_os, "neumann.backup.archive.x", "from pathlib import Path"),
         (only_the_io_layer_touches_the_os, "neumann.config", "open('/etc/neumann/config.toml')"),
-        (only_the_io_layer_touches_the_os, "neumann.archive.x", "datetime.datetime.now(UTC)"),
+        (only_the_io_layer_touches_the_os, "neumann.backup.archive.x", "datetime.datetime.now(UTC)"),
         (only_the_io_layer_touches_the_os, "neumann.node.rpc", "asyncio.start_server(serve)"),
         (only_backends_know_their_kinds, "neumann.backup.x", "from neumann.backends.s3 import S3Backend"),
         (only_backends_know_their_kinds, "neumann.cli.x", "location.startswith('s3://')"),
@@ -382,6 +420,8 @@ LONG_FUNCTION = "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX
         (sizes_are_bounded, "m", "async " + LONG_FUNCTION),
         (nothing_is_left_over, "m", "x = 1  # TO" + "DO: two"),
         (modules_say_what_they_are, "m", "x = 1"),
+        (no_test_file_is_imported, "tests.a.test_b", "from tests.a.test_c import helper"),
+        (no_test_file_is_imported, "tests.a.test_b", "from . import test_c"),
     ],
 )
 def test_rule_bites(rule: Rule, name: str, source: str) -> None:
@@ -391,17 +431,17 @@ def test_rule_bites(rule: Rule, name: str, source: str) -> None:
 @pytest.mark.parametrize(
     ("name", "source"),
     [
-        ("neumann.snapshot.publish", "from neumann.wal import scan\nfrom . import prune"),
+        ("neumann.storage.snapshot.publish", "from neumann.storage.wal import scan\nfrom . import prune"),
         (
             "neumann.node.node",
             "from neumann import __version__\nimport asyncio\nfrom pathlib import PurePath",
         ),
         ("neumann.env.disk", "import os\nopen('x')"),
         ("neumann.cli.admin", "import sys, time"),
-        ("neumann.wal.log", "async def f(disk):\n    await disk.open('x')"),
+        ("neumann.storage.wal.log", "async def f(disk):\n    await disk.open('x')"),
         ("neumann.raft.core", "import enum\nfrom neumann.format import frame"),
         (
-            "neumann.store.x",
+            "neumann.storage.store.x",
             "try:\n    f()\nexcept OSError as error:\n    raise Corrupt from error",
         ),
     ],
@@ -412,25 +452,43 @@ def test_rules_let_pass(name: str, source: str) -> None:
 
 
 def test_a_cycle_is_found() -> None:
-    a = Module("neumann.wal.a", "from neumann.wal import b")
-    b = Module("neumann.wal.b", "def f():\n    from .c import C")
-    c = Module("neumann.wal.c", "if TYPE_CHECKING:\n    from neumann.wal.a import A")
-    assert no_cycles([a, b, Module("neumann.wal.c", "")]) == []
+    a = Module("neumann.storage.wal.a", "from neumann.storage.wal import b")
+    b = Module("neumann.storage.wal.b", "def f():\n    from .c import C")
+    c = Module("neumann.storage.wal.c", "if TYPE_CHECKING:\n    from neumann.storage.wal.a import A")
+    assert no_cycles([a, b, Module("neumann.storage.wal.c", "")]) == []
     assert len(no_cycles([a, b, c])) == 3
 
 
+def test_a_cycle_through_a_sub_package_is_found() -> None:
+    status = Module("neumann.node.status", "from neumann.node.lifecycle.a import A")
+    a, b = (
+        Module("neumann.node.lifecycle.a", ""),
+        Module("neumann.node.lifecycle.b", "from ..status import S"),
+    )
+    assert no_cycles([status, a]) == []
+    assert len(no_cycles([status, a, b])) == 2
+
+
+def test_a_sub_package_needs_a_rank() -> None:
+    assert len(imports_go_down([Module("neumann.node.misc", "", is_package=True)])) == 1
+
+
 def test_a_package_that_exports_its_parts_is_on_a_cycle_with_a_part_that_imports_it() -> None:
-    package = Module("neumann.wal", "from .log import Log\nfrom .scan import scan", is_package=True)
-    log = Module("neumann.wal.log", "")
-    assert no_cycles([package, log, Module("neumann.wal.scan", "from .log import Log")]) == []
-    assert no_cycles([package, log, Module("neumann.wal.scan", "from neumann.wal import Log")])
+    package = Module("neumann.storage.wal", "from .log import Log\nfrom .scan import scan", is_package=True)
+    log = Module("neumann.storage.wal.log", "")
+    assert no_cycles([package, log, Module("neumann.storage.wal.scan", "from .log import Log")]) == []
+    assert no_cycles(
+        [package, log, Module("neumann.storage.wal.scan", "from neumann.storage.wal import Log")]
+    )
 
 
 def test_a_dead_module_is_found() -> None:
-    main = Module("neumann.cli.admin", "from neumann.wal import log\nrun('neumann.store.helper')")
-    log, helper = Module("neumann.wal.log", ""), Module("neumann.store.helper", "")
-    dead = Module("neumann.wal.old", "from neumann.wal import older")
-    older = Module("neumann.wal.older", "")
+    main = Module(
+        "neumann.cli.admin", "from neumann.storage.wal import log\nrun('neumann.storage.store.helper')"
+    )
+    log, helper = Module("neumann.storage.wal.log", ""), Module("neumann.storage.store.helper", "")
+    dead = Module("neumann.storage.wal.old", "from neumann.storage.wal import older")
+    older = Module("neumann.storage.wal.older", "")
     roots = frozenset({main.name})
     assert no_dead_modules([main, log, helper], roots) == []
     assert len(no_dead_modules([main, log, helper, dead, older], roots)) == 2
@@ -496,7 +554,7 @@ def test_every_link_leads_to_a_file_and_a_heading() -> None:
 
 
 def test_the_architecture_tells_of_every_package() -> None:
-    parts = {part for line in LAYERS for part in line} - {"__main__", "__init__", "shared"}
+    parts = {part for package in LAYERS for part in _ranks(package)} - {"__init__", "shared"}
     named = set(re.findall(r"\b(\w+)(?:/|\.py)", ARCHITECTURE.read_text()))
     assert parts <= named
 
