@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from neumann.sync.transaction import SyncTransaction, SyncTransactionTable
     from neumann.sync.watch import SyncWatch
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "BackupInfo", "BackupResult", "Bound", "Change", "Check", "Client", "CopyInfo", "CopyResult",

@@ -15,6 +15,7 @@ RELEASED = {
     "0.2.0": ("f28885f", 2),
     "0.3.0": ("2832651", 3),
     "0.4.0": ("2d2d68c", 3),
+    "0.5.0": ("b1704de", 3),
 }
 """Version -> its commit and its feature level."""
 VERSION_PATTERN = r'(?m)^__version__ = ".*"$'
