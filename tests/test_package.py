@@ -1,8 +1,10 @@
-"""The wheel and the sdist, built and installed without access to this checkout."""
+"""The wheel, the sdist and a Git URL, built and installed without access to this checkout."""
 
 from __future__ import annotations
 
 import email
+import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -13,14 +15,16 @@ from pathlib import Path
 import pytest
 
 from neumann import Repository, __version__
-from tests.support import remotes
+from tests.procedures import readme
+from tests.support import programs, remotes
 from tests.support.apps import run_readme_cluster
+from tests.support.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[1]
 
 DATA = {"neumann/py.typed", *(str(path.relative_to(ROOT)) for path in ROOT.glob("neumann/server/console/*"))}
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(600)]
 
 
 def must(*command: str | Path, cwd: Path) -> str:
@@ -30,15 +34,51 @@ def must(*command: str | Path, cwd: Path) -> str:
 
 
 @pytest.fixture(scope="module")
-def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory with the sdist, and the wheel that was built from it."""
-    directory = tmp_path_factory.mktemp("dist")
-    must(sys.executable, "-m", "build", "--outdir", directory, ROOT, cwd=directory)
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A Git repository with the files of this checkout, uncommitted changes included.
+
+    A build writes beside its source, where it would disturb the tests that read the checkout."""
+    directory = tmp_path_factory.mktemp("source")
+    names = must("git", "ls-files", "--cached", "--others", "--exclude-standard", cwd=ROOT).splitlines()
+    for name in names:
+        if (ROOT / name).is_file():  # a deleted file is listed until the deletion is staged
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, directory / name)
+    must("git", "init", cwd=directory)
+    must("git", "add", "--all", cwd=directory)
+    author = ("-c", "user.name=test", "-c", "user.email=test@example.org")
+    must("git", *author, "commit", "--no-gpg-sign", "--message", "Add the source", cwd=directory)
     return directory
+
+
+@pytest.fixture(scope="module")
+def built(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory with the sdist, the wheel that was built from it, and the output in `build.log`."""
+    directory = tmp_path_factory.mktemp("dist")
+    # setuptools warns that PYTHONDONTWRITEBYTECODE is set, which is no fault of the package.
+    command = ["env", "-u", "PYTHONDONTWRITEBYTECODE", sys.executable, "-m", "build", "--outdir", ".", source]
+    log = directory / "build.log"
+    with log.open("w") as output:
+        done = subprocess.run(command, cwd=directory, stdout=output, stderr=output)
+    assert done.returncode == 0, log.read_text()
+    return directory
+
+
+def install(requirement: str | Path, root: Path) -> Path:
+    """Install it in a new virtual environment below `root`. Returns the directory of its programs."""
+    must(sys.executable, "-m", "venv", "--without-pip", "venv", cwd=root)
+    must(sys.executable, "-m", "pip", "--python", "venv", "install", "--no-compile", requirement, cwd=root)
+    return root / "venv/bin"
 
 
 def wheel_of(built: Path) -> Path:
     return built / f"neumann-{__version__}-py3-none-any.whl"
+
+
+def test_the_build_prints_no_warning(built: Path) -> None:
+    lines = (built / "build.log").read_text().splitlines()
+    messages = [line for line in lines if not line.startswith(("adding ", "copying ", "creating "))]
+    assert [line for line in messages if re.search("warning|deprecat", line, re.IGNORECASE)] == []
 
 
 def test_the_wheel_holds_the_product_and_nothing_else(built: Path) -> None:
@@ -50,6 +90,7 @@ def test_the_wheel_holds_the_product_and_nothing_else(built: Path) -> None:
     assert {name for name in names if not name.startswith(info)} == {*sources, *DATA}
     assert any(name.startswith(info) and name.endswith("LICENSE") for name in names)
     assert (metadata["Name"], metadata["Version"]) == ("neumann", __version__)
+    assert metadata["License-Expression"] == "Apache-2.0"
     assert {"server", "cli", "sql", "all"} <= set(metadata.get_all("Provides-Extra", []))
 
 
@@ -69,9 +110,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("s3")
 def test_the_base_is_an_embedded_node(built: Path, tmp_path: Path) -> None:
-    must(sys.executable, "-m", "venv", tmp_path / "venv", cwd=tmp_path)
-    bin_directory = tmp_path / "venv/bin"
-    must(bin_directory / "pip", "install", "--quiet", wheel_of(built), cwd=tmp_path)
+    bin_directory = install(wheel_of(built), tmp_path)
     assert must(bin_directory / "neumann", "--version", cwd=tmp_path) == f"neumann {__version__}\n"
     example = ROOT / "docs/examples/embedded.py"
     said = must(bin_directory / "python", "-I", example, tmp_path / "data", cwd=tmp_path)
@@ -99,14 +138,29 @@ with neumann.sync.open("other", shared=True):
 
 
 @pytest.mark.usefixtures("s3")
-def test_with_its_extras_it_has_both_programs(built: Path, tmp_path: Path) -> None:
-    must(sys.executable, "-m", "venv", tmp_path / "venv", cwd=tmp_path)
-    bin_directory = tmp_path / "venv/bin"
-    must(bin_directory / "pip", "install", "--quiet", f"{wheel_of(built)}[all]", cwd=tmp_path)
+@pytest.mark.parametrize("origin", ["wheel", "git"])
+def test_with_its_extras_it_runs_the_readme(origin: str, source: Path, built: Path, tmp_path: Path) -> None:
+    programs.require("curl")
+    # The pip of Debian 12 refuses a named Git URL without a host.
+    url = wheel_of(built).as_uri() if origin == "wheel" else f"git+file://localhost{source}"
+    bin_directory = install(f"neumann[all] @ {url}", tmp_path)
+    python = bin_directory / "python"
     shown = must(bin_directory / "neumann-admin", "--version", cwd=tmp_path)
     assert shown == f"neumann-admin {__version__}\n"
-    must(bin_directory / "neumann", "--node-id", "n1", "--data-dir", "d", "--check-config", cwd=tmp_path)
+
+    printed = {
+        block.section: must(python, "-I", "-c", block.text, cwd=tmp_path)
+        for block in readme.blocks("python")
+        if block.section != "A cluster"
+    }
+    assert printed == {"Survive a lost disk": "{'country': 'DE'}\n", "Undo a mistake": "[70, 15]\n"}
+
     repository = f"s3://{remotes.BUCKET}/app"
-    assert run_readme_cluster(bin_directory / "python", tmp_path, repository) == ["{'country': 'DE'}\n"] * 3
+    assert run_readme_cluster(python, tmp_path, repository) == ["{'country': 'DE'}\n"] * 3
     with Repository(repository).open_at(until="latest") as past:
         assert past.tables() == ["cities"]
+
+    with Cluster(tmp_path, ids=("n1",)) as cluster:
+        cluster.start("--bootstrap", launcher=(bin_directory / "neumann",))
+        assert readme.check("Start a node", {"http://127.0.0.1:9090": cluster["n1"].admin_url}) == 2
+        assert "<html" in cluster["n1"].must_request("GET", "/")
