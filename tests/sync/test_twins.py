@@ -21,6 +21,17 @@ CLASSES = [
     *(neumann.Client, neumann.EmbeddedStore, neumann.SharedStore, neumann.TransactionQueue),
 ]
 FUNCTIONS = [(neumann.open, neumann.sync.open), (neumann.connect, neumann.sync.connect)]
+DIFFERENT_DOCSTRINGS = {
+    "open": "only the async store must be awaited",
+    "Store.close": "an async client closes for one event loop",
+    "Store.lead": "a task can be cancelled, but a thread cannot",
+    "Store.lock": "a task can be cancelled, but a thread cannot",
+    "Store.revert": "the async store reads the changes in another thread",
+    "Store.transact": "the function is async or plain",
+    "Store.watch": "a sync watch starts during the call",
+    "Queue.work": "handlers are tasks or threads",
+}
+"""The twins that behave differently, and how."""
 
 
 def methods(cls):
@@ -35,6 +46,11 @@ def signature(function):
     return re.sub("Async|Sync", "", text)
 
 
+def words(function):
+    """Return the words of the docstring, without those that tell the two APIs apart."""
+    return re.sub(r"\b(async|await)\s|Sync|sync\.", "", function.__doc__).split()
+
+
 @pytest.mark.parametrize(("original", "twin"), TWINS)
 def test_twins_have_the_same_signatures(original, twin):
     expected = {name: signature(method) for name, method in methods(original).items()}
@@ -44,6 +60,14 @@ def test_twins_have_the_same_signatures(original, twin):
 @pytest.mark.parametrize(("original", "twin"), FUNCTIONS)
 def test_the_functions_take_the_same_arguments(original, twin):
     assert inspect.signature(twin).parameters == inspect.signature(original).parameters
+
+
+def test_twins_have_the_same_docstrings():
+    pairs = list(FUNCTIONS)
+    for original, twin in TWINS:
+        pairs += [(method, getattr(twin, name)) for name, method in methods(original).items()]
+    different = {original.__qualname__ for original, twin in pairs if words(original) != words(twin)}
+    assert different == set(DIFFERENT_DOCSTRINGS)
 
 
 def test_each_docstring_has_the_arguments_the_result_and_the_errors():
