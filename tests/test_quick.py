@@ -1,7 +1,10 @@
-"""A test that is renamed or moved must not drop out of `scripts/test` unnoticed."""
+"""A test that is renamed or moved must not drop out of `scripts/test` and its variants unnoticed."""
 
 import re
+import subprocess
 from pathlib import Path
+
+import pytest
 
 from tests.support.quick import EXCLUDED, INCLUDED, is_quick
 
@@ -13,6 +16,14 @@ def test_every_entry_exists():
         path, name = re.match(r"([^:]+):*(\w*)", entry).groups()
         assert (ROOT / path).exists(), entry
         assert not name or f"def {name}(" in (ROOT / path).read_text(), entry
+
+
+@pytest.mark.parametrize("script", ["scripts/test-oldest", "scripts/test-newest"])
+def test_every_path_of_a_script_exists(script):
+    patterns = re.findall(r"tests/\S+", (ROOT / script).read_text())
+    assert patterns
+    listed = subprocess.run(["bash", "-c", f"ls -d {' '.join(patterns)}"], cwd=ROOT, capture_output=True)
+    assert listed.returncode == 0, listed.stderr
 
 
 def test_an_entry_selects_exactly_what_it_names():
