@@ -37,6 +37,8 @@ BUILT = {"90.0": FEATURE_LEVEL, "91.0": FEATURE_LEVEL + 1}
 THIS, NEXT = BUILT
 WRITERS = 3
 
+pytestmark = pytest.mark.ci
+
 
 def build(root: Path, version: str) -> Release:
     """Build a wheel of this tree as that version, and install it below `root`."""
