@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 from neumann.backends.router import Backends
 from neumann.env.clock import RealClock, RealEntropy
 from neumann.env.disk import RealDisk
-from neumann.env.interfaces import Env
+from neumann.env.interfaces import Disk, Env
 
 if TYPE_CHECKING:
     from neumann.env.tls import Tls
@@ -45,3 +46,13 @@ def file_env(backends: Backends | None = None) -> Env:
     """An Env for work on files alone. Importing asyncio for the rest takes as long as a small restore."""
     disk, absent = RealDisk(), cast(Any, _Missing())
     return Env(RealClock(), RealEntropy(), disk, absent, absent, absent, absent, backends or Backends(disk))
+
+
+class EnvJob:
+    """Decorates a helper job that needs an Env, not only a disk. A simulation passes its own to `perform`."""
+
+    def __init__(self, perform: Callable[[Env, Mapping[str, Any]], dict[str, Any]]) -> None:
+        self.perform = perform
+
+    def __call__(self, disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+        return self.perform(file_env(), params)

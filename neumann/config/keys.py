@@ -14,7 +14,6 @@ from ipaddress import IPv6Address
 from typing import Any
 
 from neumann.errors import BadInput, ConfigError
-from neumann.pickling import accepts_older_pickles
 
 KIB, MIB = 1024, 1024 * 1024
 NODE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -205,7 +204,6 @@ class StoreConfig:
     )
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class LimitsConfig:
     """[limits]: what one client may request. docs/internals/format.md has the largest values."""
@@ -251,7 +249,6 @@ class SecurityConfig:
     )
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class BackupConfig:
     """[backup]: the repository, and what is kept there."""

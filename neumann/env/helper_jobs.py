@@ -1,6 +1,6 @@
 """The real helper processes: they do heavy work on files, so that the event loop stays free.
 
-Each function has its own process, which runs one job at a time, so that a long merge does not delay a flush.
+Each kind of job has its own process, which runs one job at a time, so a long merge does not delay a flush.
 env/worker.py is the other end. A process starts with its first job, and again if it died. The job in which it
 died fails, and may run again, because jobs write only to temporary names.
 """
@@ -17,8 +17,7 @@ from typing import Any
 
 from neumann.env.child import exit_status, start_helper
 from neumann.env.io_thread import RealIoThread
-from neumann.env.priority import BE_IDLE
-from neumann.env.worker import LENGTH_BYTES, PROGRAM, decode_result, encode_job, run_here
+from neumann.env.worker import IDLE_PROGRAM, LENGTH_BYTES, PROGRAM, decode_result, encode_job, run_here
 from neumann.errors import StorageFailed
 
 _NICE = 15
@@ -31,18 +30,16 @@ log = logging.getLogger(__name__)
 
 
 class RealJobs:
-    """Runs each job function in a helper process of its own."""
+    """Runs each kind of job in a helper process of its own."""
 
     def __init__(self) -> None:
         self._helpers: dict[str, _Helper] = {}
 
-    async def run(
-        self, function: str, params: Mapping[str, object], *, is_idle: bool = False
-    ) -> dict[str, Any]:
-        helper = self._helpers.setdefault(function, _Helper(is_idle))
-        request = encode_job(function, params)
+    async def run(self, job: str, params: Mapping[str, object], *, is_idle: bool = False) -> dict[str, Any]:
+        helper = self._helpers.setdefault(job, _Helper(is_idle))
+        request = encode_job(job, params)
         async with helper.turn:
-            response = await helper.call(request, function)
+            response = await helper.call(request, job)
             if is_idle:
                 await helper.stop()
         return decode_result(response)
@@ -53,16 +50,14 @@ class RealJobs:
 
 
 class ThreadJobs:
-    """Runs each job function in a thread of its own, for a program that cannot start helper processes."""
+    """Runs each kind of job in a thread of its own, for a program that cannot start helper processes."""
 
     def __init__(self) -> None:
         self._threads: dict[str, RealIoThread] = {}
 
-    async def run(
-        self, function: str, params: Mapping[str, object], *, is_idle: bool = False
-    ) -> dict[str, Any]:
-        thread = self._threads.setdefault(function, RealIoThread("job"))
-        return dict(await thread.run(lambda: run_here(function, params)))
+    async def run(self, job: str, params: Mapping[str, object], *, is_idle: bool = False) -> dict[str, Any]:
+        thread = self._threads.setdefault(job, RealIoThread("job"))
+        return dict(await thread.run(lambda: run_here(job, params)))
 
     async def close(self) -> None:
         """A thread cannot be killed, and must not write once the directory is unlocked: wait for its job."""
@@ -86,7 +81,7 @@ class _Helper:
         self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None  # only while the process waits for a job
 
-    async def call(self, request: bytes, function: str) -> bytes:
+    async def call(self, request: bytes, job: str) -> bytes:
         if self._channel is None or self._process is None or self._process.poll() is not None:
             await self._restart()
         channel, self._channel = self._channel, None  # so that `stop` does not close it under this job
@@ -99,7 +94,7 @@ class _Helper:
             channel.close()
             await self.stop()
             if isinstance(error, ConnectionError):
-                raise StorageFailed(f"the helper process died in {function}") from error
+                raise StorageFailed(f"the helper process died in {job}") from error
             raise
         self._channel = channel
         return response
@@ -124,8 +119,8 @@ class _Helper:
             await asyncio.sleep(_AGAIN_S)
 
     def _start(self) -> None:
-        lower = BE_IDLE if self._is_idle else f"import os; os.nice({_NICE}); "
-        self._process, self._channel = start_helper(lower + PROGRAM)
+        code = IDLE_PROGRAM if self._is_idle else f"import os; os.nice({_NICE}); {PROGRAM}"
+        self._process, self._channel = start_helper(code)
         self._channel.setblocking(False)
 
 

@@ -46,9 +46,9 @@ class Helpers:
         self._busy: deque[Popen[bytes]] = deque()
         self._results: list[dict[str, Any]] = []
 
-    def submit(self, function: str, params: Mapping[str, object]) -> None:
+    def submit(self, job: str, params: Mapping[str, object]) -> None:
         """Start a job. If all helpers are busy, wait for the oldest job first."""
-        request = worker.encode_job(function, params)
+        request = worker.encode_job(job, params)
         if len(self._busy) == self.count:
             self._collect_oldest()
         try:

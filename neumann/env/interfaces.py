@@ -236,10 +236,8 @@ class IoThread(Protocol):
 class Jobs(Protocol):
     """Heavy pure work on files (flush, merge), in a helper process."""
 
-    async def run(
-        self, function: str, params: Mapping[str, object], *, is_idle: bool = False
-    ) -> dict[str, Any]:
-        """Call `module:function`(disk, params) there. MessagePack must be able to hold both mappings. With
+    async def run(self, job: str, params: Mapping[str, object], *, is_idle: bool = False) -> dict[str, Any]:
+        """Run the job with this name in env/worker.py. MessagePack must be able to hold both mappings. With
         `is_idle` it gets only idle CPU time, in a process that ends with it."""
         ...
 

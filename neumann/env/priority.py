@@ -2,6 +2,8 @@
 
 A process lowers its own priority. Its parent must not do that between fork and exec: the event loop waits for
 the exec, and on a busy machine an idle child takes longer than an election timeout for it.
+
+A running 0.4.0 or 0.5.0 calls `be_idle` by this path in the helpers that it starts.
 """
 
 from __future__ import annotations
@@ -11,8 +13,6 @@ import os
 import threading
 import time
 
-BE_IDLE = f"from {__name__} import be_idle; be_idle(); "
-"""A prefix for the code of `python -c`."""
 _FREE_CPU_S = 0.75
 """Enough to start and to do a small job. An idle process on a busy machine would take minutes for that."""
 _AUTOGROUP = "/proc/self/autogroup"

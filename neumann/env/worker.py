@@ -1,7 +1,11 @@
 """The helper process: reads jobs from an inherited socket, and writes their results to it.
 
-A message is a length (4 bytes, little-endian) and MessagePack: [function, params] in, [error or nil, result]
-out. The process ends when its input ends, so it never outlives its node.
+A message is a length (4 bytes, little-endian) and MessagePack: [job, params] in, [error or nil, result] out.
+The process ends when its input ends, so it never outlives its node.
+
+After an upgrade in place, a node of an earlier release starts this module. So its path, the arguments of
+`main` and the names of the jobs stay. `params` and the result are maps, whose keys stay too. A job must
+have a default for a new key in `params`.
 """
 
 from __future__ import annotations
@@ -10,34 +14,55 @@ import gc
 import importlib
 import os
 import signal
-import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import IO, Any
 
 import msgpack
 
+from neumann import __version__
 from neumann.env.disk import RealDisk
-from neumann.errors import Corrupt, NeumannError, StorageFailed
-from neumann.format.rpc import error_from_wire, error_to_wire, pack
+from neumann.env.interfaces import Disk
+from neumann.env.priority import be_idle
+from neumann.errors import Corrupt, NeumannError, RefusedByState, StorageFailed
+from neumann.format.rpc import error_from_wire, error_to_wire
 
 LENGTH_BYTES = 4
 PROGRAM = f"from {__name__} import main; main(int(sys.argv[1]))"
 """For `child.start_helper`."""
-_MOVED = {
-    "neumann.recovery.init_cluster:check_state": "neumann.backup.restore.init_cluster:check_state",
-    "neumann.recovery.replay:count_content": "neumann.backup.restore.replay:count_content",
+IDLE_PROGRAM = f"from {__name__} import main; main(int(sys.argv[1]), is_idle=True)"
+_JOBS = {
+    "flush": ("neumann.storage.store.helper_jobs", "flush"),
+    "flush_frames": ("neumann.storage.store.helper_jobs", "flush_frames"),
+    "merge": ("neumann.storage.store.helper_jobs", "merge"),
+    "verify_tables": ("neumann.storage.store.helper_jobs", "verify"),
+    "count_content": ("neumann.backup.restore.replay", "count_content"),
+    "check_state": ("neumann.backup.restore.init_cluster", "check_state"),
+    "restore_latest": ("neumann.node.lifecycle.restoring", "restore_latest"),
+    "take_backup": ("neumann.node.protection.helper_jobs", "take_backup"),
+    "verify_backup": ("neumann.node.protection.helper_jobs", "verify_backup"),
+    "expire_backups": ("neumann.node.protection.helper_jobs", "expire_backups"),
+    "list_backups": ("neumann.node.protection.helper_jobs", "list_backups"),
 }
-"""The jobs that a running 0.3.0 requests under another name, after an upgrade has replaced its files."""
+"""The name of a job -> the module and the function that do it."""
+_LEGACY_NAMES = {
+    "neumann.store.jobs:flush": "flush",
+    "neumann.store.jobs:merge": "merge",
+    # After any error of this job, the node would report its state as corrupt, and advise a restore.
+    "neumann.restore.init_cluster:check_state": "check_state",
+}
+"""The jobs that a running 0.4.0 or 0.5.0 can't do without."""
+_TEXT_ERRORS = "surrogatepass"
+"""A file's name need not be UTF-8."""
 
 
-def encode_job(function: str, params: Mapping[str, object]) -> bytes:
+def encode_job(job: str, params: Mapping[str, object]) -> bytes:
     """The message that starts a job."""
-    return _encode((function, params))
+    return _encode((job, params))
 
 
 def decode_result(answer: bytes) -> dict[str, Any]:
     """The result of a job; raises its error."""
-    failure, result = msgpack.unpackb(answer, use_list=False, strict_map_key=False)
+    failure, result = _unpack(answer)
     if failure is not None:
         raise error_from_wire(failure)
     return dict(result)
@@ -54,18 +79,22 @@ def read_message(source: IO[bytes]) -> bytes | None:
 
 
 def _encode(message: object) -> bytes:
-    packed = pack(message)
+    packed: bytes = msgpack.packb(message, unicode_errors=_TEXT_ERRORS)
     return len(packed).to_bytes(LENGTH_BYTES, "little") + packed
 
 
-def main(channel: int | None = None) -> None:
-    """Serve until the end of the input. Release 0.3.0 passes no descriptor and uses the standard streams; it
-    starts this module when an upgrade has replaced its files."""
+def _unpack(message: bytes) -> Any:
+    return msgpack.unpackb(message, use_list=False, strict_map_key=False, unicode_errors=_TEXT_ERRORS)
+
+
+def main(channel: int, *, is_idle: bool = False) -> None:
+    """Serve the socket with the descriptor `channel` until the end of its input."""
+    if is_idle:
+        be_idle()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.disable()
     is_first = True
-    source: IO[bytes] = sys.stdin.buffer if channel is None else os.fdopen(channel, "rb")
-    sink: IO[bytes] = sys.stdout.buffer if channel is None else os.fdopen(os.dup(channel), "wb")
+    source, sink = os.fdopen(channel, "rb"), os.fdopen(os.dup(channel), "wb")
     while request := read_message(source):
         answer = _encode(_answer(request))
         try:
@@ -79,25 +108,32 @@ def main(channel: int | None = None) -> None:
             is_first = False
 
 
-def run_here(function: str, params: Mapping[str, object]) -> dict[str, Any]:
+def run_here(job: str, params: Mapping[str, object]) -> dict[str, Any]:
     """Run a job in this process, with the values and errors that it would have in a helper."""
-    request = encode_job(function, params)[LENGTH_BYTES:]
-    return decode_result(pack(_answer(request)))
+    request = encode_job(job, params)[LENGTH_BYTES:]
+    return decode_result(_encode(_answer(request))[LENGTH_BYTES:])
+
+
+def function_of(job: str) -> Callable[[Disk, Mapping[str, Any]], dict[str, Any]]:
+    """The function that does a job. Only another release can ask for a job that this one lacks."""
+    if (place := _JOBS.get(_LEGACY_NAMES.get(job, job))) is None:
+        raise RefusedByState(
+            f"neumann {__version__} was installed under a running release, and can't do its job {job}",
+            remedy="restart the server or the application",
+        )
+    module, name = place
+    function: Callable[[Disk, Mapping[str, Any]], dict[str, Any]]
+    function = getattr(importlib.import_module(module), name)
+    return function
 
 
 def _answer(request: bytes) -> tuple[Any, Any]:
-    function, params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
-    module, _, name = _MOVED.get(function, function).partition(":")
-    assert module.startswith("neumann."), f"a job outside the package: {function}"
+    job, params = _unpack(request)
     try:
-        return None, getattr(importlib.import_module(module), name)(RealDisk(), params)
+        return None, function_of(job)(RealDisk(), params)
     except NeumannError as error:
         return error_to_wire(error), None
     except OSError as error:
-        return error_to_wire(StorageFailed(f"{name}: {error}")), None
+        return error_to_wire(StorageFailed(f"{job}: {error}")), None
     except (ValueError, KeyError, TypeError, AssertionError) as error:
-        return error_to_wire(Corrupt(f"{name} could not read its input: {error!r}")), None
-
-
-if __name__ == "__main__":
-    main()
+        return error_to_wire(Corrupt(f"{job} could not read its input: {error!r}")), None

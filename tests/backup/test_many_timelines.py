@@ -16,6 +16,8 @@ from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.planning import planned_in_scratch
 from neumann.backup.restore.path import RecoveryPath, all_windows, empty_snapshots, snapshots_in, windows
 from neumann.backup.retention.policy import DAY_NS, Keep
+from neumann.config import Config
+from neumann.config.by_name import encode_config
 from neumann.errors import Corrupt, WrongHistory
 from neumann.format import names
 from neumann.format.segment import SEGMENT_HEADER_BYTES
@@ -137,11 +139,12 @@ def test_verification_reads_the_history_files_that_a_restore_skips(tmp_path):
 
 def test_automatic_verification_and_expiry_read_few_backups(bucket):
     timeline = str(write_starts(bucket.root, RUNS)[-1].history.timeline)
-    job = helper_jobs.Expire(Keep(), timeline, DAY_NS)
-    job.run(opened(LOCATION), file_env())
+    params = {"config": encode_config(Config()), "location": LOCATION, "timeline": timeline}
+    helper_jobs.expire_backups.perform(file_env(), params)
     bucket.reset()
-    assert helper_jobs.Verify(opened(bucket.root).find("latest").id).run(opened(LOCATION), file_env()) == ""
-    assert job.run(opened(LOCATION), file_env()).confirmed
+    backup = {"backup": opened(bucket.root).find("latest").id}
+    assert helper_jobs.verify_backup.perform(file_env(), params | backup) == {"problems": ""}
+    assert helper_jobs.expire_backups.perform(file_env(), params)["confirmed"]
     assert len(bucket.downloads) <= 10, bucket.downloads
 
 

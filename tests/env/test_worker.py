@@ -3,33 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
 import subprocess
-import sys
 
-import msgpack
+import pytest
 
+from neumann.env.child import python_command
 from neumann.env.helper_jobs import RealJobs
 from neumann.env.helpers import Helpers
-from neumann.env.worker import LENGTH_BYTES, encode_job
+from neumann.env.worker import PROGRAM, encode_job, run_here
+from neumann.errors import NeumannError, RefusedByState
 from neumann.storage.store.helper_jobs import VERIFY
 
 
 def test_it_ends_quietly_when_its_node_is_gone() -> None:
     """A helper that was working when its node was killed left a traceback in the node's log."""
-    request = msgpack.packb(("neumann.storage.store.helper_jobs:flush", {}))
-    worker = subprocess.Popen(
-        [sys.executable, "-c", "from neumann.env.worker import main; main()"],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-    )
-    assert worker.stdin is not None and worker.stdout is not None and worker.stderr is not None
-    worker.stdout.close()
-    worker.stdin.write(len(request).to_bytes(LENGTH_BYTES, "little") + request)
-    worker.stdin.close()
-    with worker.stderr:
-        assert worker.stderr.read() == b""
-    assert worker.wait() == 0
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        ours.sendall(encode_job(VERIFY, {"tables": []}))
+        ours.close()
+        command = [*python_command(PROGRAM), str(theirs.fileno())]
+        done = subprocess.run(command, pass_fds=[theirs.fileno()], capture_output=True)
+    assert (done.returncode, done.stderr) == (0, b"")
 
 
 async def test_output_at_start_up_does_not_reach_the_channel(tmp_path, monkeypatch) -> None:
@@ -45,7 +41,14 @@ async def test_output_at_start_up_does_not_reach_the_channel(tmp_path, monkeypat
         await jobs.close()
 
 
-def test_it_serves_release_0_3_0_through_the_standard_streams() -> None:
-    command = [sys.executable, "-c", "from neumann.env.worker import main; main()"]
-    done = subprocess.run(command, input=encode_job(VERIFY, {"tables": []}), capture_output=True, check=True)
-    assert msgpack.unpackb(done.stdout[LENGTH_BYTES:])[0] is None
+def test_a_job_of_another_release_is_refused_with_a_remedy() -> None:
+    with pytest.raises(RefusedByState) as raised:
+        run_here("neumann.protection.jobs:write", {"request": b""})
+    assert "restart" in raised.value.remedy
+
+
+def test_a_file_name_need_not_be_utf_8(tmp_path) -> None:
+    directory = str(tmp_path / os.fsdecode(bytes([255])))
+    with pytest.raises(NeumannError) as raised:
+        run_here("count_content", {"directory": directory})
+    assert directory in raised.value.message

@@ -58,7 +58,7 @@ from neumann.storage.wal.slots import TwoSlotFile
 
 _NESTED = "var/lib/neumann"
 _RESTORE = f"restore from the archive: {admin_command('restore')}"
-CHECK = f"{__name__}:check_state"
+CHECK = "check_state"
 
 
 class InitOutcome(Enum):

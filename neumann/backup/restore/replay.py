@@ -60,7 +60,7 @@ FLUSHED_TABLES_MAX = 64
 HELPED_ROWS = 200_000
 """A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
 _COPY_BYTES = 1024 * 1024
-COUNT = f"{__name__}:count_content"
+COUNT = "count_content"
 
 
 class ContentSummary(NamedTuple):

@@ -6,7 +6,6 @@ Nothing counts until `swap_in`, which lifecycle/starter.py calls after it has pr
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -20,6 +19,7 @@ from neumann.backup.restore import swap
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.plan import Request
 from neumann.config import Config
+from neumann.config.by_name import decode_config, encode_config
 from neumann.env import Disk, Env
 from neumann.errors import NeumannError, StorageFailed, Unavailable
 from neumann.format import names
@@ -27,7 +27,7 @@ from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, Decision
 from neumann.node.discovery.quorum_loss import run_stopped
 from neumann.remedy import admin_command
-from neumann.runtime import file_env
+from neumann.runtime import EnvJob
 
 
 def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap: bool) -> Decision:
@@ -85,20 +85,16 @@ async def stage(env: Env, config: Config, paths: Paths) -> tuple[Paths, list[str
     new name each time, because the helper of a killed node may still be writing."""
     root = f"{swap.staging(paths).root}/{env.entropy.token(8).hex()}"
     try:
-        result = await env.jobs.run(f"{__name__}:work", {"config": pickle.dumps(config), "to": root})
+        result = await env.jobs.run("restore_latest", {"config": encode_config(config), "to": root})
     finally:
         await env.jobs.close()  # no replica runs, so this is the only helper
     return Paths(root), [*result["notes"]]
 
 
-def work(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
-    """The entry point of the helper process."""
-    return perform(file_env(), params)
-
-
-def perform(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
+@EnvJob
+def restore_latest(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
     """The helper's side of `stage`."""
-    config: Config = pickle.loads(params["config"])
+    config = decode_config(params["config"])
     try:
         repository = open_repository(env, resolve(config.backup.protect), config.backup.encryption_key_file)
         request = Request.of(LATEST, config, to=params["to"], repository_alone=True, is_automatic=True)

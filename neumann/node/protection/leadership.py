@@ -8,15 +8,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, NamedTuple, TypeVar
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 from neumann.backends.base import Backend
 from neumann.backends.location import normalize
 from neumann.backup.files.access import open_repository
 from neumann.backup.files.check_records import DRILL, Check
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.retention.policy import DAY_NS, Keep
-from neumann.backup.take import RowCount
 from neumann.errors import Corrupt, NeumannError, RefusedByState, WrongHistory
 from neumann.format import names
 from neumann.format.limits import ENCRYPTION_LEVEL
@@ -32,7 +31,6 @@ from neumann.node.replica.replica import Replica
 from neumann.remedy import admin_command
 from neumann.storage.wal import SegmentInfo
 
-T = TypeVar("T")
 _log = logging.getLogger("neumann.protection")
 LAG_S_MAX = 5.0
 """For SAFE, in addition to `upload_interval`."""
@@ -405,16 +403,14 @@ class Leadership:
         snapshot = (await node.snapshot(_SNAPSHOT_TIMEOUT_S))["id"]
         while (counted := await node.counts.poll(snapshot))["rows"] is None:
             pass  # each call waits for some seconds
-        count = RowCount(counted["rows"], counted["content_digest"], counted["node_id"])
-        info = status.cluster_info(self.replica, count.rows)
-        taken = await self._submit(
-            helper_jobs.TakeBackup(node.config, f"{node.paths.snapshots}/{snapshot}", count, info)
-        )
-        _log.info("backup: %s, %d rows, %d bytes copied", taken.id, taken.rows, taken.moved_bytes)
-        self._failed_backup, self._steps = None, [("verify", taken.id), ("expire", taken.id)]
+        info = status.cluster_info(self.replica, counted["rows"])
+        directory = f"{node.paths.snapshots}/{snapshot}"
+        taken = await self._submit(helper_jobs.TAKE_BACKUP, directory=directory, count=counted, info=info)
+        _log.info("backup: %s, %d rows, %d bytes copied", taken["id"], taken["rows"], taken["moved_bytes"])
+        self._failed_backup, self._steps = None, [("verify", taken["id"]), ("expire", taken["id"])]
 
     async def _verify(self, backup: str) -> None:
-        problems = await self._submit(helper_jobs.Verify(backup))
+        problems = (await self._submit(helper_jobs.VERIFY_BACKUP, backup=backup))["problems"]
         if is_own := ("verify", backup) in self._steps:
             self._steps.remove(("verify", backup))
         if problems:
@@ -424,27 +420,30 @@ class Leadership:
         _log.info("backup-verify: %s is intact", backup)
 
     async def _expire(self) -> None:
-        keep = Keep.of(self._node.config.backup)
-        interval_ns = round(self._node.config.backup.backup_every * 1e9) or DAY_NS
-        expiry = await self._submit(helper_jobs.Expire(keep, str(self._history.timeline), interval_ns))
+        expiry = await self._submit(helper_jobs.EXPIRE_BACKUPS, timeline=str(self._history.timeline))
         self._steps.clear()
         self._has_expired = True
         self._is_listing_due = self.replica.archiving.archiver.status.files_total > helper_jobs.LARGE_FILES
-        if expiry.held:
-            _log.warning("expire: suspended: %s", expiry.held)
-        elif expiry.confirmed:
-            _log.info("expire: %d files deleted", len(expiry.deleted))
+        if expiry["held"]:
+            _log.warning("expire: suspended: %s", expiry["held"])
+        elif expiry["confirmed"]:
+            _log.info("expire: %d files deleted", expiry["deleted"])
 
     async def _list(self) -> None:
         """Prepare the listing for the web console. Protection does not depend on it."""
         self._has_listed, self._is_listing_due = True, False
         try:
-            await self._submit(helper_jobs.ListBackups.of(self._node))
+            await self._submit(helper_jobs.LIST_BACKUPS, **helper_jobs.listing_params(self._node))
         except NeumannError as error:
             _log.warning("%s could not be listed: %s", self.location, error)
 
-    async def _submit(self, job: helper_jobs.Job[T]) -> T:
-        return await helper_jobs.submit(self._node.env, self.settings, self.location, job)
+    async def _submit(self, job: str, **params: object) -> dict[str, Any]:
+        config = self._node.config
+        # A reload may already have named the key of another repository.
+        backup = replace(config.backup, encryption_key_file=self.settings.encryption_key_file)
+        return await helper_jobs.submit(
+            self._node.env, replace(config, backup=backup), self.location, job, **params
+        )
 
     # --- whether a restore of `latest` reaches an index ---------------------------------------------
 

@@ -1,13 +1,14 @@
 """The output of `backup-list` for a node's repository, at a cost that a web page can pay every few seconds.
 
 A listing reads every segment since the last backup, so a worker makes it. With `protect`, that of a large
-repository is also stored there (`jobs.ListBackups`). It is used while backups, checks, pins and copies are
+repository is also stored there (`list_backups`). It is used while backups, checks, pins and copies are
 unchanged. Its log may then be an hour old: the status has the current end.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from functools import partial
 from typing import Any
@@ -50,24 +51,31 @@ class Listings:
 
     async def _read(self) -> dict[str, Any]:
         env, config = self._node.env, self._node.config.backup
-        job = helper_jobs.ListBackups.of(self._node)
+        params = helper_jobs.listing_params(self._node)
         try:
-            read_stored = partial(job.stored, env, config)
-            stored = await self._calls.run(read_stored, _PATIENCE_S) if job.is_stored else None
+            read_stored = partial(helper_jobs.stored_listing, env, config, params["timeline"])
+            stored = await self._calls.run(read_stored, _PATIENCE_S) if params["is_stored"] else None
             if stored is None:
-                return await helper_jobs.submit(env, config, config.repo, job, "read")
+                return await self._list()
         finally:
             self._read_s = asyncio.get_running_loop().time()
         listing, listed_ns = stored
         limit_s = _STORED_WITH_PROBLEMS_S if listing["wrong"] else _STORED_S
         is_old = not 0 <= (env.clock.wall_ns() - listed_ns) / 1e9 < limit_s
         if is_old and (self._renewing is None or self._renewing.done()):
-            self._renewing = asyncio.get_running_loop().create_task(self._renew(job))
+            self._renewing = asyncio.get_running_loop().create_task(self._renew())
         return listing
 
-    async def _renew(self, job: helper_jobs.ListBackups) -> None:
+    async def _list(self) -> dict[str, Any]:
+        node, params = self._node, helper_jobs.listing_params(self._node)
+        result = await helper_jobs.submit(
+            node.env, node.config, node.config.backup.repo, helper_jobs.LIST_BACKUPS, **params
+        )
+        return dict(json.loads(result["listing"]))
+
+    async def _renew(self) -> None:
         config = self._node.config.backup
         try:
-            await helper_jobs.submit(self._node.env, config, config.repo, job, "read")
+            await self._list()
         except NeumannError as error:
             _log.warning("the stored listing of %s could not be renewed: %s", config.repo, error)

@@ -273,14 +273,14 @@ class Checkpointer:
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
             self._fail(error)
 
-    async def _job(self, function: str, params: Mapping[str, object]) -> TableRef | None:
+    async def _job(self, job: str, params: Mapping[str, object]) -> TableRef | None:
         """Run a job that writes a table. Run it again if its helper died, if the disk was full, or if a file
         that it reads was corrupt and is repaired. Attempts are counted for each file, because many may be
         corrupt."""
         attempts: Counter[object] = Counter()
         while True:
             try:
-                fields = (await self._jobs.run(function, params))["table"]
+                fields = (await self._jobs.run(job, params))["table"]
             except DiskFull:
                 await asyncio.sleep(DISK_FULL_RETRY_S)
             except StorageFailed:

@@ -26,10 +26,10 @@ from neumann.storage.store.merge import merge as merge_runs
 from neumann.storage.store.table_reader import Table
 from neumann.storage.store.table_writer import write_runs
 
-FLUSH = f"{__name__}:flush"
-FLUSH_FRAMES = f"{__name__}:flush_frames"
-MERGE = f"{__name__}:merge"
-VERIFY = f"{__name__}:verify"
+FLUSH = "flush"
+FLUSH_FRAMES = "flush_frames"
+MERGE = "merge"
+VERIFY = "verify_tables"
 
 
 def flush(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:

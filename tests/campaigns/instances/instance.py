@@ -7,12 +7,13 @@ from functools import partial
 
 from neumann.embedded import lifecycle
 from neumann.env import local
+from neumann.env.worker import function_of
 from neumann.errors import NeumannError, Unavailable
 from neumann.format import command
 from neumann.node import leader_operations
-from neumann.node.lifecycle import restoring
 from neumann.node.node import Node
-from neumann.node.protection import Protection, helper_jobs
+from neumann.node.protection import Protection
+from neumann.runtime import EnvJob
 from tests.campaigns.instances.blocking import PausingThread, in_worker
 from tests.campaigns.instances.bucket import DATA_DIR, ROWS, TOKENS, Link
 from tests.campaigns.sim.loop import ProcessDied
@@ -27,14 +28,12 @@ class Workers:
         self.close = others.close
 
     async def run(self, function, params, *, is_idle=False):
-        module = {helper_jobs.__name__: helper_jobs, restoring.__name__: restoring}.get(
-            function.partition(":")[0]
-        )
-        if module is None:
+        job = function_of(function)
+        if not isinstance(job, EnvJob):
             return await self._others.run(function, params, is_idle=is_idle)
         instance = self._instance
         await asyncio.sleep(instance.random.uniform(0.02, 0.4))
-        return await in_worker(instance.process, partial(module.perform, instance.file_env(), params))
+        return await in_worker(instance.process, partial(job.perform, instance.file_env(), params))
 
 
 class Instance:

@@ -20,12 +20,12 @@ from neumann.config import (
     StoreConfig,
     WalConfig,
 )
+from neumann.env.worker import function_of
 from neumann.errors import NeumannError
 from neumann.format import command
 from neumann.format.names import Paths
-from neumann.node.lifecycle import restoring
-from neumann.node.protection import Protection, helper_jobs
-from neumann.runtime import file_env
+from neumann.node.protection import Protection
+from neumann.runtime import EnvJob, file_env
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.store.table_reader import Table
 from tests.campaigns.sim.disk import SimDisk
@@ -67,13 +67,11 @@ class Workers:
         self.close = others.close
 
     async def run(self, function, params, *, is_idle=False):
-        module = {helper_jobs.__name__: helper_jobs, restoring.__name__: restoring}.get(
-            function.partition(":")[0]
-        )
-        if module is None:
+        job = function_of(function)
+        if not isinstance(job, EnvJob):
             return await self._others.run(function, params, is_idle=is_idle)
         await asyncio.sleep(self._random.uniform(0.05, 1.5))
-        result = module.perform(self._make_env(), params)
+        result = job.perform(self._make_env(), params)
         await asyncio.sleep(self._random.uniform(0.0, 0.3))
         return result
 

@@ -9,7 +9,6 @@ that work.
 from __future__ import annotations
 
 import asyncio
-import importlib
 import posixpath
 import shlex
 from collections import Counter, deque
@@ -24,6 +23,7 @@ from neumann.backends.directory import DirectoryBackend
 from neumann.backup.archive.push import push
 from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import CommandEnd, Disk, DoneCallback, FileStat, ReadableFile
+from neumann.env.worker import function_of
 from neumann.errors import Corrupt, NeumannError, StorageFailed
 from neumann.format.rpc import error_from_wire, error_to_wire
 from tests.campaigns.sim.loop import Process, SimLoop
@@ -210,17 +210,15 @@ class SimJobs:
 
     def _work(self, function: str, request: bytes) -> tuple[object, object]:
         """Does what env/worker.py does."""
-        module, _, name = function.partition(":")
-        assert module.startswith("neumann."), f"a job outside the package: {function}"
         params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
         try:
-            return None, getattr(importlib.import_module(module), name)(self._disk, params)
+            return None, function_of(function)(self._disk, params)
         except NeumannError as error:
             return error_to_wire(error), None
         except OSError as error:
-            return error_to_wire(StorageFailed(f"{name}: {error}")), None
+            return error_to_wire(StorageFailed(f"{function}: {error}")), None
         except (ValueError, KeyError, TypeError) as error:
-            return error_to_wire(Corrupt(f"{name} could not read its input: {error!r}")), None
+            return error_to_wire(Corrupt(f"{function} could not read its input: {error!r}")), None
 
 
 class Mounts:

@@ -100,9 +100,7 @@ def test_jobs_run_on_the_disk_and_report_as_the_helper_does() -> None:
         jobs = SimJobs(bench.loop, bench.disk, Pace(), Random(1))
         with pytest.raises(StorageFailed, match="flush"):
             params = {"directory": "/data", "block_bytes": 1024, "pieces": [["/data/no.wal", 0, 1]]}
-            await jobs.run(
-                "neumann.storage.store.helper_jobs:flush", params | {"first": 1, "last": 1, "skipped": []}
-            )
+            await jobs.run("flush", params | {"first": 1, "last": 1, "skipped": []})
 
     Bench().run(script)
 

@@ -298,9 +298,11 @@ async def test_a_node_that_never_runs_for_long_takes_an_overdue_backup_at_shutdo
 
 
 def record_expiries(monkeypatch):
-    expiries, run = [], helper_jobs.Expire.run
+    expiries, run = [], helper_jobs.expire_backups.perform
     monkeypatch.setattr(
-        helper_jobs.Expire, "run", lambda *arguments: expiries.append(run(*arguments)) or expiries[-1]
+        helper_jobs.expire_backups,
+        "perform",
+        lambda *arguments: expiries.append(run(*arguments)) or expiries[-1],
     )
     return expiries
 

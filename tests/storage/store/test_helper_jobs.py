@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
+import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -152,8 +154,13 @@ async def test_a_helper_that_died_fails_its_job_and_the_next_one_has_a_new_helpe
 ) -> None:
     log = Log(HISTORY.base)
     puts(log, "a")
-    with pytest.raises(StorageFailed, match="helper process died"):
-        await jobs.run("neumann.nothing:job", {})
+    others = own_children()
+    running = asyncio.create_task(jobs.run(FLUSH, flush_params(tmp_path, log, padding=bytes(1 << 22))))
+    await asyncio.sleep(0)  # it has started the helper, but the job is too large to be sent in one step
+    (helper,) = own_children() - others
+    os.kill(helper, signal.SIGKILL)
+    with pytest.raises(StorageFailed):
+        await running
     first = await jobs.run(FLUSH, flush_params(tmp_path, log))
     running = asyncio.create_task(jobs.run(FLUSH, flush_params(tmp_path, log)))
     await asyncio.sleep(0)
