@@ -11,8 +11,10 @@ Both return a `Store`. Only `neumann`, `neumann.sync`, `neumann.errors` and `neu
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING
 
+from neumann import release_check
 from neumann.opening import connect, open
 
 if TYPE_CHECKING:
@@ -64,6 +66,9 @@ if TYPE_CHECKING:
     from neumann.sync.watch import SyncWatch
 
 __version__ = "0.6.0"
+"""A running process looks for this line in the file, so its form must stay."""
+
+release_check.install(sys.modules[__name__])
 
 __all__ = [
     "BackupInfo", "BackupResult", "Bound", "Change", "Check", "Client", "CopyInfo", "CopyResult",

@@ -2,6 +2,8 @@
 
 from typing import Protocol
 
+import neumann.upgrade_guard_legacy  # noqa: F401
+
 
 class Progress(Protocol):
     """A function of (work done, total work). Each caller names its unit: bytes, files or log entries."""

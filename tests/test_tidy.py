@@ -31,7 +31,6 @@ LAYERS = {
         ("__init__",),
         ("sync",),
         ("opening",),
-        ("shared",),
         ("embedded", "offline"),
         ("server", "client"),
         ("node",),
@@ -42,7 +41,7 @@ LAYERS = {
         ("env",),
         ("format",),
         ("config",),
-        ("errors", "pickling", "progress", "remedy", "upgrade_guard_0_5"),
+        ("errors", "pickling", "progress", "remedy", "release_check", "upgrade_guard_legacy"),
     ),
     "neumann.cli": (("changes", "checks"), ("backups", "rows")),
     "neumann.offline": (("changes", "tools"),),
@@ -54,7 +53,7 @@ LAYERS = {
 PACKAGES_MAX = 16
 PURE = ("storage.machine", "raft", "format")
 # These alone touch the operating system. The simulation replaces the first two, and does not run the others.
-IO_LAYER = ("env", "backends", "cli", "server", "embedded", "offline.tools")
+IO_LAYER = ("env", "backends", "cli", "server", "embedded", "offline.tools", "release_check")
 
 OS_IMPORTS = re.compile(
     r"(concurrent|ctypes|fcntl|glob|mmap|multiprocessing|os|platform|pty|pwd|random|resource|secrets"
@@ -318,8 +317,8 @@ def no_dead_modules(modules: list[Module], entry_points: frozenset[str]) -> list
     for module in modules:
         constants = {str(node.value) for node in module.nodes if isinstance(node, ast.Constant)}
         below[module.name] |= constants & by_name.keys()
-    public = {module.name for module in modules if module.is_in("shared", "contrib")}
-    public |= {"neumann.sync", *(name for name in by_name if name.startswith("neumann.client.blocking_"))}
+    public = {module.name for module in modules if module.is_in("contrib")}
+    public.add("neumann.sync")
     waiting, alive = {*entry_points, *public, "neumann"} & by_name.keys(), set[str]()
     while waiting:
         name = waiting.pop()
@@ -372,8 +371,8 @@ def test_few_packages_are_at_the_top() -> None:
 
 
 def test_the_tests_mirror_the_packages() -> None:
-    """The commands are tested together, and `shared` has no logic."""
-    packages = {module.name for module in product() if module.is_package and not module.is_in("shared")}
+    """The commands are tested together."""
+    packages = {module.name for module in product() if module.is_package}
     mirrored = {module.name.replace("tests", "neumann", 1) for module in everything() if module.is_package}
     assert {name for name in packages - mirrored if not name.startswith("neumann.cli.")} == set()
 
@@ -554,7 +553,7 @@ def test_every_link_leads_to_a_file_and_a_heading() -> None:
 
 
 def test_the_architecture_tells_of_every_package() -> None:
-    parts = {part for package in LAYERS for part in _ranks(package)} - {"__init__", "shared"}
+    parts = {part for package in LAYERS for part in _ranks(package)} - {"__init__"}
     named = set(re.findall(r"\b(\w+)(?:/|\.py)", ARCHITECTURE.read_text()))
     assert parts <= named
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple
 
-import neumann.upgrade_guard_0_5  # noqa: F401
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup import upload
 from neumann.backup.archive import claim
 from neumann.backup.archive.backups_only import start as start_backups_only

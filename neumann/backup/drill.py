@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import neumann.upgrade_guard_0_5  # noqa: F401
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.files.repository import Backup, RepositoryFiles
 from neumann.backup.integrity import compare_rows

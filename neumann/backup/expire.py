@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-import neumann.upgrade_guard_0_5  # noqa: F401
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup.files.check_records import remove_checks
 from neumann.backup.files.expired import note_expired
 from neumann.backup.files.extent import forget_log

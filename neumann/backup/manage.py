@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-import neumann.upgrade_guard_0_5  # noqa: F401
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.expire import mark
 from neumann.backup.files.check_records import remove_checks

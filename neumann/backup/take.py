@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import NamedTuple, Protocol
 
-import neumann.upgrade_guard_0_5  # noqa: F401
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup import admission, upload
 from neumann.backup.files.extent import note_log
 from neumann.backup.files.header_cache import open_log

@@ -21,7 +21,7 @@ from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLook
 from apscheduler.schedulers.background import BackgroundScheduler
 
 import neumann.sync
-import neumann.upgrade_guard_0_5
+import neumann.upgrade_guard_legacy
 from neumann import Delete, Operation, Put, Row, key, split_key
 from neumann.env.clock import RealClock
 from neumann.errors import ConditionFailed, NeumannError

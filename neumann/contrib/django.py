@@ -16,7 +16,7 @@ from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 import neumann.sync
-import neumann.upgrade_guard_0_5
+import neumann.upgrade_guard_legacy
 from neumann.env import local
 from neumann.env.owner import path_text
 from neumann.errors import ConditionFailed, ConfigError, WrongHistory

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import neumann.upgrade_guard_0_5  # noqa: F401
+import neumann.upgrade_guard_legacy  # noqa: F401
 
 if not TYPE_CHECKING:
 

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator
 
 from neumann.embedded.sockets import Handler
 from neumann.errors import NeumannError
+from neumann.release_check import Upgraded
 from neumann.server.running import Running
 
 _REQUEST_BYTES, _REQUEST_S = 65536, 5.0
@@ -49,6 +50,10 @@ def _import_server() -> None:
 
 
 def _refusal(error: ModuleNotFoundError) -> bytes:
-    text = f"{error.name} is not installed in the application's environment"
-    body = json.dumps({"code": NeumannError.code, "error": text, "remedy": "pip install 'neumann[server]'"})
+    if isinstance(error, Upgraded):
+        text, remedy = "neumann was upgraded while the node process was running", "restart the application"
+    else:
+        text = f"{error.name} is not installed in the application's environment"
+        remedy = "pip install 'neumann[server]'"
+    body = json.dumps({"code": NeumannError.code, "error": text, "remedy": remedy})
     return f"HTTP/1.1 500 Internal Server Error\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()

@@ -41,7 +41,7 @@ SCRIPT_RANK = Rank(-1, 0)
 
 
 class StartRequest(NamedTuple):
-    """What a node process reads on standard input. Release 0.3.0 does not send the last two fields."""
+    """What a node process reads on standard input."""
 
     identity: str
     rank: tuple[int, int]

@@ -9,7 +9,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import neumann.upgrade_guard_0_5  # noqa: F401
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backends import location
 from neumann.client import arguments
 from neumann.config import BackupConfig, Config, SecurityConfig, from_names

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Generator
 from typing import Any, Self
 
-import neumann.upgrade_guard_0_5  # noqa: F401
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann import __version__
 from neumann.client import Client, Store, arguments
 from neumann.client.lifetime import Lifetime

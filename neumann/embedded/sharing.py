@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
-import neumann.upgrade_guard_0_5  # noqa: F401
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.client import Client
 from neumann.env import local
 from neumann.errors import NeumannError

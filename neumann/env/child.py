@@ -10,6 +10,7 @@ import os
 import sys
 from typing import TYPE_CHECKING, Any
 
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.env.disk import exists
 from neumann.errors import RefusedByState
 

@@ -21,6 +21,7 @@ import socket
 from collections.abc import Iterator
 from weakref import WeakSet
 
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.errors import ConfigError
 
 SOCKETS = RPC, HTTP, CONTROL, PAGE = "rpc", "http", "control", "page"

@@ -11,6 +11,7 @@ import errno
 import fcntl
 import os
 
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.env.files import no_file
 from neumann.errors import InUse
 

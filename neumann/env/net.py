@@ -13,6 +13,7 @@ from typing import Any, cast
 
 import msgpack
 
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.config import split_address
 from neumann.env.coalescing import CoalescingWriter
 from neumann.env.interfaces import PeerHandler

@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.config.keys import Config, SecurityConfig, split_address
 from neumann.errors import ConfigError
 

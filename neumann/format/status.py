@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Any, Literal, cast
 
+import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.format.times import NS_PER_S, time_text
 from neumann.pickling import accepts_older_pickles
 

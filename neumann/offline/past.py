@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Self
 
-import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.backup.restore.adopt import read_identity
 from neumann.backup.restore.execute import replay_into
 from neumann.backup.restore.plan import Plan

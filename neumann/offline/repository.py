@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Literal
 
-import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.backends.location import resolve
 from neumann.backup import copy, expire, listing, manage, verify
 from neumann.backup.archive.targets import Target, datetime_text, parse_target, parse_time

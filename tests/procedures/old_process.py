@@ -1,4 +1,4 @@
-"""The parts of test_replaced_files.py that run in a process of an earlier release."""
+"""The parts of test_replaced_files.py and test_old_pickles.py that run in a process of another release."""
 
 import dataclasses
 import importlib
@@ -28,22 +28,14 @@ def _records_in(hint):
 
 
 def print_pickles():
-    """Pickle an instance of each class of the jobs and the public values. Each field holds its own name."""
-    from neumann.protection import jobs
-
-    requests = [jobs.TakeBackup, jobs.Verify, jobs.Expire, jobs.FindConflict, jobs.ListBackups]
-    groups = {
-        "requests": requests,
-        "results": [typing.get_type_hints(kind.run)["return"] for kind in requests],
-        "public": [getattr(neumann, name) for name in neumann.__all__],
-    }
+    """Pickle an instance of each public value, and of the values in it. Each field holds its own name."""
+    hints = [getattr(neumann, name) for name in neumann.__all__]
+    if neumann.__version__ == "0.3.0":  # it returned a Held, but did not export the class
+        hints.append(importlib.import_module("neumann.client.locks").Held)
     samples = []
-    for group, hints in groups.items():
-        for kind in {kind for hint in hints for kind in _records_in(hint)}:
-            names = field_names(kind)
-            samples.append(
-                [group, f"{kind.__module__}.{kind.__name__}", names, pickle.dumps(kind(*names)).hex()]
-            )
+    for kind in {kind for hint in hints for kind in _records_in(hint)}:
+        names = field_names(kind)
+        samples.append([kind.__module__, kind.__name__, names, pickle.dumps(kind(*names)).hex()])
     print(json.dumps(samples))
 
 
@@ -62,7 +54,7 @@ def print_late_imports(new_package, modules):
         try:
             importlib.import_module(f"neumann.{module}")
         except Exception as raised:
-            error = f"{type(raised).__name__}: {getattr(raised, 'name', raised)}"
+            error = f"{type(raised).__name__}: {raised}"
         loaded = [name for name in sys.modules.keys() - before if name.startswith("neumann.")]
         print(json.dumps([module, error, loaded]), flush=True)
         os._exit(0)

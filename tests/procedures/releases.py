@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 from pathlib import Path
 from typing import NamedTuple
 
+import neumann
+from neumann.format.limits import FEATURE_LEVEL
 from tests.support.cluster import Member, must
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -42,6 +45,33 @@ def check_out(root: Path, version: str) -> Release:
     must(["tar", "-C", root, "-xf", root / "source.tar"])
     change(root / "neumann/__init__.py", VERSION_PATTERN, f'__version__ = "{release.version}"')
     return release
+
+
+def copy_this(root: Path, version: str = neumann.__version__) -> Release:
+    """Copy this tree below `root`, as that version."""
+    shutil.copytree(ROOT / "neumann", root / "neumann", ignore=shutil.ignore_patterns("__pycache__"))
+    change(root / "neumann/__init__.py", VERSION_PATTERN, f'__version__ = "{version}"')
+    return Release(version, FEATURE_LEVEL, root)
+
+
+def copy_as_next(root: Path, renamed: dict[str, str]) -> Release:
+    """The same with a higher version, and with new names for some modules, which nothing forwards."""
+    release, package = copy_this(root, "90.0"), root / "neumann"
+    for old, new in renamed.items():
+        (package / f"{old.replace('.', '/')}.py").rename(package / f"{new.replace('.', '/')}.py")
+        parent, _, name = old.rpartition(".")
+        from_parent = rf"(from neumann.{parent} import .*)\b{name}\b"
+        for path in package.rglob("*.py"):
+            text = path.read_text().replace(f"neumann.{old}", f"neumann.{new}")
+            text = re.sub(from_parent, rf"\1{new.rpartition('.')[2]} as {name}", text)
+            path.write_text(text.replace(f'"{old}"', f'"{new}"') if path.name == "__init__.py" else text)
+    return release
+
+
+def run_in(release: Release, script: str) -> str:
+    """The output of a script that runs on that release, and may use old_process.py."""
+    script = f"from tests.procedures import old_process\n{script}"
+    return must([sys.executable, "-P", "-c", script], {"PYTHONPATH": f"{release.directory}:{ROOT}"})
 
 
 def change(path: Path, pattern: str, text: str) -> None:

@@ -1,43 +1,60 @@
 """An upgrade in place: pip replaces the files of a running release, which is restarted only later.
 
-Until then, the old process starts helpers and node processes of this release, exchanges pickled jobs with
-them, and finds this release's modules when it imports one for the first time.
+Until then, the old process starts helpers and node processes of the new release, and finds the new modules
+when it imports one for the first time. 0.4.0 and 0.5.0 are replaced by this tree. This tree is replaced by a
+copy with a higher version, in which private modules have other names.
 """
 
-import io
 import json
 import os
-import pickle
 import shutil
 import signal
-import sys
+from typing import NamedTuple
 
 import pytest
 
 import neumann
 import neumann.sync
-from neumann.config import BackupConfig, Config
-from neumann.node.protection.helper_jobs import _RequestUnpickler
-from tests.procedures.old_process import field_names
-from tests.procedures.releases import ROOT, check_out, metric, version_of
+from tests.procedures.releases import Release, check_out, copy_as_next, copy_this, metric, run_in, version_of
 from tests.support.apps import App, node_pid, until
 from tests.support.cluster import BIN, Cluster, must, run
 
+LEGACY = ["0.4.0", "0.5.0"]
+"""The releases that have no check of their own, and whose backups wait for the restart."""
+THIS = [neumann.__version__]
+RENAMED = {
+    "storage.store.helper_jobs": "storage.store.table_jobs",
+    "backends.encrypted": "backends.encryption",
+}
+BACKENDS = ["backends.ssh", "backends.s3", "backends.encrypted", "backends.keys"]
+EXPIRED = "expire: 0 files deleted"
+RESTART = "restart the server or the application"
 
-@pytest.fixture(params=["0.3.0", "0.4.0"])
-def old(request, tmp_path):
-    (tmp_path / "site-packages").mkdir()
-    return check_out(tmp_path / "site-packages", request.param)
+
+class Upgrade(NamedTuple):
+    """`new` will replace the files of `old`."""
+
+    old: Release
+    new: Release
+
+    def replace_files(self):
+        shutil.rmtree(self.old.directory / "neumann")
+        shutil.copytree(self.new.directory / "neumann", self.old.directory / "neumann")
+
+    def late_imports(self, loaded, modules):
+        """(module, its error or "", the modules that it loaded), in a process that had imported `loaded`."""
+        package = str(self.new.directory / "neumann")
+        output = run_in(self.old, f"import {loaded}; old_process.print_late_imports({package!r}, {modules})")
+        return [json.loads(line) for line in output.splitlines()]
 
 
-def run_in(release, script):
-    script = f"from tests.procedures import old_process\n{script}"
-    return must([sys.executable, "-P", "-c", script], {"PYTHONPATH": f"{release.directory}:{ROOT}"})
-
-
-def replace_files(release):
-    shutil.rmtree(release.directory / "neumann")
-    shutil.copytree(ROOT / "neumann", release.directory / "neumann")
+@pytest.fixture(params=LEGACY + THIS)
+def upgrade(request, tmp_path):
+    installed, wheel = tmp_path / "site-packages", tmp_path / "wheel"
+    installed.mkdir()
+    if request.param in LEGACY:
+        return Upgrade(check_out(installed, request.param), copy_this(wheel))
+    return Upgrade(copy_this(installed), copy_as_next(wheel, RENAMED))
 
 
 def restored_rows(repository, data, **options):
@@ -46,42 +63,22 @@ def restored_rows(repository, data, **options):
         return {row.key: row.value for row in db.scan("t")}
 
 
-def test_pickled_jobs_results_and_public_values_load(old):
-    """Most of them are pickled by position, so a new field could silently get the value of another one."""
-    samples = json.loads(run_in(old, "old_process.print_pickles()"))
-    assert {"Config", "Expiry", "Row"} <= {path.rpartition(".")[2] for _, path, _, _ in samples}
-    for group, path, names, pickled in samples:
-        unpickler = _RequestUnpickler if group == "requests" else pickle.Unpickler
-        value = unpickler(io.BytesIO(bytes.fromhex(pickled))).load()
-        kind = type(value)
-        assert [getattr(value, name) for name in names] == names, path
-        assert all(hasattr(value, name) for name in field_names(kind)), path
-        if group == "results":  # The earlier release loads these from a helper of this one.
-            assert (f"{kind.__module__}.{kind.__name__}", field_names(kind)) == (path, names)
+def wait_for_backup(upgrade, log):
+    """Until a backup was taken, verified and expired, or was refused with the remedy."""
+    expected = RESTART if upgrade.old.version in LEGACY else EXPIRED
+    until(lambda: expected in log.read_text(), f"the log has {expected!r}")
 
 
-def test_a_pickled_configuration_keeps_its_values(old):
-    script = """
-import pickle
-from neumann.config import BackupConfig, Config
-print(pickle.dumps(Config(backup=BackupConfig(protect="/repository", keep_min=3))).hex())
-"""
-    pickled = run_in(old, script)
-    assert pickle.loads(bytes.fromhex(pickled)) == Config(
-        backup=BackupConfig(protect="/repository", keep_min=3)
-    )
-
-
-def test_a_server_takes_snapshots_and_encrypted_backups(tmp_path, old):
+def test_a_server_takes_snapshots_and_uploads_its_encrypted_log(tmp_path, upgrade):
     """It becomes protected only afterwards, so it loads the encryption late, as a new leader does."""
     repository, key_file = tmp_path / "repository", tmp_path / "key"
     repository.mkdir()
     must([BIN / "neumann-admin", "key-create", key_file])
     with Cluster(tmp_path, ids=["n1"]) as cluster:
-        cluster.start("--bootstrap", launcher=old.launcher)
+        cluster.start("--bootstrap", launcher=upgrade.old.launcher)
         node = cluster["n1"]
         node.must_request("PUT", "/kv/t/before", 0)
-        replace_files(old)
+        upgrade.replace_files()
 
         for number in range(9):  # enough table files for a merge
             node.must_request("PUT", f"/kv/t/{number}", number)
@@ -90,120 +87,136 @@ def test_a_server_takes_snapshots_and_encrypted_backups(tmp_path, old):
         backup = {"protect": str(repository), "encryption_key_file": str(key_file)}
         node.write_config({node.id: node.address}, {"backup": backup})
         node.must_request("POST", "/admin/reload")
-        until(lambda: "expire: 0 files deleted" in node.log.read_text(), "a backup was verified and expired")
-        cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
-        listing = node.must_request("GET", "/admin/backups")
-        assert len(listing["backups"]) == 1 and not listing["wrong"]
-        assert version_of(node) == old.version and "Traceback" not in node.log.read_text()
+        wait_for_backup(upgrade, node.log)
+        assert list(repository.rglob("*.wal*"))
+        if upgrade.old.version in LEGACY:
+            cluster.wait_for(lambda status: RESTART in json.dumps(status), "the remedy in the status")
+        else:
+            cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
+            listing = node.must_request("GET", "/admin/backups")
+            assert len(listing["backups"]) == 1 and not listing["wrong"]
+        assert version_of(node) == upgrade.old.version and "Traceback" not in node.log.read_text()
 
         node.stop()
-        cluster.start(launcher=old.launcher)
-        assert version_of(node) == neumann.__version__
+        cluster.start(launcher=upgrade.old.launcher)
+        assert version_of(node) == upgrade.new.version
         node.must_request("PUT", "/kv/t/after", 1)
         cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
     rows = restored_rows(repository, tmp_path / "restored", encryption_key_file=key_file)
     assert rows == {"before": 0, "after": 1} | {str(number): number for number in range(9)}
 
 
-def test_an_application_keeps_its_protected_store(tmp_path, old):
+def test_an_application_keeps_its_protected_store(tmp_path, upgrade):
     data, repository, log = tmp_path / "data", tmp_path / "repository", tmp_path / "log"
     repository.mkdir()
     before = f"""
 import logging, sys
-sys.path.insert(0, {str(old.directory)!r})
+sys.path.insert(0, {str(upgrade.old.directory)!r})
 logging.basicConfig(filename={str(log)!r}, level=logging.INFO)
 """
     with App(data, before=before, protect=repository, backup_every=0).opened() as app:
         app("db.put('t', 'before', 0)")
+        until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
         old_pid = node_pid(data)
-        assert "backup-create" not in log.read_text()
-        replace_files(old)
+        assert EXPIRED not in log.read_text()
+        upgrade.replace_files()
 
         app("db.put('t', 'replaced', 1)")
+        app("db.wait_protected()")
+        assert restored_rows(repository, tmp_path / "uploaded") == {"before": 0, "replaced": 1}
         app("db._run(db._store._operation('backup_now', {}))")
-        until(lambda: "expire: 0 files deleted" in log.read_text(), "a backup was verified and expired")
-        until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
-        assert run([BIN / "neumann-admin", "status", "--data-dir", data]).code != 0
+        wait_for_backup(upgrade, log)
+        refused = run([BIN / "neumann-admin", "status", "--data-dir", data])
+        assert refused.code != 0 and "restart the application" in refused.err
         assert app("db.get('t', 'replaced').value") == 1 and node_pid(data) == old_pid
 
         os.kill(old_pid, signal.SIGKILL)
         app("db.put('t', 'restarted', 2)")
-        assert node_pid(data) != old_pid and app("neumann.__version__") == old.version
+        assert node_pid(data) != old_pid and app("neumann.__version__") == upgrade.old.version
         until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
         must([BIN / "neumann-admin", "status", "--data-dir", data])
         app("db.close()")
     assert restored_rows(repository, tmp_path / "restored") == {"before": 0, "replaced": 1, "restarted": 2}
 
 
-def test_a_node_without_a_leader_can_check_its_state(tmp_path, old):
+def test_a_node_without_a_leader_can_check_its_state(tmp_path, upgrade):
     """If this job failed, the node would report its intact state as corrupt."""
     with neumann.sync.open(tmp_path / "data") as db:
         db.put("t", "k", 1)
+    is_legacy = upgrade.old.version in LEGACY
     script = f"""
 import asyncio, shutil
-from neumann.env.jobs import RealJobs
-from neumann.{"recovery" if old.version == "0.3.0" else "restore"}.init_cluster import CHECK
-shutil.rmtree({str(old.directory / "neumann")!r})
-shutil.copytree({str(ROOT / "neumann")!r}, {str(old.directory / "neumann")!r})
+from neumann.env.{"jobs" if is_legacy else "helper_jobs"} import RealJobs
+from neumann.{"restore" if is_legacy else "backup.restore"}.init_cluster import CHECK
+shutil.rmtree({str(upgrade.old.directory / "neumann")!r})
+shutil.copytree({str(upgrade.new.directory / "neumann")!r}, {str(upgrade.old.directory / "neumann")!r})
 print(asyncio.run(RealJobs().run(CHECK, {{"data_dir": {str(tmp_path / "data")!r}}}, is_idle=True)))
 """
-    assert run_in(old, script) == "{}\n"
+    assert run_in(upgrade.old, script) == "{}\n"
 
 
-_BACKENDS = ["backends.ssh", "backends.s3", "backends.encrypted", "backends.keys"]
-_LATE_IN_BOTH = [
-    "client",
-    "client.backup",
-    "embedded",
-    "errors",
-    "past",
-    "repository",
-    "server.admin",
-    "sync",
-]
-_LATE_IN_0_4_0 = [
-    "contrib.apscheduler",
-    "contrib.django",
-    "embedded.options",
-    "embedded.sharing",
-    "env.child",
-    "env.command",
-    "env.io_thread",
-    "env.jobs",
-    "env.local",
-    "env.lock",
-    "env.net",
-    "env.threads",
-    "env.tls",
-]
-_MAY_MIX = {"backends", "config", "env", "errors", "format", "pickling", "progress", "remedy"}
-"""These hold none of the logic of a store, a backup or a restore."""
+_LOADED = ["neumann", "neumann.client", "neumann.embedded", "neumann.sync", "neumann.cli.server"]
+_LATE_IN_LEGACY = """
+    backup.restoring changes.compare client client.backup client.revert contrib.apscheduler contrib.django
+    embedded embedded.in_process embedded.options embedded.shared embedded.sharing env.child env.command
+    env.io_thread env.jobs env.local env.lock env.net env.threads env.tls errors node.startup past repository
+    restore.execute restore.plan server.admin sync
+"""
+_FOR_THE_BACKENDS = {"env", "env.disk", "env.files", "env.interfaces", "env.owner", "errors", "format"}
+"""The backends may load these, so they can't have the guard."""
 
 
-@pytest.mark.parametrize(
-    "loaded",
-    [
-        "neumann",
-        "neumann.client",
-        "neumann.embedded",
-        "neumann.sync",
-        "neumann.repository",
-        "neumann.cli.server",
-    ],
-)
-def test_a_late_import_works_or_is_refused_clearly(old, loaded):
+@pytest.mark.parametrize("upgrade", LEGACY, indirect=True)
+@pytest.mark.parametrize("loaded", [*_LOADED, "neumann.repository"])
+def test_a_late_import_of_a_legacy_release_is_refused_unless_the_backends_need_it(upgrade, loaded):
     """The result of an import depends on the modules that the process had loaded before the upgrade."""
-    late = repr(_LATE_IN_BOTH)
-    if old.version == "0.4.0":
-        late += f" + {_LATE_IN_0_4_0} + list(neumann._EXPORTS)"
+    late = f"{_LATE_IN_LEGACY.split()} + list(neumann._EXPORTS)"
     if loaded in ("neumann.repository", "neumann.cli.server"):
-        late += f" + {_BACKENDS}"
-    script = f"import {loaded}; old_process.print_late_imports({str(ROOT / 'neumann')!r}, {late})"
+        late += f" + {BACKENDS}"
     problems = {}
-    for module, error, new_modules in map(json.loads, run_in(old, script).splitlines()):
-        is_refused = error.startswith(f"ModuleNotFoundError: neumann {old.version}")
-        if error and (module in _BACKENDS or not is_refused):
+    for module, error, new_modules in upgrade.late_imports(loaded, late):
+        path = upgrade.new.directory / "neumann" / module.replace(".", "/")
+        has_moved = not (path.is_dir() or path.with_suffix(".py").exists())
+        is_refused = error.startswith("ModuleNotFoundError") and ("restart" in error or has_moved)
+        names = {name.removeprefix("neumann.") for name in new_modules}
+        mixed = {name for name in names - _FOR_THE_BACKENDS if not name.startswith("backends.")}
+        if error and (module in BACKENDS or not is_refused):
             problems[module] = error
-        elif not error and (mixed := {name.split(".")[1] for name in new_modules} - _MAY_MIX):
+        elif mixed and not error:
             problems[module] = mixed
     assert not problems
+
+
+@pytest.mark.parametrize("upgrade", THIS, indirect=True)
+@pytest.mark.parametrize("loaded", [*_LOADED, "neumann.offline.repository"])
+def test_this_release_loads_no_file_of_another(upgrade, loaded):
+    """The backends come from memory: the new files have no `backends.encrypted`."""
+    package = upgrade.old.directory / "neumann"
+    paths = [
+        path.parent if path.stem == "__init__" else path.with_suffix("") for path in package.glob("*/*.py")
+    ]
+    modules = sorted(".".join(path.relative_to(package).parts) for path in paths)
+    has_backends = loaded in ("neumann.offline.repository", "neumann.cli.server")
+    results = upgrade.late_imports(loaded, modules)
+    assert len(results) == len(modules) > 100
+    for module, error, new_modules in results:
+        assert all(name.startswith("neumann.backends.") for name in new_modules), module
+        if has_backends and module in BACKENDS:
+            assert not error
+        assert not error or (error.startswith("Upgraded: ") and "restart" in error)
+
+
+@pytest.mark.parametrize("upgrade", THIS, indirect=True)
+def test_an_import_is_refused_while_the_files_are_gone_and_works_after_a_reinstallation(upgrade):
+    package = str(upgrade.old.directory / "neumann")
+    script = f"""
+import os, neumann
+os.rename({package!r}, {package + ".old"!r})
+try:
+    from neumann import sync
+except ModuleNotFoundError as error:
+    print("restart" in str(error))
+os.rename({package + ".old"!r}, {package!r})
+from neumann import sync
+"""
+    assert run_in(upgrade.old, script) == "True\n"

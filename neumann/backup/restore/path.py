@@ -21,7 +21,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.backup.archive import backups_only, timelines
 from neumann.backup.archive.catalog import (
     Catalog,

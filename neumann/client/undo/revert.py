@@ -14,7 +14,6 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
-import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.backup.archive.targets import parse_time
 from neumann.client import arguments, reads
 from neumann.client.rows import condition, row_of

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, Self
 
-import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.path import CutPoint
 from neumann.backup.restore.trace import AppliedEntry

@@ -22,7 +22,6 @@ from functools import lru_cache
 from itertools import compress, islice, repeat
 from typing import Any
 
-import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.errors import BadInput
 from neumann.format.command import pack_value, row_key, table_end, unpack_value
 from neumann.format.table import Columns

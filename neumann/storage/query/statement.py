@@ -21,7 +21,6 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.errors import BadInput, NeumannError, TooLarge
 from neumann.format.command import prefix_end, row_key, table_end
 from neumann.format.limits import RPC_MESSAGE_BYTES_MAX

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
 from neumann.format import segment as segment_format

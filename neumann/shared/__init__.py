@@ -1,1 +1,0 @@
-"""A module name that 0.3.0 uses while it runs, also after this release was installed over it."""
