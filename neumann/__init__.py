@@ -14,7 +14,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING
 
-from neumann import release_check
+from neumann import old_names, release_check
 from neumann.opening import connect, open
 
 if TYPE_CHECKING:
@@ -69,6 +69,7 @@ __version__ = "0.6.0"
 """A running process looks for this line in the file, so its form must stay."""
 
 release_check.install(sys.modules[__name__])
+old_names.install()
 
 __all__ = [
     "BackupInfo", "BackupResult", "Bound", "Change", "Check", "Client", "CopyInfo", "CopyResult",

@@ -41,7 +41,7 @@ LAYERS = {
         ("env",),
         ("format",),
         ("config",),
-        ("errors", "pickling", "progress", "remedy", "release_check", "upgrade_guard_legacy"),
+        ("errors", "pickling", "progress", "remedy", "old_names", "release_check", "upgrade_guard_legacy"),
     ),
     "neumann.cli": (("changes", "checks"), ("backups", "rows")),
     "neumann.offline": (("changes", "tools"),),

@@ -1,0 +1,91 @@
+"""Forwards the old names of modules, so that pickles of public values stay readable.
+
+A pickle names the module in which a release defined each class. The table also lists those modules that still
+exist, so that they can move. tests/procedures/test_old_pickles.py loads the pickles of every release.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from functools import partial
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+_PREFIX = "neumann."
+_PUBLIC = "neumann"
+FORWARDS = {
+    # Public values.
+    "backup.copy": _PUBLIC,
+    "backup.drill": _PUBLIC,
+    "backup.expire": _PUBLIC,
+    "backup.listing": _PUBLIC,
+    "backup.manage": _PUBLIC,
+    "backup.take": _PUBLIC,
+    "backup.verify": _PUBLIC,
+    "changes.bounds": _PUBLIC,
+    "client.held": _PUBLIC,
+    "client.jobs": _PUBLIC,
+    "client.locks": _PUBLIC,
+    "client.locks.held": _PUBLIC,
+    "client.models": _PUBLIC,
+    "client.queues.job": _PUBLIC,
+    "client.revert": _PUBLIC,
+    "client.row_change": _PUBLIC,
+    "client.rows": _PUBLIC,
+    "client.typed.models": _PUBLIC,
+    "client.undo.revert": _PUBLIC,
+    "client.undo.row_change": _PUBLIC,
+    "client.watch": _PUBLIC,
+    "format.job_states": _PUBLIC,
+    "format.status": _PUBLIC,
+    "offline.changes.bounds": _PUBLIC,
+    "offline.repository": _PUBLIC,
+    "query.statement": _PUBLIC,
+    "repository": _PUBLIC,
+    "storage.query.statement": _PUBLIC,
+    "storage.wal.segment_file": _PUBLIC,
+    "wal.segment_file": _PUBLIC,
+    # Values that a public one contains.
+    "archive.log_check": "neumann.backup.archive.log_check",
+    "archive.timelines": "neumann.backup.archive.timelines",
+    "backup.check_records": "neumann.backup.files.check_records",
+    "backup.repository": "neumann.backup.files.repository",
+    "restore.path": "neumann.backup.restore.path",
+    "restore.replay": "neumann.backup.restore.replay",
+    "snapshot.publish": "neumann.storage.snapshot.publish",
+}
+"""A module's name in a pickle, below `neumann` -> the module that has its classes today."""
+
+
+def install() -> None:
+    """Forward each name in the table for which no file exists."""
+    sys.meta_path.append(_Forwarder())
+
+
+def forwarded(module: str, name: str) -> object:
+    """The class `name` that `module` once defined. It is the `__getattr__` of such a module."""
+    target = FORWARDS.get(module.removeprefix(_PREFIX))
+    if target is None or not name[:1].isupper():
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(target), name)
+
+
+class _Forwarder:
+    """The last import finder, and the loader of the empty modules that it finds."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if not name.startswith(_PREFIX):
+            return None
+        old = name.removeprefix(_PREFIX)
+        is_package = any(other.startswith(f"{old}.") for other in FORWARDS)
+        if not (is_package or old in FORWARDS):
+            return None
+        # Subclassing importlib.abc.Loader would slow down every start.
+        return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """An ordinary module will do."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        vars(module)["__getattr__"] = partial(forwarded, module.__name__)

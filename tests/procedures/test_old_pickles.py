@@ -1,0 +1,48 @@
+"""Values that any release has pickled, for example in an application's cache, still load."""
+
+import json
+import pickle
+
+import pytest
+
+import neumann
+from neumann.old_names import FORWARDS
+from tests.procedures.old_process import field_names
+from tests.procedures.releases import RELEASED, check_out, copy_as_next, run_in
+
+
+def assert_loads(samples):
+    """Most values are pickled by position, so a new field could silently get the value of another one."""
+    assert "Row" in {name for _, name, _, _ in samples}
+    for module, name, fields, pickled in samples:
+        value = pickle.loads(bytes.fromhex(pickled))
+        kind = type(value)
+        assert kind.__name__ == name, module
+        assert [getattr(value, field) for field in fields] == fields, name
+        assert all(hasattr(value, field) for field in field_names(kind)), name
+
+
+@pytest.mark.parametrize("version", RELEASED)
+def test_the_public_values_of_a_release_load(tmp_path, version):
+    samples = json.loads(run_in(check_out(tmp_path, version), "old_process.print_pickles()"))
+    assert_loads(samples)
+    public = {module for module, name, _, _ in samples if name in neumann.__all__}
+    assert {module.removeprefix("neumann.") for module in public} <= FORWARDS.keys()
+
+
+def test_the_module_of_a_public_value_can_move_without_a_new_entry(tmp_path):
+    row = neumann.Row("t", "k", 1, 2, 3)
+    release = copy_as_next(tmp_path, renamed={"client.rows": "client.records"})
+    script = f"import pickle; row = pickle.loads({pickle.dumps(row)!r}); print(type(row).__module__, row)"
+    assert run_in(release, script) == f"neumann.client.records {row}\n"
+
+
+@pytest.mark.parametrize("module", sorted(FORWARDS))
+def test_an_old_name_forwards_only_classes(module):
+    imported = __import__(f"neumann.{module}", fromlist=["_"])
+    assert not hasattr(imported, "Nothing") and not hasattr(imported, "__version__")
+
+
+def test_other_names_are_not_forwarded():
+    with pytest.raises(ModuleNotFoundError):
+        __import__("neumann.restore.nothing")
