@@ -41,7 +41,7 @@ from neumann.node.replica.replica import Replica
 from neumann.node.replica.responses import End, end_all
 from neumann.node.replica.waiters import Waiters
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.node.host")
 
 _T = TypeVar("_T")
 _AUDIT_S = 60.0

@@ -48,7 +48,7 @@ OVERTIME_S = 20.0
 _FINISH_S = 2.0
 """The part of SHUTDOWN_S that `flush` leaves to `finish`."""
 _SETTLE_S = 2.0
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("neumann.replica.archiving")
 
 
 class Protector(Protocol):

@@ -49,7 +49,7 @@ from neumann.node.replica.responses import Version
 from neumann.storage.machine.outcome import Outcome
 from neumann.storage.store.view import View
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.expiry")
 
 _SECOND_NS = 1_000_000_000
 _PAGE_ROWS = 1000

@@ -24,7 +24,7 @@ from neumann.storage.store.merge import BLOCKS_PER_READ
 from neumann.storage.store.table_reader import Table
 from neumann.storage.store.view import View
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.expiry_note")
 
 _RANGE = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
 

@@ -18,7 +18,7 @@ from neumann.node.replica.snapshots import Snapshots
 from neumann.raft.quorum import majority, next_promotion
 from neumann.remedy import admin_command
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.leader")
 
 _SECOND_NS = 1_000_000_000
 _TIME_SEAL_AGAIN_NS = 10 * _SECOND_NS

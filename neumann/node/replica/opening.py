@@ -40,7 +40,7 @@ from neumann.storage.store.manifests import check_usable, load_newest, write_man
 from neumann.storage.store.store import LsmTree
 from neumann.storage.wal import Expected, Log, LogFiles, Loss, Recovery, ShortOfManifest, TwoSlotFile
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.opening")
 
 _RESTORE_REMEDY = (
     "nothing was changed; this is the only voter, so no peer can supply it: run neumann-admin restore "

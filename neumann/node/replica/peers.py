@@ -31,7 +31,7 @@ from neumann.node.replica.context import Context
 from neumann.node.replica.repair import Repair
 from neumann.raft.quorum import majority
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.peers")
 
 _CLOCK_KNOWN_NS = 600 * 1_000_000_000
 SILENT_TIMEOUTS = 10

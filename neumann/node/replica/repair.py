@@ -24,7 +24,7 @@ from neumann.storage.store.table_reader import Table
 from neumann.storage.wal.front import end_before
 from neumann.storage.wal.verify import SegmentSummary, verify_segment
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.repair")
 
 REMEDY = (
     "no peer that has this file could be reached: the next read and the next scrub retry; neumann-admin "

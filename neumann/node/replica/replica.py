@@ -60,7 +60,7 @@ from neumann.storage.machine.state import MachineState
 from neumann.storage.store import pair
 from neumann.storage.wal import Synced
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.replica")
 
 _TICK_MS_MIN, _TICK_MS_MAX = 10, 50
 """A tick is half a heartbeat, within these bounds. Each one wakes an idle node, so it skips every second

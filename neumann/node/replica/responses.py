@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from neumann.errors import NeumannError
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.responses")
 
 Version = tuple[bytes | None, int, int]
 """(packed value or None, revision, time_ns): a row as the store holds it."""

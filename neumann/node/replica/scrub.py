@@ -26,7 +26,7 @@ from neumann.storage.store.manifests import read_manifest
 from neumann.storage.store.table_reader import Table
 from neumann.storage.wal.front import read_front
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.scrub")
 
 FIRST_PASS_S = 60.0
 PASS_S = 3600.0

@@ -27,7 +27,7 @@ from neumann.storage.store.memtable import FrozenMemtable
 from neumann.storage.wal import Drop
 from neumann.storage.wal.retention import entries_within, retain, unneeded_through
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.snapshots")
 
 _RECENT_MAX = 64
 _RENEWAL_S = 1.0

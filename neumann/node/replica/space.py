@@ -10,7 +10,7 @@ from typing import Any
 from neumann.errors import DiskFull, NeumannError
 from neumann.node.replica.context import Context
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.space")
 
 _INTERVAL_S = 1.0
 

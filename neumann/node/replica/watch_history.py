@@ -24,7 +24,7 @@ from neumann.node.replica.context import Context
 from neumann.node.replica.recent_changes import RecentChanges, bytes_in_memory
 from neumann.node.replica.repair import Repair
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("neumann.replica.watch_history")
 
 
 def read_skipped(
