@@ -1,7 +1,7 @@
 """The configuration: one frozen value for the entire process.
 
 `load` reads TOML text, the environment and the command line. `check` checks a `Config` that code has built.
-`changes` reports which changes a running node can apply.
+`changes` reports which changes a running node can apply. by_name.py sends a `Config` to a helper process.
 """
 
 from neumann.config.changes import Changes, SettingChange, changes

@@ -1,6 +1,7 @@
 """The node process of a shared store. attachment.py starts it, and it ends with its last application.
 
-After an upgrade in place, an application of an earlier release starts it. So its path, `main` and `check` stay.
+After an upgrade in place, an application of an earlier release starts it. So its path stays, and so do
+`main` and `check`.
 """
 
 from __future__ import annotations

@@ -29,6 +29,9 @@ RENAMED = {
 BACKENDS = ["backends.ssh", "backends.s3", "backends.encrypted", "backends.keys"]
 EXPIRED = "expire: 0 files deleted"
 RESTART = "restart the server or the application"
+_BACK_UP = "db.transport.wait(db.transport.runner.store.transport.request('op.backup_now', ({},)))"
+_BACK_UP_IN_0_4_0 = "db._run(db._store._operation('backup_now', {}))"
+"""`neumann-admin backup` can't do it, because the node process can no longer load its HTTP server."""
 
 
 class Upgrade(NamedTuple):
@@ -124,7 +127,7 @@ logging.basicConfig(filename={str(log)!r}, level=logging.INFO)
         app("db.put('t', 'replaced', 1)")
         app("db.wait_protected()")
         assert restored_rows(repository, tmp_path / "uploaded") == {"before": 0, "replaced": 1}
-        app("db._run(db._store._operation('backup_now', {}))")
+        app(_BACK_UP_IN_0_4_0 if upgrade.old.version == "0.4.0" else _BACK_UP)
         wait_for_backup(upgrade, log)
         refused = run([BIN / "neumann-admin", "status", "--data-dir", data])
         assert refused.code != 0 and "restart the application" in refused.err

@@ -1,0 +1,12 @@
+"""The loggers that the manual names do not follow their modules when those move."""
+
+import logging
+
+import neumann.embedded.node_process
+import neumann.sync  # noqa: F401
+
+
+def test_the_loggers_that_the_manual_names_exist():
+    names = set(logging.root.manager.loggerDict)
+    assert {"neumann.client.queue", "neumann.embedded", "neumann.node.host", "neumann.replica"} <= names
+    assert not [name for name in names if name.startswith("neumann.node.replica")]
