@@ -26,6 +26,7 @@ from neumann.env.priority import be_idle
 from neumann.errors import Corrupt, NeumannError, RefusedByState, StorageFailed
 from neumann.format.rpc import error_from_wire, error_to_wire
 
+JobFunction = Callable[[Disk, Mapping[str, Any]], dict[str, Any]]
 LENGTH_BYTES = 4
 PROGRAM = f"from {__name__} import main; main(int(sys.argv[1]))"
 """For `child.start_helper`."""
@@ -114,7 +115,7 @@ def run_here(job: str, params: Mapping[str, object]) -> dict[str, Any]:
     return decode_result(_encode(_answer(request))[LENGTH_BYTES:])
 
 
-def function_of(job: str) -> Callable[[Disk, Mapping[str, Any]], dict[str, Any]]:
+def function_of(job: str) -> JobFunction:
     """The function that does a job. Only another release can ask for a job that this one lacks."""
     if (place := _JOBS.get(_LEGACY_NAMES.get(job, job))) is None:
         raise RefusedByState(
@@ -122,8 +123,7 @@ def function_of(job: str) -> Callable[[Disk, Mapping[str, Any]], dict[str, Any]]
             remedy="restart the server or the application",
         )
     module, name = place
-    function: Callable[[Disk, Mapping[str, Any]], dict[str, Any]]
-    function = getattr(importlib.import_module(module), name)
+    function: JobFunction = getattr(importlib.import_module(module), name)
     return function
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -60,12 +61,16 @@ def copy_as_next(root: Path, renamed: dict[str, str]) -> Release:
     for old, new in renamed.items():
         (package / f"{old.replace('.', '/')}.py").rename(package / f"{new.replace('.', '/')}.py")
         parent, _, name = old.rpartition(".")
-        from_parent = rf"(from neumann.{parent} import .*)\b{name}\b"
+        from_parent = rf"(from neumann.{parent} import .*)\b{name}(?: as (\w+))?"
         for path in package.rglob("*.py"):
             text = path.read_text().replace(f"neumann.{old}", f"neumann.{new}")
-            text = re.sub(from_parent, rf"\1{new.rpartition('.')[2]} as {name}", text)
+            text = re.sub(from_parent, partial(_import_as, new.rpartition(".")[2], name), text)
             path.write_text(text.replace(f'"{old}"', f'"{new}"') if path.name == "__init__.py" else text)
     return release
+
+
+def _import_as(new_name: str, old_name: str, found: re.Match[str]) -> str:
+    return f"{found[1]}{new_name} as {found[2] or old_name}"
 
 
 def run_in(release: Release, script: str) -> str:
