@@ -15,7 +15,7 @@ import neumann
 from neumann.config import BackupConfig
 from neumann.errors import Unavailable
 from neumann.server.running import running
-from tests.backends.quirks import LOCATION
+from tests.backends.quirks import LOCATION, store  # noqa: F401
 from tests.backends.scripted_s3 import error
 from tests.server.secured import make_credentials, serving, with_tls
 from tests.support.nodes import config_of, until
@@ -51,7 +51,7 @@ async def test_the_image_is_healthy_while_its_node_serves(node_config, tmp_path,
 
 
 @pytest.mark.parametrize("failing", ["listing", "restore"])
-async def test_no_node_repeats_the_text_of_a_backend(store, tmp_path, free_ports, failing):
+async def test_no_node_repeats_the_text_of_a_backend(store, tmp_path, free_ports, failing):  # noqa: F811
     private = "OnlyForOperators"
     store.reset(lambda _, request: (request.key or failing == "listing") and error(400, private))
     store.objects["wal/00000001-51d0c3a29f5b7e11.history"] = b"unread"
