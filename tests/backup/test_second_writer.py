@@ -19,6 +19,7 @@ from neumann.backup.files import retire
 from neumann.backup.listing import list_repository
 from neumann.backup.restore.plan import Request, plan_restore
 from neumann.backup.retention.policy import Keep
+from neumann.backup.standing import standing_of
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, WrongHistory
 from tests.backup.months import DAY, Months, files_in
@@ -169,15 +170,15 @@ def test_retiring_a_staging_timeline_restores_latest(staged, tmp_path, productio
         months.cluster.wall_ns += 60 * SECOND
         months.cluster.put("production", 1)
         months.cluster.seal()
-    assert retire.latest_conflict(repository, own).remedy.endswith(f" {other}")
+    assert standing_of(repository, own).problem.remedy.endswith(f" {other}")
     with pytest.raises(RefusedByState):
         retire.retire(repository, str(own), T0, running=str(own))
     assert retire.retire(repository, str(other)[:6], T0, running=str(own)) == other
     with pytest.raises(RefusedByState):
         retire.retire(repository, str(own), T0)
-    assert retire.latest_conflict(repository, own) is None
+    assert standing_of(repository, own).problem is None
     assert repository.find("latest").manifest.history.timeline == own
-    assert "--undo" in retire.latest_conflict(repository, other).remedy
+    assert "--undo" in standing_of(repository, other).problem.remedy
     (tmp_path / "offsite").mkdir()
     copy(repository, months.repository(tmp_path / "offsite"), lambda: T0)
     now = Target(TargetKind.TIME, "now", time_ns=months.cluster.now_ns)
@@ -189,7 +190,7 @@ def test_retiring_a_staging_timeline_restores_latest(staged, tmp_path, productio
         "retired",
     ]
     retire.reinstate(repository, str(other))
-    assert retire.latest_conflict(repository, own)
+    assert standing_of(repository, own).problem
 
 
 def test_retiring_a_staging_timeline_resumes_retention(staged):
@@ -209,7 +210,7 @@ def test_a_timeline_with_backups_and_no_log_is_a_conflict_too(staged):
     months, staging = staged
     for path in (months.path / "wal").glob("00000002-*"):
         path.unlink()
-    conflict = retire.latest_conflict(months.repository(), months.cluster.manifest.history.timeline)
+    conflict = standing_of(months.repository(), months.cluster.manifest.history.timeline).problem
     assert conflict.remedy.endswith(f" {staging.manifest.history.timeline}")
 
 
@@ -220,7 +221,7 @@ def test_a_retired_parent_still_has_the_times_before_the_fork(staged):
     months.cluster.put("forgotten node", 1)
     months.cluster.seal()
     parent, child = months.cluster.manifest.history.timeline, staging.manifest.history.timeline
-    assert retire.latest_conflict(repository, child).remedy.endswith(f" {parent}")
+    assert standing_of(repository, child).problem.remedy.endswith(f" {parent}")
     retire.retire(repository, str(parent), T0)
-    assert retire.latest_conflict(repository, child) is None and restored_rows(months) == staging.rows
+    assert standing_of(repository, child).problem is None and restored_rows(months) == staging.rows
     assert restored_rows(months, Target(TargetKind.TIME, "before", time_ns=before_ns)) == rows

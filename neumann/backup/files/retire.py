@@ -8,7 +8,6 @@ retention, and its backups and log expire by age. Retiring deletes nothing and c
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
@@ -43,27 +42,6 @@ def reinstate(repository: RepositoryFiles, wanted: str) -> Timeline:
     timeline = timelines.find_timeline(_catalog(repository).histories, wanted).timeline
     repository.remove(_marker(timeline))
     return timeline
-
-
-def latest_conflict(
-    repository: RepositoryFiles, timeline: Timeline, listed: Iterable[str] | None = None
-) -> WrongHistory | None:
-    """Why `latest` in the repository alone does not mean this timeline, or None if it does.
-
-    `listed` has the names in wal/, if the caller knows them; those of history files and markers are enough.
-    With a single timeline, this lists the backups and reads one manifest.
-    """
-    listed = list(repository.files.list(f"{repository.location}/{names.WAL}") if listed is None else listed)
-    retired = set(filter(None, map(names.parse_retired, listed)))
-    if timeline in retired:
-        return retired_error(repository, timeline)
-    highest = _highest_history(repository)
-    known = {*filter(None, map(names.parse_history, listed)), *(one.timeline for one in highest)}
-    if not known - retired - {timeline}:
-        return None
-    catalog = open_timelines(repository)
-    others = timelines.competitors(catalog, timeline)
-    return conflict_error(repository, catalog, timeline, others) if others else None
 
 
 def open_timelines(repository: RepositoryFiles) -> Catalog:

@@ -10,9 +10,9 @@ import pytest
 import neumann
 from neumann import errors
 from neumann.backends.keys import create_key_file
-from neumann.backup.files import retire
 from neumann.backup.files.access import opened
 from neumann.backup.retention import inventory, policy
+from neumann.backup.standing import standing_of
 from neumann.env.disk import RealDisk
 from neumann.format.times import time_text
 from tests.embedded.driving import admin
@@ -131,7 +131,7 @@ def test_a_conflict_shows_the_diff_of_each_side_first(repo, cluster, tmp_path):
         repo.diff("a")
     with opened(repo.location, key_file) as (_, files):
         contents = inventory.take(files).contents
-        running = retire.latest_conflict(files, cluster.manifest.history.timeline)
+        running = standing_of(files, cluster.manifest.history.timeline).problem
     commands, same = (
         re.findall(r"neumann-admin (diff [^;]+);(?=.*timeline-retire)", error.remedy)
         for error in (refused.value, running)
