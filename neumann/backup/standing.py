@@ -15,6 +15,7 @@ from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.status import Problem
+from neumann.remedy import repository_options
 
 
 class Standing(NamedTuple):
@@ -48,7 +49,7 @@ def standing_of(repository: RepositoryFiles, timeline: Timeline) -> Standing:
     if others := timelines.competitors(catalog, timeline):
         own = catalog.histories[timeline]
         return Standing(
-            _problem(retire.conflict_error(repository, catalog, timeline, others)),
+            _conflict_problem(repository, catalog, timeline, others),
             has_writes=latest is not None and timelines.has_all_writes(catalog, latest, own),
             rivals=tuple(one for one in others if not _is_harmless(catalog, own, catalog.histories[one])),
         )
@@ -58,6 +59,18 @@ def standing_of(repository: RepositoryFiles, timeline: Timeline) -> Standing:
     where = f"{repository.location}/{names.WAL}"
     remedy = f"put that timeline's history file back, or move all its files out of {where}"
     return Standing(Problem("timeline", f"`latest` would be refused: {cause}", remedy), has_writes=False)
+
+
+def _conflict_problem(
+    repository: RepositoryFiles, catalog: Catalog, timeline: Timeline, others: list[Timeline]
+) -> Problem:
+    cause = (
+        f"`latest` in {repository.location} does not mean this cluster's timeline {timeline}: another "
+        f"cluster has written timeline {' and '.join(map(str, others))} there"
+    )
+    conflict = timelines.conflict_with(catalog, cause, timeline, others)
+    remedy = conflict.remedy(repository_options(repository.location, repository.key_file))
+    return Problem("timeline", cause, f"stop that cluster or give it its own repository; {remedy}")
 
 
 def _is_harmless(catalog: Catalog, own: History, other: History) -> bool:

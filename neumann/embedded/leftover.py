@@ -10,20 +10,19 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Mapping
 from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from neumann.backup.archive import claim
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.conflict import Conflict
 from neumann.backup.archive.search import Query, client_writes, search
-from neumann.backup.archive.targets import Target, TargetKind
+from neumann.backup.archive.targets import LATEST
 from neumann.backup.archive.timelines import (
     competitors,
-    fork_indexes,
     has_client_writes,
     has_writes,
-    lineage_of,
+    resolve,
 )
 from neumann.backup.files.access import backends_of, open_repository
 from neumann.backup.files.header_cache import open_log, with_histories
@@ -40,7 +39,7 @@ from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, Decision, look
 from neumann.node.lifecycle.restoring import check_repository
 from neumann.node.protection import seen_rivals
-from neumann.remedy import admin_command, diff_commands, repository_options
+from neumann.remedy import repository_options
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.wal.segment_file import configurations_of
 
@@ -121,18 +120,6 @@ def is_placeholder(env: Env, config: Config) -> bool:
         return False
 
 
-def conflict_remedy(config: Config, conflict: Mapping[str, Any]) -> str:
-    """The commands that show and end a conflict. For each side, `conflict["forks"]` has the index where it
-    parted from the others, and `conflict["retire"]` the timelines to retire to keep it."""
-    where = repository_options(config.backup.protect, config.backup.encryption_key_file)
-    choices = [
-        f"to keep {kept}: {admin_command('timeline-retire', *others, *where)}"
-        for kept, others in conflict["retire"].items()
-        if others
-    ]
-    return "; ".join([diff_commands(conflict["forks"], where), *choices])
-
-
 def set_aside(env: Env, root: str) -> None:
     """Clear an EMPTY directory, which may belong to another cluster, for a restore."""
     with contextlib.ExitStack() as stack:
@@ -206,13 +193,11 @@ def _compare_in_cluster(
         return Leftover.EMPTY if is_behind else Leftover.KEPT
     if not others:
         return Leftover.KEPT
-    try:
-        latest = lineage_of(archive, Target(TargetKind.LATEST, "latest")).history
-    except WrongHistory as error:
-        if "retire" not in error.detail:
-            raise
-        _log_conflict(config, error.message, error.detail)
+    meant = resolve(archive, LATEST)
+    if isinstance(meant, Conflict):
+        _log_conflict(config, meant)
         return Leftover.KEPT
+    latest = meant.history
     if history.timeline in archive.retired and latest.timeline not in archive.retired:
         return Leftover.OUTDATED
     split = _Split.of(history, latest)
@@ -227,19 +212,18 @@ def _compare_in_cluster(
         cause = "latest does not continue its state"
     theirs = {latest.timeline, *(fork.timeline for fork in split.theirs)} - {*archive.retired}
     theirs.update(competitors(archive, history.timeline))
-    ours = str(history.timeline)
-    retire = {ours: list(map(str, sorted(theirs))), str(latest.timeline): [ours]}
-    _log_conflict(config, cause, {"retire": retire, "forks": fork_indexes([history, latest])})
+    choices = {history.timeline: sorted(theirs), latest.timeline: [history.timeline]}
+    _log_conflict(config, Conflict.between(archive, cause, [history, latest], choices))
     return Leftover.KEPT
 
 
-def _log_conflict(config: Config, cause: str, conflict: Mapping[str, Any]) -> None:
+def _log_conflict(config: Config, conflict: Conflict) -> None:
     log.error(
         "%s conflicts with %s, and starts as it is: %s; %s",
         config.node.data_dir,
         config.backup.protect,
-        cause,
-        conflict_remedy(config, conflict),
+        conflict.cause,
+        conflict.remedy(repository_options(config.backup.protect, config.backup.encryption_key_file)),
     )
 
 

@@ -173,8 +173,7 @@ def _restore(env: Env, config: Config, why: str = "empty") -> None:
         _restore_latest(env, config)
     except WrongHistory as error:
         if "retire" in error.detail:
-            choices = leftover.conflict_remedy(config, error.detail)
-            error.remedy = f"two instances have written to this repository; {choices}"
+            error.remedy = f"two instances have written to this repository; {error.remedy}"
         raise
     except (NotFound, BeyondArchive) as error:  # without an unused claim, the repository has lost its files
         error.remedy = f"bring the files back; or, to start an empty store, delete all in {backup.protect}"

@@ -83,7 +83,7 @@ def test_after_two_instances_overlapped_the_next_start_names_the_remedy(tmp_path
             db.close()
     with pytest.raises(WrongHistory) as refused:
         neumann.sync.open(tmp_path / "next", **settings)
-    command = re.search(r"neumann-admin (timeline-retire \S+ --repo [^\s,;]+)", refused.value.remedy)
+    command = re.search(r"neumann-admin (timeline-retire [^;]+)", refused.value.remedy)
     assert admin(*shlex.split(command[1])).code == 0
     with neumann.sync.open(tmp_path / "next", **settings) as db:
         assert keys(db) == ["before", "old"]  # the first command keeps the older timeline

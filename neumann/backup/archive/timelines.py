@@ -36,6 +36,7 @@ from typing import NamedTuple
 
 from neumann.backends.router import key_file_of
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.conflict import Conflict
 from neumann.backup.archive.search import Query, client_writes, search
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.errors import BadInput, ColdObject, Corrupt, WrongHistory
@@ -44,7 +45,7 @@ from neumann.format.frame import Kind
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.times import time_text
-from neumann.remedy import diff_commands, repository_options
+from neumann.remedy import repository_options
 
 NO_FORK = 1 << 64
 _FOREVER_NS = 1 << 64
@@ -157,9 +158,23 @@ def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
 
     `running` is the timeline of a cluster that runs: the target means that one or its ancestors.
     """
+    meant = resolve(catalog, target, running)
+    if isinstance(meant, Conflict):
+        raise _refusal(catalog, meant)
+    return meant
+
+
+def resolve(catalog: Catalog, target: Target, running: str = "") -> Lineage | Conflict:
+    """Like `lineage_of`, but a conflict is returned. WrongHistory if every timeline has ended."""
+    sides = meanings(catalog, target, running)
+    return _lineage(catalog, sides[0]) if len(sides) == 1 else _conflict(catalog, target, sides)
+
+
+def meanings(catalog: Catalog, target: Target, running: str = "") -> list[Timeline]:
+    """The timeline that the target means, or the sides of a conflict with the highest one last."""
     records = _records_in(catalog)
     is_time = target.kind is TargetKind.TIME
-    until_ns = target.time_ns - target.exclusive if is_time else _FOREVER_NS
+    until_ns = _until_ns(target)
     own = next((one for one in records if str(one) == running and ended_ns(catalog, one) is None), None)
     kept = {own} if own else records.keys() - catalog.retired
     if own or is_time:
@@ -169,13 +184,21 @@ def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
     highest = next(candidates, None)
     if highest is None:
         what = f"every timeline of the archive has ended before {target.text}"
-        raise _choice(catalog, what, eligible, 0, until_ns)
+        raise WrongHistory(
+            f"{what}: {_summaries(catalog, eligible, 0, until_ns)}",
+            remedy=_choose_one(eligible),
+            detail={"timelines": list(map(str, eligible))},
+        )
     history = catalog.histories[highest]
     if own or not (others := conflicts(catalog, history, until_ns)):
-        return _lineage(catalog, highest)
+        return [highest]
     if (branch := _yields_to(catalog, history, candidates, until_ns)) is not None:
-        return _lineage(catalog, branch)
-    raise _ambiguity(catalog, target, history, list(others), until_ns)
+        return [branch]
+    return [*others, highest]
+
+
+def _until_ns(target: Target) -> int:
+    return target.time_ns - target.exclusive if target.kind is TargetKind.TIME else _FOREVER_NS
 
 
 def _with_ancestors(records: Mapping[Timeline, HistoryRecord], timelines: set[Timeline]) -> set[Timeline]:
@@ -317,51 +340,41 @@ def left_out_since(catalog: Catalog, latest: History, lineage: Lineage) -> int |
     return since_ns if has_writes(catalog, lineage.timeline, after_index=after_index) else None
 
 
-def fork_indexes(histories: Iterable[History]) -> dict[str, int]:
-    """For each side of a conflict, the index after which another side lacks its entries."""
-    sides = list(histories)
-    return {str(side.timeline): min(map(side.shared_index, sides)) for side in sides}
+def conflict_with(catalog: Catalog, cause: str, own: Timeline, others: list[Timeline]) -> Conflict:
+    """The conflict as the cluster on `own` reports it: its remedy keeps that side."""
+    sides = [catalog.histories[side] for side in (own, *others)]
+    return Conflict.between(catalog, cause, sides, {own: others})
 
 
-def _ambiguity(
-    catalog: Catalog, target: Target, highest: History, others: list[Timeline], until_ns: int
-) -> WrongHistory:
-    """The refusal for a conflict. `detail["retire"]` has, for each side, what to retire to keep that side.
-    `detail["forks"]` has their `fork_indexes`."""
+def _conflict(catalog: Catalog, target: Target, sides: list[Timeline]) -> Conflict:
+    histories = [catalog.histories[side] for side in sides]
+    *others, highest = histories
     forks = {record.parent: record for record in highest.records}
-    partings = [forks.get(one) or catalog.histories[one].records[-1] for one in others]
+    partings = [forks.get(one.timeline) or one.records[-1] for one in others]
     since_ns = min([_made_ns(highest.records[-1]), *(one.fork_time_ns for one in partings if one.is_marked)])
-    sides = [*others, highest.timeline]
     cause = (
         f"{target.text} may mean either of {len(sides)} timelines: clients kept writing to an older one, "
-        "and the newest lacks those writes"
+        f"and the newest lacks those writes: {_summaries(catalog, sides, since_ns, _until_ns(target))}"
     )
-    error = _choice(catalog, cause, sides, since_ns, until_ns)
-    retire = {str(side): [str(one) for one in competitors(catalog, side)] for side in sides}
-    indexes = fork_indexes(catalog.histories[side] for side in sides)
-    error.detail["retire"] = retire
-    error.detail["forks"] = indexes
+    return Conflict.between(catalog, cause, histories, {side: competitors(catalog, side) for side in sides})
+
+
+def _refusal(catalog: Catalog, conflict: Conflict) -> WrongHistory:
     location, _, folder = catalog.directory.rpartition("/")
-    options = repository_options(location, key_file_of(catalog.disk, location))
-    error.remedy = "; ".join(
-        [
-            diff_commands(indexes, options if folder == names.WAL else ()),
-            "choose one: " + "; ".join(f"--timeline {side}" for side in sides),
-            "with --to DIR --as-new-cluster, that gives a copy from which to take the rows of one side",
-            *(
-                f"to continue with {side}, run timeline-retire {' '.join(rest)}"
-                for side, rest in retire.items()
-                if rest
-            ),
-        ]
+    options = repository_options(location, key_file_of(catalog.disk, location)) if folder == names.WAL else []
+    return WrongHistory(
+        conflict.cause,
+        remedy=f"to read or restore one side, {_choose_one(conflict.forks)}; {conflict.remedy(options)}",
+        detail=conflict.detail,
     )
-    return error
 
 
-def _choice(
-    catalog: Catalog, cause: str, timelines: list[Timeline], after_ns: int, until_ns: int
-) -> WrongHistory:
-    """The refusal that lists these timelines, with what clients wrote on each in that time."""
+def _choose_one(timelines: Iterable[Timeline]) -> str:
+    return "choose one: " + " or ".join(f"--timeline {timeline}" for timeline in timelines)
+
+
+def _summaries(catalog: Catalog, timelines: list[Timeline], after_ns: int, until_ns: int) -> str:
+    """What clients wrote on each of these timelines in that time."""
     lineages = [_lineage(catalog, timeline) for timeline in timelines]
     rows: Counter[Timeline] = Counter()
     last_ns: dict[Timeline, int] = {}
@@ -375,12 +388,7 @@ def _choice(
         for lineage in lineages
         for last in [last_ns.get(lineage.timeline, 0)]
     ]
-    choices = "; ".join(f"--timeline {lineage.timeline}" for lineage in lineages)
-    return WrongHistory(
-        f"{cause}: {'; '.join(summaries)}",
-        remedy=f"choose one: {choices}; or run timeline-retire for the others",
-        detail={"timelines": [str(lineage.timeline) for lineage in lineages]},
-    )
+    return "; ".join(summaries)
 
 
 def find_timeline(histories: Mapping[Timeline, History], text: str) -> History:

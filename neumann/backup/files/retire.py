@@ -19,7 +19,7 @@ from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.times import time_text
-from neumann.remedy import admin_command, diff_commands, repository_options
+from neumann.remedy import admin_command
 
 
 def retire(repository: RepositoryFiles, wanted: str, now_ns: int, running: str = "") -> Timeline:
@@ -58,26 +58,6 @@ def retired_error(repository: RepositoryFiles, timeline: Timeline) -> WrongHisto
     return WrongHistory(
         f"timeline {timeline} is retired in {repository.location}",
         remedy=f"give this cluster its own repository, or undo that: {undo}",
-    )
-
-
-def diffs_of(repository: RepositoryFiles, catalog: Catalog, sides: list[Timeline]) -> str:
-    """The commands that list what each side of a conflict wrote."""
-    forks = timelines.fork_indexes(catalog.histories[side] for side in sides)
-    return diff_commands(forks, repository_options(repository.location, repository.key_file))
-
-
-def conflict_error(
-    repository: RepositoryFiles, catalog: Catalog, timeline: Timeline, others: list[Timeline]
-) -> WrongHistory:
-    """The error for a cluster whose timeline competes with these others."""
-    options = repository_options(repository.location, repository.key_file)
-    command = admin_command("timeline-retire", *options, *others)
-    return WrongHistory(
-        f"`latest` in {repository.location} does not mean this cluster's timeline {timeline}: another "
-        f"cluster has written timeline {' and '.join(map(str, others))} there",
-        remedy="stop that cluster or give it its own repository; its rows stay readable with --timeline; "
-        f"{diffs_of(repository, catalog, [timeline, *others])}; then run: {command}",
     )
 
 

@@ -18,13 +18,12 @@ from neumann.backup.files.check_records import Check, read_checks, verified
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.losses import Losses, read_losses
 from neumann.backup.files.repository import BACKUP, BEGUN, MARKED, PIN, Backup, Records, RepositoryFiles
-from neumann.backup.files.retire import diffs_of
 from neumann.backup.retention.policy import BackupItem, Contents, SegmentItem, TimelineItem
 from neumann.errors import ColdObject, NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.history import HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
-from neumann.remedy import admin_command, repository_options
+from neumann.remedy import repository_options
 
 FOREVER_NS = 1 << 64
 
@@ -133,11 +132,11 @@ def _conflict(repository: RepositoryFiles, catalog: Catalog, own: Timeline) -> s
     if not others or not any(history.records[-1].is_marked for history in catalog.histories.values()):
         return ""
     options = repository_options(repository.location, repository.key_file)
-    return (
+    cause = (
         f"timeline {own} conflicts with {' and '.join(map(str, others))}, and each may have writes that the "
-        f"other lacks; {diffs_of(repository, catalog, [own, *others])}; "
-        f"to keep only {own}: {admin_command('timeline-retire', *others, *options)}"
+        "other lacks"
     )
+    return f"{cause}; {timelines.conflict_with(catalog, cause, own, others).remedy(options)}"
 
 
 def _fences(catalog: Catalog, ranked: list[Timeline], own: Timeline) -> list[str]:

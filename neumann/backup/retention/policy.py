@@ -28,10 +28,10 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
+from neumann.backup.archive.conflict import Conflict
 from neumann.config.keys import BackupConfig
 from neumann.format.ids import Timeline
 from neumann.format.times import NS_PER_S, time_text
-from neumann.remedy import admin_command, diff_commands
 
 DAY_NS = 86_400 * NS_PER_S
 GAP_MAX_NS = 8 * DAY_NS
@@ -199,13 +199,13 @@ def _rival(contents: Contents, since_ns: int) -> str:
         if other.last_time_ns > made_ns:
             when = f"{time_text(made_ns, 0)}, when " if made_ns else ""  # the first timeline has no time
             fork_index = _fork_index(contents, contents.own, other.timeline)
-            forks = {str(contents.own): fork_index, str(other.timeline): fork_index}
-            diffs = diff_commands(forks, contents.options)
-            return (
+            conflict = Conflict(
                 f"timeline {other.timeline} may be alive: it has not ended, and its log continues after "
-                f"{when}{contents.own} was created; {diffs}; if {other.timeline} is not needed: "
-                + admin_command("timeline-retire", other.timeline, *contents.options)
+                f"{when}{contents.own} was created",
+                forks={contents.own: fork_index, other.timeline: fork_index},
+                retire={contents.own: [other.timeline]},
             )
+            return f"{conflict.cause}; {conflict.remedy(contents.options)}"
     return ""
 
 
