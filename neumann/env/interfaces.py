@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 DoneCallback = Callable[[Any, BaseException | None], None]
 """(result, None) or (None, error), called on the event loop."""
@@ -79,6 +79,15 @@ class ReadableFile(Protocol):
         ...
 
 
+@runtime_checkable
+class CachedFile(Protocol):
+    """An open file of which the operating system keeps parts in its page cache."""
+
+    def pread_cached(self, length: int, offset: int) -> bytes | None:
+        """Exactly these bytes, or None if only `pread` can tell. It never waits for the disk."""
+        ...
+
+
 class WritableFile(ReadableFile, Protocol):
     """An open file that can be written too."""
 
@@ -91,7 +100,7 @@ class WritableFile(ReadableFile, Protocol):
         ...
 
 
-class File(WritableFile, Protocol):
+class File(WritableFile, CachedFile, Protocol):
     """An open file on this machine's disk."""
 
     def truncate(self, size: int) -> None:

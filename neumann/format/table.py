@@ -155,6 +155,11 @@ def encode_block(content: bytes) -> bytes:
     return block
 
 
+def uncompressed_bytes(block: bytes) -> int:
+    """The size that a stored block claims for its content. It is not checked yet."""
+    return int(_BLOCK.unpack_from(block)[1]) if len(block) >= _BLOCK.size else 0
+
+
 def decode_content(block: bytes, where: str) -> bytes:
     """Check a stored block and return its content; Corrupt names `where`."""
     if len(block) < _BLOCK.size:

@@ -81,11 +81,11 @@ class LsmTree:
         """The estimated size of all memtables together."""
         return self.active.size_bytes + sum(frozen.size_bytes for frozen in self._levels.frozen)
 
-    def peek(self, row: str) -> PeekResult:
+    def peek(self, row: str, tries_page_cache: bool = False) -> PeekResult:
         """The newest version; None if there surely is none; COLD if a disk read is needed.
 
-        This never touches the disk, so the event loop may call it. For a deleted row it returns the
-        tombstone.
+        This never waits for the disk, so the event loop may call it. For a deleted row it returns the
+        tombstone. See `Table.peek` for `tries_page_cache`.
         """
         version, levels = self.rows.version, self._levels
         newest = self._in_memory(row, levels)
@@ -93,7 +93,7 @@ class LsmTree:
             return newest
         mark = fingerprint_of(row)
         for table in levels.tables:
-            peeked = table.peek(row, mark)
+            peeked = table.peek(row, mark, tries_page_cache)
             if peeked is COLD:
                 return COLD
             if peeked is not None:
@@ -105,7 +105,8 @@ class LsmTree:
         """HOT PATH. The versions of the first rows, and the size of their values. It stops after the row that
         exceeds `bytes_max`, and returns None if one needs a disk read.
 
-        A deleted row is None. A row that was written or read recently costs no call."""
+        A deleted row is None. A row that was written or read recently costs no call. A single row may come
+        from the page cache, which costs less than the switch to an I/O thread. Many would stall the loop."""
         written = self._levels.active.rows.get
         read = self.rows.young().get
         is_cache_current = not self._levels.frozen
@@ -116,7 +117,7 @@ class LsmTree:
             if version is None:
                 if is_cache_current and (version := read(row)) is not None:
                     hits += 1
-                elif (peeked := self.peek(row)) is COLD:
+                elif (peeked := self.peek(row, len(rows) == 1)) is COLD:
                     return None
                 else:
                     version = peeked

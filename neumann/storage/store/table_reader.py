@@ -1,7 +1,7 @@
 """Reads a sorted table. The index is in memory; a block is read, checked and cached when it is needed.
 
 A `Table` keeps its file open as long as anybody holds the object, so a reader can finish even if the file is
-unlinked. Any thread may read; only `peek` never touches the disk. No byte is returned unchecked: Corrupt
+unlinked. Any thread may read; only `peek` never waits for the disk. No byte is returned unchecked: Corrupt
 names the file and the offset.
 """
 
@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from enum import Enum
 from itertools import pairwise, repeat
 from operator import ge
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, cast
 
-from neumann.env.interfaces import Openable, ReadableFile
+from neumann.env.interfaces import CachedFile, Openable, ReadableFile
 from neumann.errors import Corrupt
 from neumann.format import table as table_format
 from neumann.format.checksum import DIGEST_BYTES
@@ -33,6 +33,9 @@ from neumann.format.table import (
     Version,
 )
 from neumann.storage.store.cache import BlockCache
+
+_PEEKED_BYTES_MAX = 64 * 1024
+"""A larger block would take the event loop too long to check and decompress."""
 
 
 class Cold(Enum):
@@ -70,6 +73,7 @@ class Table:
         self._disk = disk
         self._file = disk.open(path)
         weakref.finalize(self, self._file.close).atexit = False
+        self._has_page_cache = isinstance(self._file, CachedFile)
         self._cache = cache or BlockCache(0)
         self.file_bytes = self._file.size()
         try:
@@ -91,34 +95,46 @@ class Table:
         # rows, and as [-1] for keys before them.
         self._fingerprints: list[str | None] = [*repeat(None, len(self._first_keys)), ""]
 
-    def peek(self, key: str, mark: str) -> PeekResult:
-        """The row, if no disk read is needed. `mark` is its fingerprint: format.table.fingerprint_of(key)."""
+    def peek(self, key: str, mark: str, tries_page_cache: bool = False) -> PeekResult:
+        """The row, if no disk read is needed. `mark` is its fingerprint: format.table.fingerprint_of(key).
+
+        With `tries_page_cache`, it also decodes a block that the operating system has in memory."""
         number = bisect_right(self._bounds, key) - 1
         fingerprints = self._fingerprints[number]
         if fingerprints is not None and mark not in fingerprints:
             return None
-        block = self._cache.block((self._digest, number))
-        return COLD if block is None else _find(block, key)
+        if (rows := self._cache.block((self._digest, number))) is not None:
+            return _find(rows, key)
+        if not tries_page_cache or fingerprints is None or (stored := self._stored_in_memory(number)) is None:
+            return COLD
+        try:
+            return self._find_stored(stored, number, fingerprints.index(mark), key)
+        except Corrupt:  # `get` raises it again in an I/O thread, whose caller has the file repaired.
+            return COLD
 
     def get(self, key: str, mark: str) -> Version | None:
-        """The row. Reads the filter and, if that does not rule it out, the block, unless they are cached.
-
-        HOT PATH: the first lookup in a block makes objects of that row alone; the second one, of all rows.
-        """
+        """The row. Reads the filter and, if that does not rule it out, the block, unless they are cached."""
         number = bisect_right(self._bounds, key) - 1
         fingerprints = self._fingerprints[number]
         if fingerprints is None:
             fingerprints = self._load_prints(number)
         if mark not in fingerprints:
             return None
+        if (rows := self._cache.block((self._digest, number))) is not None:
+            return _find(rows, key)
+        return self._find_stored(self._stored(number, number + 1), number, fingerprints.index(mark), key)
+
+    def _find_stored(self, stored: bytes, number: int, position: int, key: str) -> Version | None:
+        """HOT PATH: the first lookup in a block makes objects of that row alone; the second one, of all rows.
+
+        `position` is that of the block's first row with the key's fingerprint."""
         block = self._digest, number
-        if (rows := self._cache.block(block)) is None:
-            content = self._content(self._stored(number, number + 1), number)
-            if not self._cache.note_read(block, len(content)):
-                version = table_format.find_version(content, fingerprints.index(mark), key)
-                return version or _find(self._rows(content, number), key)
-            rows = self._rows(content, number)
-            self._cache.put_rows(block, rows, len(content))
+        content = self._content(stored, number)
+        if not self._cache.note_read(block, len(content)):
+            version = table_format.find_version(content, position, key)
+            return version or _find(self._rows(content, number), key)
+        rows = self._rows(content, number)
+        self._cache.put_rows(block, rows, len(content))
         return _find(rows, key)
 
     def chunks(
@@ -279,6 +295,15 @@ class Table:
 
     def _stored(self, low: int, high: int) -> bytes:
         return self._piece(self._starts[high] - self._starts[low], self._starts[low], high - low)
+
+    def _stored_in_memory(self, number: int) -> bytes | None:
+        """A small block, if it is in the page cache."""
+        offset = self._starts[number]
+        size = self._starts[number + 1] - offset
+        if not self._has_page_cache or not 0 < size <= _PEEKED_BYTES_MAX:
+            return None
+        stored = cast("CachedFile", self._file).pread_cached(size, offset)
+        return stored if stored and table_format.uncompressed_bytes(stored) <= _PEEKED_BYTES_MAX else None
 
     def _piece(self, size: int, offset: int, count: int = 1) -> bytes:
         """Blocks or a filter. The size is from the index, which may claim anything."""

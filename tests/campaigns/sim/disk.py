@@ -55,6 +55,11 @@ class SimFile:
         self._check()
         return self._node.content.read(length, offset)
 
+    def pread_cached(self, length: int, offset: int) -> bytes | None:
+        """Half of all ranges count as cached, so that reads take both paths."""
+        data = self.pread(length, offset)
+        return data if len(data) == length and (offset + length) % 2 else None
+
     def pwrite(self, data: bytes, offset: int) -> None:
         self._check(write=True)
         if data:

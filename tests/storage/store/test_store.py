@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -33,6 +34,7 @@ def check_reads(store: LsmTree, view: View, model: Rows, rng: random.Random) -> 
     for row in rng.choices([*model, "t\0none", "a", "zz"], k=20):
         expected = model.get(row)
         assert store.peek(row) in (expected, COLD)
+        assert store.peek_some([row], 1 << 30) in (None, ([as_version(expected)], ANY))
         assert store.get(row) == view.get(row) == expected
         assert store.peek(row) == expected, "what was read is cached"
     every = [*model, "t\0none"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Callable
 from itertools import pairwise
@@ -56,6 +57,63 @@ def test_every_row_is_found_and_no_other(tmp_path: Path) -> None:
     assert (ref.rows, ref.tombstones) == (len(rows), sum(v[0] is None for v in rows.values()))
     assert (ref.first_key, ref.last_key) == (min(rows), max(rows))
     table.verify()
+
+
+def has_page_cache(path: Path) -> bool:
+    """Whether this Python and this file system can read without waiting. The test does not ask neumann."""
+    with path.open("rb") as file:
+        try:
+            return os.preadv(file.fileno(), [bytearray(1)], 0, os.RWF_NOWAIT) == 1
+        except (AttributeError, OSError):
+            return False
+
+
+def with_filters(path: Path, ref: TableRef, rows: Rows) -> Table:
+    """A table that keeps its filters in memory, and has not read a block twice."""
+    table = Table(DISK, str(path), ref, BlockCache(1 << 20))
+    assert len(table._first_keys) <= FILTER_BLOCKS
+    get(table, min(rows) + "-")
+    return table
+
+
+def peek_page_cache(table: Table, row: str) -> PeekResult:
+    return table.peek(row, fingerprint_of(row), tries_page_cache=True)
+
+
+def test_a_peek_decodes_a_block_of_the_page_cache_without_a_blocking_read(
+    tmp_path: Path, monkeypatch
+) -> None:
+    rows = some_rows(random.Random(1), 40)
+    ref, path = write(tmp_path, rows, 1024)
+    table = with_filters(path, ref, rows)
+    monkeypatch.delattr(os, "pread")
+    assert {peek(table, row) for row in rows} == {COLD}
+    expected = rows if has_page_cache(path) else dict.fromkeys(rows, COLD)
+    assert {row: peek_page_cache(table, row) for row in rows} == expected
+
+
+@pytest.mark.parametrize("fault", ["not cached", "partly cached", "corrupt", "large"])
+def test_a_peek_leaves_all_other_blocks_to_a_blocking_read(tmp_path: Path, monkeypatch, fault: str) -> None:
+    rows: Rows = {"t\0a": (bytes(100_000 if fault == "large" else 100), 1, 1), "t\0b": (b"\x01", 2, 2)}
+    ref, path = write(tmp_path, rows, 1 << 20)
+    table = with_filters(path, ref, rows)
+
+    def would_block(*_: object) -> int:
+        raise BlockingIOError
+
+    if fault == "corrupt":
+        content = bytearray(path.read_bytes())
+        content[table._starts[1] - 1] ^= 1
+        path.chmod(0o600)
+        path.write_bytes(content)
+    elif fault != "large":
+        monkeypatch.setattr(os, "preadv", would_block if fault == "not cached" else lambda *_: 1)
+    assert peek_page_cache(table, "t\0a") is COLD
+    if fault == "corrupt":
+        with pytest.raises(Corrupt):
+            get(table, "t\0a")
+    else:
+        assert get(table, "t\0a") == rows["t\0a"]
 
 
 def test_a_table_without_rows_is_no_table(tmp_path: Path) -> None:
