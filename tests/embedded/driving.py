@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
+from neumann.client.row_cache import MISS
 from tests.support.apps import node_pid
 from tests.support.cluster import BIN
 from tests.support.cluster import run as run_command
@@ -44,3 +45,8 @@ import os, time
 def shifted(real=time.time_ns): return real() + int(os.environ["AHEAD_S"]) * 10**9
 time.time_ns = shifted
 """
+
+
+def is_cached(db, key):
+    db.get("t", key)
+    return db.transport.peek("t", key, False) is not MISS

@@ -12,13 +12,8 @@ import neumann
 import neumann.sync
 from neumann.client.row_cache import MISS
 from neumann.errors import BadInput, ConfigError, Unavailable
-from tests.embedded.driving import suspended
+from tests.embedded.driving import is_cached, suspended
 from tests.support.apps import App, node_pid, until
-
-
-def is_cached(db, key):
-    db.get("t", key)
-    return db.transport.peek("t", key, False) is not MISS
 
 
 def test_a_cached_row_needs_no_node_and_is_the_callers_own(tmp_path):

@@ -226,7 +226,7 @@ def test_a_node_process_that_crashes_is_reported(tmp_path, monkeypatch):
 
 def test_the_log_of_the_node_reaches_the_application(tmp_path, caplog):
     with caplog.at_level(logging.INFO, "neumann"), neumann.sync.open(tmp_path, shared=True):
-        assert any(record.name == "neumann.node.starting" for record in caplog.records)
+        assert any(record.name == "neumann.node.lifecycle.starter" for record in caplog.records)
 
 
 def test_a_cluster_of_applications_and_a_server(tmp_path):
