@@ -8,15 +8,15 @@ from typing import Any, Protocol
 
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
-from neumann.backup.archive import backups_only, claim, ownership
+from neumann.backup.archive import claim, ownership
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import contradiction
+from neumann.backup.archive.writer import may_be_unmounted, write_history
 from neumann.backup.files.extent import had_log
 from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.upload import check_owner
 from neumann.errors import NeumannError, WrongHistory, WrongKey
-from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.ids import LogPoint
 from neumann.format.manifest import Manifest
@@ -47,12 +47,10 @@ def admit(
     owners = catalog.cluster_ids() or claim.owners(repository.backend)
     ownership.require_own(repository.location, owners, history.cluster_id, is_archiving=False)
     _check_prefix(catalog, manifest, writer)
-    backend, path = repository.backend, f"{names.WAL}/{names.history_name(history.timeline)}"
     if init:
         check_owner(repository, manifest)
-        repository.write(path, history_format.encode(history))
-        backups_only.end(backend, names.WAL)
-    elif backend.capabilities.directories and not backend.exists(path):
+        write_history(repository.backend, history)
+    elif may_be_unmounted(repository.backend, history.timeline):
         # Writing to an empty mount point would fill the wrong disk and hide the loss.
         is_archive = protect == repository.location and manifest.archiving.on
         if is_archive and manifest.archiving.through <= history.base.index:
@@ -60,7 +58,7 @@ def admit(
         is_expected = (
             is_archive or catalog.first_indexes(history.timeline) or had_log(repository, history.timeline)
         )
-        if is_expected and not backend.exists(path):
+        if is_expected and may_be_unmounted(repository.backend, history.timeline):
             raise ownership.not_mounted(repository.location, history.timeline)
 
 

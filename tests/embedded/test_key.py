@@ -11,9 +11,9 @@ from neumann import Repository
 from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
 from neumann.backup.admission import refuse_clear_text
+from neumann.backup.archive.writer import ensure_history
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable, WrongKey
-from neumann.node.protection.log_files import ensure_history
 from tests.campaigns.sim.disk import SimDisk
 from tests.support.apps import until
 from tests.support.cli import run_admin

@@ -11,10 +11,10 @@ import neumann
 import neumann.sync
 from neumann.backends.keys import create_key_file
 from neumann.backup.archive import claim
+from neumann.backup.archive.writer import ensure_history
 from neumann.backup.files.access import opened
 from neumann.errors import BeyondArchive, NotFound, WrongHistory, WrongKey
 from neumann.format import names
-from neumann.node.protection.log_files import ensure_history
 from tests.embedded.driving import DAY_S, SHIFTED_CLOCK
 from tests.node.protection.simulated import new_history
 

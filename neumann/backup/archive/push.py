@@ -1,11 +1,7 @@
 """`wal-push`: safely copies one segment or history file into an archive.
 
-Every byte is verified before the copy. The file gets its name only when it is complete and durable, and never
-replaces a different file (backends/base.py). If the archive has the same bytes, the push succeeds and syncs
-them again. A prefix of them, as a killed `cp` leaves it, is replaced. Other bytes are refused and left alone.
-So a killed push can be repeated, and two concurrent pushes do no harm.
-
-An archive accepts a segment only if it has the history file of the segment's timeline (ownership.py).
+Every byte is verified before the copy, which writer.py makes. If the archive has the same bytes, the push
+succeeds and syncs them again. So a killed push can be repeated, and two concurrent pushes do no harm.
 
 The model is PostgreSQL's basic_archive.
 """
@@ -18,7 +14,7 @@ from typing import NamedTuple
 
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
-from neumann.backup.archive import backups_only, ownership
+from neumann.backup.archive import backups_only, ownership, writer
 from neumann.env.files import FULL, read_file
 from neumann.env.interfaces import Files
 from neumann.errors import (
@@ -101,10 +97,17 @@ def _archive(file: _File, target: Backend, create: bool) -> PushResult:
             detail={"option": "--create"},
         )
     try:
-        _check_archive(target, file, create)
-        did = _put(target, file)
+        if file.history is None:
+            is_accepted = writer.accepts_segment(target, file.cluster_id, file.timeline)
+        else:
+            is_accepted = writer.accepts_history(target, file.history, create=create)
+        if not is_accepted:
+            raise _missing_history(target.location, file)
+        did = writer.put(target, file.name, file.data)
         if file.history is not None:
             backups_only.end(target)
+    except writer.OtherBytes as other:
+        raise _other_bytes(f"{target.location}/{file.name}", file, other.stored) from None
     except OSError as error:
         raise _failed(f"{target.location}/{file.name}", error) from error
     return PushResult(file.name, len(file.data), did)
@@ -165,43 +168,11 @@ def _examine(name: str, data: bytes, path: str) -> _File:
     return _File(path, name, data, read.header.cluster_id, read.header.timeline, None)
 
 
-def _check_archive(target: Backend, file: _File, create: bool) -> None:
-    """Check that the target is this cluster's archive, or that the file may start one there."""
-    name = names.history_name(file.timeline)
-    held = target.read(name) if file.history is None else None
-    if held is not None and history_format.decode(held.data, target.path(name)).cluster_id == file.cluster_id:
-        return  # the usual case needs no listing
-    owners = set(ownership.read_owners(target, skip=FormatTooNew))  # that stops only its own timeline
-    ownership.require_own(target.location, owners, file.cluster_id)
-    if file.history is None or not (create or ownership.may_add(file.history, owners)):
-        raise _missing_history(target.location, file)
-
-
 def _missing_history(directory: str, file: _File) -> RefusedByState:
     path = file.history_path or f"DATA_DIR/raft/{names.history_name(file.timeline)}"
     hint = "" if file.history_path else ", with the data directory of the node that leads"
     command = admin_command("wal-push", "--create", path, directory)
     return ownership.not_mounted(directory, file.timeline, command + hint)
-
-
-# --- the copy ------------------------------------------------------------------------------------
-
-
-def _put(target: Backend, file: _File) -> str:
-    """Store the file, and return what was done."""
-    old = target.read(file.name)
-    if old is not None and old.data == file.data and target.sync(file.name):
-        return "there"
-    if old is not None and not file.data.startswith(old.data):
-        raise _other_bytes(f"{target.location}/{file.name}", file, old.data)
-    try:
-        if old is not None:
-            target.replace(file.name, file.data, old)
-            return "replaced"
-        target.create(file.name, file.data)
-    except FileExistsError:  # another push of the same file was faster
-        return _put(target, file)
-    return "copied"
 
 
 # --- refusals ------------------------------------------------------------------------------------

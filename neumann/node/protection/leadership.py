@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from neumann.backends.base import Backend
 from neumann.backends.location import normalize
+from neumann.backup.archive import writer
 from neumann.backup.files.access import open_repository
 from neumann.backup.files.check_records import DRILL, Check
 from neumann.backup.files.repository import RepositoryFiles
@@ -22,7 +23,7 @@ from neumann.format.limits import ENCRYPTION_LEVEL
 from neumann.format.status import Problem, ProtectionStatus, RestorableWindow, StepResult
 from neumann.node import status
 from neumann.node.node import Node
-from neumann.node.protection import helper_jobs, log_files
+from neumann.node.protection import helper_jobs
 from neumann.node.protection.failures import ACCESS_STEPS, Failure, Failures
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.monitor import Monitor, View, wait_for
@@ -143,7 +144,7 @@ class Leadership:
         is_new = not archiver.may_have_archived(name, self.location)
         try:
             await self._calls.run(
-                lambda: log_files.ensure_history(self._backend(), self._history, is_new=is_new),
+                lambda: writer.ensure_history(self._backend(), self._history, is_new=is_new),
                 _HISTORY_PATIENCE_S,
             )
         except NeumannError as error:

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from neumann.backup.archive import writer
+from neumann.backup.archive.log_keys import first_index_of, key_of
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.errors import NeumannError
 from neumann.format.status import Problem
-from neumann.node.protection import log_files
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
-from neumann.node.protection.log_files import first_index_of, key_of
 from neumann.node.protection.probe import Findings, probe
 from neumann.node.protection.rivals import Rivals
 from neumann.node.protection.stream import Stream
@@ -165,9 +165,9 @@ class Monitor:
         fault = None
         if is_inside:
             cause = f"{self._location} is inside the data directory, and would be lost with it"
-            fault = Problem("location", cause, log_files.OWN_REPOSITORY)
+            fault = Problem("location", cause, writer.OWN_REPOSITORY)
         elif index := self._foreign_index(findings):
-            error = log_files.second_writer(repository.backend, self._history.timeline, index)
+            error = writer.second_writer(repository.backend, self._history.timeline, index)
             fault, stream.is_attached = Problem("second-writer", error.message, error.remedy), False
         elif findings.base is not None:
             stream.garbage |= {name for name in findings.parts if first_index_of(name) <= end}

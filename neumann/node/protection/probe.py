@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 
 from neumann.backends.base import Entry
 from neumann.backends.prefetch import Prefetcher
-from neumann.backup.archive import claim
+from neumann.backup.archive import claim, writer
 from neumann.backup.archive.catalog import NO_END
+from neumann.backup.archive.log_keys import first_index_of
 from neumann.backup.files.check_records import Check, check_names, read_check
 from neumann.backup.files.losses import read_losses
 from neumann.backup.files.repository import LOG, RepositoryFiles
@@ -28,7 +29,6 @@ from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import LogPoint
 from neumann.node.protection import log_files
-from neumann.node.protection.log_files import first_index_of
 
 _CANDIDATES_MAX = 4
 _NEW_CHECKS_MAX = 3
@@ -97,7 +97,7 @@ def probe(
 ) -> Findings:
     """Probe the repository. `before` is the previous result, which stays unchanged. `uploaded` are the
     segments that the caller has written since then."""
-    log_files.ensure_history(repository.backend, history)
+    writer.ensure_history(repository.backend, history)
     repository.backend.probe(repair=True)
     claim.record_use(repository.backend, history)
     record = f"seals-{history.timeline}"

@@ -12,7 +12,9 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from neumann.backends.base import Backend, Entry
+from neumann.backup.archive import writer
 from neumann.backup.archive.catalog import NO_END
+from neumann.backup.archive.log_keys import after_index, first_index_of, parse_name
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.standing import Standing, standing_of
 from neumann.errors import NeumannError, Unavailable
@@ -21,7 +23,7 @@ from neumann.format.ids import LogPoint, Timeline
 from neumann.node.protection import log_files, seen_rivals
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
-from neumann.node.protection.log_files import PAGE, after_index
+from neumann.node.protection.log_files import PAGE
 from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
 
@@ -119,7 +121,7 @@ class Rivals:
             # A copy of this directory has sealed a segment, which hides the parts that this node uploads.
             if seal.index >= wal.base.index and wal.end_at(seal.index) != seal:
                 self._stream.is_attached = False
-                raise log_files.second_writer(backend, self._history.timeline, seal.index)
+                raise writer.second_writer(backend, self._history.timeline, seal.index)
         if others == _NO_OTHERS:
             self.standing = Standing()
         elif not self._is_decided(others, index):
@@ -191,7 +193,7 @@ class Rivals:
             if len(page) < limit:
                 return listed
             after = max(page)
-            timeline, first_index = log_files.parse_name(after) or (None, 0)
+            timeline, first_index = parse_name(after) or (None, 0)
             limit = PAGE
             if timeline == own and first_index <= pushed:
                 after = after_index(own, pushed)
@@ -199,6 +201,6 @@ class Rivals:
             elif timeline == own and after.endswith(names.PART):
                 after = after_index(own, NO_END)
             elif timeline is not None and timeline in log_ends:
-                last_start = log_files.first_index_of(min(log_ends[timeline]))
+                last_start = first_index_of(min(log_ends[timeline]))
                 after = max(after, after_index(timeline, last_start - 1))
                 limit = short_page

@@ -16,7 +16,8 @@ import asyncio
 from collections.abc import Callable
 
 from neumann.backends.base import Backend
-from neumann.backup.archive import claim
+from neumann.backup.archive import claim, writer
+from neumann.backup.archive.log_keys import first_index_of, key_of
 from neumann.env.files import read_file
 from neumann.errors import ArchiveGap, Corrupt, NeumannError, Unavailable, WrongHistory
 from neumann.format import names
@@ -24,7 +25,6 @@ from neumann.format.frame import FrameHeader
 from neumann.node.protection import log_files
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
-from neumann.node.protection.log_files import first_index_of, key_of
 from neumann.node.replica.archiving import read_part
 from neumann.node.replica.replica import Replica
 
@@ -179,7 +179,7 @@ class Stream:
         index = end.last.last_index if end.last else archived
         is_comparable = index >= replica.wal.base.index and (enough is None or index < enough)
         if end.last and is_comparable and replica.wal.end_at(index) != end.last.end:
-            raise log_files.second_writer(backend, self._history.timeline, index)
+            raise writer.second_writer(backend, self._history.timeline, index)
         # The open part has just been read, and a failed append may have taken effect there.
         is_unchanged = all(end.parts.get(n) == size or n == end.open_part for n, size in self.parts.items())
         is_intact = self._covered_ns is not None and index >= self.index and is_unchanged
@@ -233,7 +233,7 @@ class Stream:
             header, frames = read_part(replica, after, last)
             data = b"".join([b"" if offset else header, *(frame.data for frame in frames)])
             if not offset and backend.capabilities.directories:
-                log_files.ensure_history(backend, history)
+                writer.ensure_history(backend, history)
             backend.append(key_of(name), data, offset)
             self._record_use(backend)
             return backend, offset + backend.stored_size(key_of(name), data), frames[-1].header.time_ns

@@ -7,9 +7,9 @@ import pytest
 
 from neumann.backends.router import Backends
 from neumann.backup.archive import claim
+from neumann.backup.archive.writer import ensure_history
 from neumann.backup.restore.adopt import INDEX_JUMP, Fork, empty_base, rebase
 from neumann.errors import Corrupt, WrongHistory
-from neumann.node.protection.log_files import ensure_history
 from tests.campaigns.sim.disk import SimDisk
 from tests.node.protection.simulated import BOTH, new_history, simulated
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage

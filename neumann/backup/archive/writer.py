@@ -1,0 +1,225 @@
+"""The rules for storing segments and history files in an archive. Each function blocks, and can be repeated.
+
+A file gets its name only when it is complete and durable (backends/base.py), and never replaces an intact
+file with other bytes. A segment needs the history file of its timeline (ownership.py). The writers differ on
+purpose:
+
+                              `wal-push` and `wal-receive`      a leader with `protect`
+    a corrupt segment         refused, unless it is truncated   replaced
+    a lost history file       refused                           written again in a bucket
+    another cluster's claim   not checked                       refused
+
+A leader owns its repository, and must keep it restorable. A push knows only one file and its destination.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import posixpath
+from itertools import islice
+
+from neumann.backends.base import Backend, Stored
+from neumann.backup.archive import backups_only, claim, ownership
+from neumann.backup.archive.log_keys import after_index, key_of, parse_name
+from neumann.errors import Corrupt, FormatTooNew, Unavailable, WrongHistory
+from neumann.format import history as history_format
+from neumann.format import names
+from neumann.format.history import History
+from neumann.format.ids import Timeline
+from neumann.storage.wal.segment_file import (
+    End,
+    scan_segment,
+)
+
+OWN_REPOSITORY = "point [backup] protect at a new repository and run neumann-admin reload"
+_OWNER_CANDIDATES = 10
+
+
+class OtherBytes(Exception):
+    """A file with other bytes has the name, and must be kept. Each writer explains that in its own way."""
+
+    def __init__(self, stored: bytes) -> None:
+        super().__init__("the archive has other bytes under this name")
+        self.stored = stored
+
+
+def put(backend: Backend, key: str, data: bytes, *, repairs: bool = False) -> str:
+    """Store a verified file durably. Returns "copied", "there" if it had the same bytes, or "replaced".
+
+    A prefix of the file, as a killed `cp` leaves it, is replaced. With `repairs`, the file is a sealed
+    segment, which also replaces anything but an intact segment of its name. Any other file raises OtherBytes.
+    """
+    old = None if repairs else backend.read(key)  # a leader's segment is nearly always new
+    try:
+        if old is None:
+            backend.create(key, data)
+            return "copied"
+    except FileExistsError:
+        if not repairs:  # another push of the same file was faster
+            return put(backend, key, data)
+        old = read_intact(backend, key)
+    if old is not None and old.data == data and backend.sync(key):
+        return "there"
+    if old is not None and not data.startswith(old.data):
+        raise OtherBytes(old.data)
+    if old is None or repairs:
+        backend.write(key, data)
+        return "replaced"
+    try:
+        backend.replace(key, data, old)
+    except FileExistsError:
+        return put(backend, key, data)
+    return "replaced"
+
+
+def read_intact(backend: Backend, key: str) -> Stored | None:
+    """A sealed segment; None if it is missing, corrupt, or another segment under this name."""
+    name = posixpath.basename(key)
+    try:
+        stored = backend.read(key)
+        scan = scan_segment(stored.data if stored else b"", name, bodies=True)
+    except Corrupt:
+        return None
+    is_named = names.segment_name(scan.header.timeline, scan.header.first_index) == name
+    return stored if is_named and scan.end is End.SEALED else None
+
+
+def second_writer(backend: Backend, timeline: Timeline, index: int) -> WrongHistory:
+    """The error for a log that is not a prefix of this node's."""
+    return WrongHistory(
+        f"the log of timeline {timeline} in {backend.location} differs from this cluster's log at index "
+        f"{index}: a copy of this cluster has written there, or this cluster is such a copy",
+        remedy=f"one of the two needs its own repository: {OWN_REPOSITORY}",
+    )
+
+
+# --- history files: a push -----------------------------------------------------------------------
+
+
+def accepts_segment(archive: Backend, cluster_id: bytes, timeline: Timeline) -> bool:
+    """Whether the archive has the history file of the segment's timeline. WrongHistory if it is another
+    cluster's."""
+    name = names.history_name(timeline)
+    stored = archive.read(name)
+    if stored is not None and history_format.decode(stored.data, archive.path(name)).cluster_id == cluster_id:
+        return True  # the usual case needs no listing
+    _require_own_archive(archive, cluster_id)
+    return False
+
+
+def accepts_history(archive: Backend, history: History, *, create: bool) -> bool:
+    """Whether this history file continues the archive, or may start one. WrongHistory if the archive is
+    another cluster's."""
+    owners = _require_own_archive(archive, history.cluster_id)
+    return create or ownership.may_add(history, owners)
+
+
+def _require_own_archive(archive: Backend, cluster_id: bytes) -> set[bytes]:
+    owners = set(ownership.read_owners(archive, skip=FormatTooNew))  # that stops only its own timeline
+    ownership.require_own(archive.location, owners, cluster_id)
+    return owners
+
+
+# --- history files: a backup ---------------------------------------------------------------------
+
+
+def may_be_unmounted(backend: Backend, timeline: Timeline) -> bool:
+    """Whether the repository is a directory without the timeline's history file."""
+    return backend.capabilities.directories and not backend.exists(key_of(names.history_name(timeline)))
+
+
+def write_history(backend: Backend, history: History) -> None:
+    """Start or resume an archive in a repository, because an operator says so."""
+    backend.write(key_of(names.history_name(history.timeline)), history_format.encode(history))
+    backups_only.end(backend, names.WAL)
+
+
+# --- history files: a leader ---------------------------------------------------------------------
+
+
+def ensure_history(backend: Backend, history: History, *, is_new: bool = False) -> bool:
+    """Make sure that the repository has the timeline's history file. True if it had to be written.
+
+    A directory without that file may be a volume that is not mounted. There it is created only for a timeline
+    that `is_new`, and that is either the cluster's first or continues an archive.
+    """
+    key, data = key_of(names.history_name(history.timeline)), history_format.encode(history)
+    try:
+        stored = backend.read(key)
+        if stored is not None and stored.data == data:
+            return False
+        if stored is not None:
+            owner = history_format.decode(stored.data, backend.path(key)).cluster_id
+            ownership.require_own(backend.location, [owner], history.cluster_id, OWN_REPOSITORY)
+            raise second_writer(backend, history.timeline, history.base.index)
+    except Corrupt:
+        try:  # `backup --init` may have made a new data key. Nobody could read what the old one seals.
+            backend.probe(repair=True)
+        except Corrupt as error:  # the next attempt has the new key
+            raise Unavailable(error.message, remedy=error.remedy) from error
+        backend.write(key, data)
+        return True
+    owners = set(islice(ownership.read_owners(backend, names.WAL, _OWNER_CANDIDATES), 1))
+    ownership.require_own(backend.location, owners, history.cluster_id, OWN_REPOSITORY)
+    if not owners:
+        _start_archive(backend, history, is_new=is_new)
+    elif backend.capabilities.directories and not is_new:
+        raise ownership.not_mounted(backend.location, history.timeline)
+    elif history.records[-1].is_marked:
+        _refuse_stale_fork(backend, history)
+    backend.probe(repair=True)
+    _create_history(backend, history)
+    backups_only.end(backend, names.WAL)
+    return True
+
+
+def _start_archive(backend: Backend, history: History, *, is_new: bool) -> None:
+    """Claim a repository that has no history file. WrongHistory if another cluster came first."""
+    claimed = claim.read(backend)
+    if claimed is None:
+        if backend.capabilities.directories and not (is_new and ownership.may_add(history, ())):
+            raise ownership.not_mounted(backend.location, history.timeline)
+        backend.make_directory()
+        backend.probe(repair=True)
+        claimed = claim.acquire(backend, history, is_new=is_new)
+    ownership.require_own(backend.location, [claimed.history.cluster_id], history.cluster_id, OWN_REPOSITORY)
+    is_continuation = claimed.history != history and claimed.is_first_start and not claim.is_used(backend)
+    may_start = is_new and (is_continuation or ownership.may_add(history, ()))
+    if backend.capabilities.directories and not may_start:
+        raise ownership.not_mounted(backend.location, history.timeline)
+    if is_continuation:  # the first start ended before it had written its own
+        _create_history(backend, claimed.history)
+
+
+def _refuse_stale_fork(backend: Backend, history: History) -> None:
+    """WrongHistory if the parent or a sibling has continued since this restore, and some of that log has
+    expired. No conflict would show its writes, so this timeline could become `latest` without them."""
+    fork = history.records[-1]
+    assert fork.parent is not None
+    listed = backend.list(names.WAL, after=after_index(fork.parent, 0))
+    starts: dict[Timeline, int] = {}
+    for timeline, first_index in sorted(filter(None, map(parse_name, listed))):
+        starts.setdefault(timeline, first_index)
+    if history.timeline in starts:  # it is not new here, and has only lost its history file
+        return
+    for timeline, first_index in starts.items():
+        if names.retired_name(timeline) in listed:
+            continue
+        key = key_of(names.history_name(timeline))
+        if timeline == fork.parent:
+            shared_index = fork.fork_index
+        elif timeline.counter == history.timeline.counter and (stored := backend.read(key)) is not None:
+            shared_index = history_format.decode(stored.data, backend.path(key)).base.index
+        else:
+            continue
+        if first_index > shared_index + 1:
+            raise WrongHistory(
+                f"timeline {timeline} in {backend.location} has continued since the restore that created "
+                f"timeline {history.timeline}, which may lack its writes",
+                remedy=f"restore latest again; or, to keep this state, {OWN_REPOSITORY}",
+            )
+
+
+def _create_history(backend: Backend, history: History) -> None:
+    with contextlib.suppress(FileExistsError):
+        backend.create(key_of(names.history_name(history.timeline)), history_format.encode(history))
