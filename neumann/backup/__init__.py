@@ -9,6 +9,7 @@ manage.py     pins, unpins and deletes one backup
 expire.py     deletes what the retention policy does not keep
 copy.py       copies a repository to a second site; copy_selection.py chooses the files
 planning.py   plans a restore from a repository
+automatic_restore.py   the restore of `restore_if_missing`
 standing.py   what a restore of `latest` would do with a given timeline
 
 retention/  the retention policy

@@ -12,22 +12,19 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Protocol, TypeVar
 
-from neumann.backup.archive.targets import LATEST
-from neumann.backup.files.access import opened_in
-from neumann.config import Config, NodeConfig
+from neumann.backup.automatic_restore import restore_latest
+from neumann.config import Config
 from neumann.embedded import leftover, protection_note
 from neumann.embedded.closing import require_last_upload
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Env, IoThread
 from neumann.env.owner import check_links, give_to_owner
 from neumann.errors import (
-    BeyondArchive,
     DiskFull,
     InUse,
     NeumannError,
-    NotFound,
     RefusedByState,
-    WrongHistory,
+    StorageFailed,
 )
 from neumann.node.node import Node
 
@@ -140,44 +137,19 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
             log.error("%s is outdated, but is not replaced, because the restore failed: %s", root, error)
 
 
-def _restore_latest(env: Env, config: Config) -> None:
-    # Most starts restore nothing, and these modules take long to load.
-    from neumann.backup.planning import planned
-    from neumann.backup.restore.execute import execute_plan
-    from neumann.backup.restore.plan import Request
-
+def _restore(env: Env, config: Config, why: str = "empty") -> None:
     root = config.node.data_dir
-    # The snapshots of an outdated directory would add its own timeline to the candidates for `latest`.
-    request = Request.of(
-        LATEST,
-        Config(node=NodeConfig(id=config.node.id, data_dir=root)),
-        is_automatic=True,
-        repository_alone=True,
-    )
+    level = logging.INFO if why == "empty" else logging.WARNING  # without a volume, every start is empty
+    log.log(level, "%s is %s: restoring the latest state from %s", root, why, config.backup.protect)
     has_owners = isinstance(env.disk, RealDisk)
-    with opened_in(env, config.backup.protect, config.backup.encryption_key_file) as repository:
+    try:
         if has_owners:
             check_links(root)
-        with planned(env, request, repository) as plan:
-            execute_plan(env, plan)
+        restore_latest(env, config)
         if has_owners:
             give_to_owner(root)
-
-
-def _restore(env: Env, config: Config, why: str = "empty") -> None:
-    """Restore `latest`, with remedies that fit an application."""
-    backup = config.backup
-    level = logging.INFO if why == "empty" else logging.WARNING  # without a volume, every start is empty
-    log.log(level, "%s is %s: restoring the latest state from %s", config.node.data_dir, why, backup.protect)
-    try:
-        _restore_latest(env, config)
-    except WrongHistory as error:
-        if "retire" in error.detail:
-            error.remedy = f"two instances have written to this repository; {error.remedy}"
-        raise
-    except (NotFound, BeyondArchive) as error:  # without an unused claim, the repository has lost its files
-        error.remedy = f"bring the files back; or, to start an empty store, delete all in {backup.protect}"
-        raise
+    except OSError as error:
+        raise StorageFailed(f"{error.filename or root}: {error.strerror or error}") from error
 
 
 def empty_beside_backups(config: Config) -> NeumannError:

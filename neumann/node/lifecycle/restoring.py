@@ -7,21 +7,17 @@ Nothing counts until `swap_in`, which lifecycle/starter.py calls after it has pr
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 from neumann.backends.location import resolve
+from neumann.backup import automatic_restore
 from neumann.backup.archive import claim
-from neumann.backup.archive.targets import LATEST
-from neumann.backup.files.access import backends_of, open_repository
-from neumann.backup.planning import planned
+from neumann.backup.files.access import open_repository
 from neumann.backup.restore import swap
-from neumann.backup.restore.execute import execute_plan
-from neumann.backup.restore.plan import Request
 from neumann.config import Config
 from neumann.config.by_name import decode_config, encode_config
 from neumann.env import Disk, Env
-from neumann.errors import NeumannError, StorageFailed, Unavailable
+from neumann.errors import NeumannError, Unavailable
 from neumann.format import names
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, Decision
@@ -94,18 +90,7 @@ async def stage(env: Env, config: Config, paths: Paths) -> tuple[Paths, list[str
 @EnvJob
 def restore_latest(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
     """The helper's side of `stage`."""
-    config = decode_config(params["config"])
-    try:
-        repository = open_repository(env, resolve(config.backup.protect), config.backup.encryption_key_file)
-        request = Request.of(LATEST, config, to=params["to"], repository_alone=True, is_automatic=True)
-        request = replace(request, protect="")  # no advice on staging copies
-        with planned(env, request, repository) as plan:
-            restored = execute_plan(env, plan).restored
-    except OSError as error:
-        raise StorageFailed(f"{error.filename or params['to']}: {error.strerror or error}") from error
-    finally:
-        backends_of(env).close()
-    return {"notes": [f"restored {restored.rows} rows, up to index {plan.path.cut.index}", *plan.notes]}
+    return {"notes": automatic_restore.restore_latest(env, decode_config(params["config"]), params["to"])}
 
 
 def swap_in(disk: Disk, paths: Paths, staged: Paths, now_ns: int) -> None:
