@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, closing
 from functools import partial
 from typing import Protocol, TypeVar
 
 from neumann.backup.automatic_restore import restore_latest
+from neumann.backup.files.access import backends_of
 from neumann.config import Config
 from neumann.embedded import leftover, protection_note
 from neumann.embedded.closing import require_last_upload
@@ -25,7 +26,11 @@ from neumann.errors import (
     NeumannError,
     RefusedByState,
     StorageFailed,
+    Unavailable,
 )
+from neumann.format.names import Paths
+from neumann.node.discovery.decision import Action, decide, look
+from neumann.node.lifecycle.restoring import check_repository
 from neumann.node.node import Node
 
 log = logging.getLogger(__name__)
@@ -59,14 +64,14 @@ async def run(process: Process, config: Config, *, restore_if_missing: bool, may
     """Raises the error of `open` before the store is served, and that of the last `close` afterwards."""
     if restore_if_missing or config.backup.restore_if_missing:
         await unless_stopped(process.stop, _replace_leftover(process, config, may_compare))
-    if await _run_node(process, config):
-        return
-    if not restore_if_missing:
-        raise empty_beside_backups(config)
-    restore = partial(_restore, process.file_env(), config)
-    await unless_stopped(process.stop, process.io_thread("restore").run(restore))
-    if not await _run_node(process, config):
-        raise empty_beside_backups(config)
+    # Another instance may start to use the repository between the check for backups and the node's own.
+    restores = restore_if_missing and not config.node.others
+    for _ in range(2 if restores else 1):
+        if restores:
+            await unless_stopped(process.stop, _on_files(process, partial(_restore_if_empty, config=config)))
+        if await _run_node(process, config):
+            return
+    raise empty_beside_backups(config)
 
 
 async def unless_stopped(stop: asyncio.Event, work: Awaitable[object]) -> None:
@@ -135,6 +140,22 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
             raise
         except NeumannError as error:
             log.error("%s is outdated, but is not replaced, because the restore failed: %s", root, error)
+
+
+def _restore_if_empty(env: Env, config: Config) -> None:
+    """Restore if a node without peers would only wait, because it is empty and backups exist. Unavailable if
+    it would wait because the repository can't be read."""
+    try:
+        on_disk = look(env.disk, Paths(config.node.data_dir), config.node.id)
+    except (NeumannError, OSError):  # the starting node repairs or reports its own files
+        return
+    with closing(backends_of(env)):
+        planned = decide(on_disk, config.node.id, {}, {}, bootstrap=True)
+        decision = check_repository(env, config, planned, bootstrap=True)
+        if decision.has_backups:
+            _restore(env, config)
+        elif decision.is_about_repository and decision.action is Action.WAIT:
+            raise Unavailable(decision.reason, remedy=decision.remedy)
 
 
 def _restore(env: Env, config: Config, why: str = "empty") -> None:

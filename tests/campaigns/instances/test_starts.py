@@ -1,0 +1,44 @@
+"""How many nodes an `open` with `restore_if_missing` starts."""
+
+from random import Random
+
+import pytest
+
+from neumann.embedded import lifecycle
+from tests.campaigns.instances.bucket import ROWS
+from tests.campaigns.instances.instance import Instance
+from tests.campaigns.instances.world import World
+from tests.campaigns.sim.loop import SimLoop
+
+
+@pytest.mark.parametrize(("backups_appear_late", "node_starts"), [(False, 1), (True, 2)])
+def test_an_empty_directory_is_restored_before_its_node_starts(backups_appear_late, node_starts, monkeypatch):
+    started = []
+    running = Instance.running
+    check_repository = lifecycle.check_repository
+
+    def count_start(instance, config):
+        started.append(instance)
+        return running(instance, config)
+
+    def miss_backups_at_first(env, config, decision, **options):
+        return check_repository(env, config, decision, **options) if started else decision
+
+    async def main():
+        world = World(loop, Random(0))
+        first = world.start(world.machines[0])
+        assert await world.open(first)
+        await world.write(first)
+        rows = await first.keys(ROWS)
+        await world.close(first)
+        monkeypatch.setattr(Instance, "running", count_start)
+        if backups_appear_late:
+            monkeypatch.setattr(lifecycle, "check_repository", miss_backups_at_first)
+        second = world.start(world.machines[1])
+        assert await world.open(second)
+        assert await second.keys(ROWS) == rows
+        assert len(started) == node_starts
+        await world.close(second)
+
+    with SimLoop() as loop:
+        loop.run(main(), 10_000)
