@@ -80,7 +80,7 @@ class Leadership:
         self._reuploaded: set[str] = set()
         self._has_listed = self._is_listing_due = False
         watch = self._monitor
-        loops = self._stream_log, watch.run, watch.rivals.run, watch.clean, self._maintain
+        loops = self._stream_log, watch.run, watch.rivals.run, self.stream.clean, self._maintain
         self._tasks = [asyncio.get_running_loop().create_task(self._keep_running(loop)) for loop in loops]
 
     def serves(self, replica: Replica | None) -> bool:
@@ -121,7 +121,7 @@ class Leadership:
                 _log.exception("an unexpected error in %s", loop.__name__)
                 remedy = "restart the leader, and report this bug with its log"
                 self._failures.add("internal", NeumannError(repr(error), remedy=remedy))
-                self.stream.is_attached = False
+                self.stream.detach()
             await asyncio.sleep(_QUICK_PAUSE_S_MAX)
             self._failures.clear("internal")
 
@@ -168,7 +168,7 @@ class Leadership:
             if not self.replica.leads or any(map(self._failures.is_failing, self._failures.steps)):
                 return True
             view = self._monitor.view
-            if view is None or self.stream.index < through or self.stream.garbage:
+            if view is None or self.stream.index < through or self.stream.has_garbage:
                 return False
             is_due = self._verified is verified and self._is_overdue(view)  # one backup is enough
             is_sealing = not self.stream.is_confirmed and self.replica.state.pause is None
@@ -466,7 +466,7 @@ class Leadership:
         """Like `_corruption`, but the files of its ancestors may stand in for a timeline's first backup."""
         if (view := self._monitor.view) is None:
             return ""
-        if self.replica.state.archiving.through < self._monitor.lost_through:
+        if self.replica.state.archiving.through < self.stream.lost_through:
             return f"a part of the log of timeline {self._history.timeline} was lost in {self.location}"
         return self._gap(view) if view.findings.uses_parent else self._corruption(view)
 

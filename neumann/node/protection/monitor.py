@@ -6,11 +6,9 @@ import asyncio
 import contextlib
 import posixpath
 from collections.abc import Callable
-from functools import partial
 from typing import NamedTuple
 
 from neumann.backup.archive import writer
-from neumann.backup.archive.log_keys import first_index_of, key_of
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.errors import NeumannError
 from neumann.format.status import Problem
@@ -24,8 +22,6 @@ from neumann.node.replica.replica import Replica
 _LOCAL_INTERVAL_S, _REMOTE_INTERVAL_S = 15.0, 60.0
 _RETRY_S = 1.0
 _PATIENCE_S = 10.0
-_CLEAN_INTERVAL_S = 0.1
-_CLEAN_MAX = 1000
 
 
 class View(NamedTuple):
@@ -65,8 +61,6 @@ class Monitor:
     ) -> None:
         self.view: View | None = None
         self.changed = asyncio.Event()
-        self.lost_through = 0
-        """A part is known to be missing or changed until the sealed segments reach this index."""
         self.rivals = Rivals(replica, repository, stream, calls, failures)
         self._replica = replica
         self._history = replica.manifest.history
@@ -145,17 +139,19 @@ class Monitor:
         replica, stream, before = self._replica, self._stream, self._findings
         started = self.now_s, replica.env.clock.wall_ns()
         commit_index, archived = replica.raft.commit_index, replica.state.archiving.through
-        parts, writes, uploaded = dict(stream.parts), stream.writes, dict(stream.uploaded)
+        mark = stream.mark()
 
         def read() -> tuple[RepositoryFiles, Findings, bool]:
             repository, root = self._repository(), replica.paths.root
             is_inside = self._location.startswith("/") and _is_inside(self._location, root)
-            return repository, probe(repository, self._history, commit_index, before, uploaded), is_inside
+            return (
+                repository,
+                probe(repository, self._history, commit_index, before, mark.uploaded),
+                is_inside,
+            )
 
         repository, findings, is_inside = await self._calls.run(read, _PATIENCE_S)
-        stream.uploaded = {
-            name: one for name, one in stream.uploaded.items() if uploaded.get(name) is not one
-        }
+        stream.forget_uploads(mark)
         self._findings, capabilities = findings, repository.backend.capabilities
         self._interval_s = _REMOTE_INTERVAL_S if capabilities.parallel_reads > 1 else _LOCAL_INTERVAL_S
         if not findings.is_complete:
@@ -168,10 +164,10 @@ class Monitor:
             fault = Problem("location", cause, writer.OWN_REPOSITORY)
         elif index := self._foreign_index(findings):
             error = writer.second_writer(repository.backend, self._history.timeline, index)
-            fault, stream.is_attached = Problem("second-writer", error.message, error.remedy), False
+            fault = Problem("second-writer", error.message, error.remedy)
+            stream.detach()
         elif findings.base is not None:
-            stream.garbage |= {name for name in findings.parts if first_index_of(name) <= end}
-            self._check_parts(findings, parts, writes == stream.writes and writes % 2 == 0)
+            stream.reconcile(mark, findings)
         self.rivals.higher_backups = findings.higher
         await self.rivals.look()
         self.view = View(findings, end, hole, fault, *started)
@@ -182,40 +178,6 @@ class Monitor:
         points = [findings.base.point if findings.base else None, *findings.segments.values()]
         ends = (point for point in points if point is not None and point.index >= wal.base.index)
         return next((point.index for point in ends if wal.end_at(point.index) != point), 0)
-
-    def _check_parts(self, findings: Findings, before: dict[str, int], is_idle: bool) -> None:
-        """Compare the parts of the open segment with what the stream had written `before` the probe."""
-        stream = self._stream
-        sealed = max(findings.end, self._replica.archiving.archiver.pushed_through)
-        expected = {name: size for name, size in before.items() if first_index_of(name) > sealed}
-        listed = {name: one.size for name, one in findings.parts.items() if first_index_of(name) > sealed}
-        lost = (name not in listed or listed[name] < size for name, size in expected.items())
-        if findings.has_changed_part or any(lost):
-            self.lost_through = stream.index
-            stream.distrust_parts()
-            stream.is_attached = False
-        elif is_idle and listed != expected:
-            stream.is_attached = False  # another writer: attaching tells whether it has the same log
-
-    async def clean(self) -> None:
-        """Delete the parts that segments have replaced. Runs until cancelled."""
-        garbage = self._stream.garbage
-        while True:
-            await asyncio.sleep(_CLEAN_INTERVAL_S)
-            if not garbage or not self._stream.is_attached:
-                continue
-            going = sorted(garbage)[:_CLEAN_MAX]
-            try:
-                await self._calls.run(partial(self._remove, going), _REMOTE_INTERVAL_S)
-            except NeumannError as error:
-                self._failures.add("cleanup", error)
-                await asyncio.sleep(_RETRY_S)
-            else:
-                garbage.difference_update(going)
-                self._failures.clear("cleanup")
-
-    def _remove(self, parts: list[str]) -> None:
-        self._stream.backend().remove_all(map(key_of, parts))
 
 
 def _is_inside(location: str, directory: str) -> bool:

@@ -120,7 +120,7 @@ class Rivals:
         for seal in seals:
             # A copy of this directory has sealed a segment, which hides the parts that this node uploads.
             if seal.index >= wal.base.index and wal.end_at(seal.index) != seal:
-                self._stream.is_attached = False
+                self._stream.detach()
                 raise writer.second_writer(backend, self._history.timeline, seal.index)
         if others == _NO_OTHERS:
             self.standing = Standing()
@@ -175,7 +175,7 @@ class Rivals:
                 log_ends.pop(retired, None)
         log_ends.pop(own, None)
         if markers.pop(names.history_name(own), None) is None:
-            self._stream.is_attached = False  # attaching finds out what is left, and uploads the rest again
+            self._stream.detach()  # attaching finds out what is left, and uploads the rest again
             raise Unavailable(f"the history file of timeline {own} has vanished from {backend.location}")
         return backend, _Others(markers, log_ends, self.higher_backups), seals
 

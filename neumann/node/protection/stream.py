@@ -13,7 +13,9 @@ segment, whose upload makes all of them unnecessary. A part that is lost later i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import NamedTuple
 
 from neumann.backends.base import Backend
 from neumann.backup.archive import claim, writer
@@ -25,6 +27,7 @@ from neumann.format.frame import FrameHeader
 from neumann.node.protection import log_files
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
+from neumann.node.protection.probe import Findings
 from neumann.node.replica.archiving import read_part
 from neumann.node.replica.replica import Replica
 
@@ -38,28 +41,45 @@ _BYTES_MAX, _FRAMES_MAX = 4 * 1024 * 1024, 8192
 _PARTS_MAX = 900
 """More parts would not fit in one page of a listing, so the segment is sealed."""
 _FINISH_ATTEMPTS = 3
+_CLEAN_INTERVAL_S, _CLEAN_RETRY_S, _CLEAN_PATIENCE_S = 0.1, 1.0, 60.0
+_CLEAN_MAX = 1000
+
+
+class Mark(NamedTuple):
+    """What the stream had written when a probe began.
+
+    parts      the size of each part of the open segment, as a listing must show it
+    uploaded   segments that no probe has seen yet, and that this one need not read
+    writes     how many writes of parts had ended
+    """
+
+    parts: Mapping[str, int]
+    uploaded: Mapping[str, log_files.Uploaded]
+    writes: int
 
 
 class Stream:
     """The upload of one leader, and how far it has come.
 
     index, time_ns   the last entry in the repository, and its log time (0 while that is unknown)
-    parts            the size of each part of the open segment, as a listing must show it
-    garbage          parts that an uploaded segment has replaced
-    uploaded         segments that the probe has not seen yet, and need not read
-    unconfirmed_index   until this index is archived, a part may be missing
+    lost_through     a part is known to be missing or changed until the sealed segments reach this index
     backend          returns the open repository, and blocks the first time
-    writes           counts the starts and ends of writes, so it is odd during one
     """
 
     def __init__(
         self, replica: Replica, backend: Callable[[], Backend], calls: Calls, failures: Failures
     ) -> None:
-        self.index = self.time_ns = self.uploaded_ns = self.unconfirmed_index = self.writes = 0
-        self.is_attached = self.is_hurried = False
-        self.parts: dict[str, int] = {}
-        self.garbage: set[str] = set()
-        self.uploaded: dict[str, log_files.Uploaded] = {}
+        self.index = self.time_ns = self.uploaded_ns = self.lost_through = 0
+        self._unconfirmed_index = 0
+        """Until this index is archived, a part may be missing."""
+        self._writes = 0
+        self._is_writing = False
+        """It stays set if a write is cancelled, because that write may still take effect."""
+        self._is_attached = self.is_hurried = False
+        self._parts: dict[str, int] = {}
+        self._garbage: set[str] = set()
+        """Parts that an uploaded segment has replaced."""
+        self._uploaded: dict[str, log_files.Uploaded] = {}
         self._replica = replica
         self._history = replica.manifest.history
         self._clock = replica.env.clock
@@ -89,19 +109,59 @@ class Stream:
     @property
     def is_confirmed(self) -> bool:
         """Whether the parts are known to continue the archived segments without a gap."""
-        return self._replica.state.archiving.through >= self.unconfirmed_index
+        return self._replica.state.archiving.through >= self._unconfirmed_index
 
-    def distrust_parts(self) -> None:
+    @property
+    def is_attached(self) -> bool:
+        """Whether it knows where the repository's log ends."""
+        return self._is_attached
+
+    @property
+    def has_garbage(self) -> bool:
+        """Whether `clean` still has parts to delete."""
+        return bool(self._garbage)
+
+    def detach(self) -> None:
+        """The repository's log may have changed: attach again before the next write."""
+        self._is_attached = False
+
+    def mark(self) -> Mark:
+        """Call this before a probe, and pass the result to `forget_uploads` and `reconcile` afterwards."""
+        return Mark(dict(self._parts), dict(self._uploaded), self._writes)
+
+    def forget_uploads(self, before: Mark) -> None:
+        """The probe has these segments in its cache now."""
+        self._uploaded = {
+            name: one for name, one in self._uploaded.items() if before.uploaded.get(name) is not one
+        }
+
+    def reconcile(self, before: Mark, findings: Findings) -> None:
+        """Compare the parts that a probe has found with what the stream had written `before` it."""
+        end = findings.end
+        self._garbage |= {name for name in findings.parts if first_index_of(name) <= end}
+        sealed = max(end, self._replica.archiving.archiver.pushed_through)
+        expected = {name: size for name, size in before.parts.items() if first_index_of(name) > sealed}
+        listed = {name: one.size for name, one in findings.parts.items() if first_index_of(name) > sealed}
+        lost = (name not in listed or listed[name] < size for name, size in expected.items())
+        was_idle = before.writes == self._writes and not self._is_writing
+        if findings.has_changed_part or any(lost):
+            self.lost_through = self.index
+            self._distrust_parts()
+            self.detach()
+        elif was_idle and listed != expected:
+            self.detach()  # another writer: attaching tells whether it has the same log
+
+    def _distrust_parts(self) -> None:
         """A part may be missing: replace all of them by a sealed segment."""
-        self.unconfirmed_index = max(self.unconfirmed_index, self.index)
+        self._unconfirmed_index = max(self._unconfirmed_index, self.index)
 
     def note_failure(self, error: NeumannError) -> None:
         """Attach again. Corrupt may mean that the data key was replaced: recent uploads are then listed as
         before, but cannot be read."""
-        self.is_attached = False
+        self.detach()
         if isinstance(error, Corrupt):
-            self.unconfirmed_index = max(self.unconfirmed_index, self._replica.raft.commit_index)
-            self.uploaded.clear()
+            self._unconfirmed_index = max(self._unconfirmed_index, self._replica.raft.commit_index)
+            self._uploaded.clear()
 
     async def run(self) -> None:
         """Upload until cancelled."""
@@ -132,7 +192,8 @@ class Stream:
         """Upload through this index, after `run` has ended. A new leader may be writing the same frames."""
         if isinstance(conflict := self._failures.error("upload"), WrongHistory):
             raise conflict
-        self.is_attached &= self.writes % 2 == 0
+        if self._is_writing:
+            self.detach()
         failures = 0
         while self.index < through:
             try:
@@ -140,7 +201,8 @@ class Stream:
                 if self.index < self._replica.wal.base.index:
                     raise ArchiveGap(f"this node's log begins after index {self.index + 1}")
             except NeumannError:
-                self.is_attached, failures = False, failures + 1
+                self.detach()
+                failures += 1
                 if failures == _FINISH_ATTEMPTS:
                     raise
 
@@ -150,7 +212,7 @@ class Stream:
         if self.index >= self._goal_index or not self._goal_ns:
             self._goal_index = commit_index
             self._goal_ns = self._clock.elapsed_ns()
-        was_attached = self.is_attached
+        was_attached = self._is_attached
         if not was_attached:
             await self._attach(commit_index if is_final else None)
         self._skip_archived()
@@ -181,18 +243,18 @@ class Stream:
         if end.last and is_comparable and replica.wal.end_at(index) != end.last.end:
             raise writer.second_writer(backend, self._history.timeline, index)
         # The open part has just been read, and a failed append may have taken effect there.
-        is_unchanged = all(end.parts.get(n) == size or n == end.open_part for n, size in self.parts.items())
+        is_unchanged = all(end.parts.get(n) == size or n == end.open_part for n, size in self._parts.items())
         is_intact = self._covered_ns is not None and index >= self.index and is_unchanged
         if index < self.index:
             self._covered_ns = None
         self.index, self.time_ns = index, end.last.time_ns if end.last else 0
-        self.parts, self._open_part = end.parts, end.open_part
+        self._parts, self._open_part = end.parts, end.open_part
         self._interval_s = backend.append_interval_s
-        self.is_attached, self._has_written = True, False
+        self._is_attached, self._has_written = True, False
         if end.parts and not is_intact:
-            self.distrust_parts()
+            self._distrust_parts()
         if archived <= self._history.base.index:  # only then does the log say that the history file exists
-            self.unconfirmed_index = max(self.unconfirmed_index, archived + 1)
+            self._unconfirmed_index = max(self._unconfirmed_index, archived + 1)
 
     def _record_use(self, backend: Backend) -> None:
         """Blocks. Log counts as uploaded only after this, or its loss would look like an unused claim."""
@@ -203,18 +265,18 @@ class Stream:
     def _skip_archived(self) -> None:
         """Skip what the archiver has uploaded, or has declared lost."""
         for first_index, seal in self._segments:
-            self.garbage |= {n for n in self.parts if first_index <= first_index_of(n) <= seal.last_index}
+            self._garbage |= {n for n in self._parts if first_index <= first_index_of(n) <= seal.last_index}
             if first_index - 1 <= self.index < seal.last_index:
                 self.index, self.time_ns = seal.last_index, seal.time_ns
         self._segments.clear()
         archived = self._replica.state.archiving.through
         if archived > self.index:
             self.index, self.time_ns = archived, self._replica.applier.lag.archived_time_ns
-        if self.parts and (self.garbage or first_index_of(min(self.parts)) <= archived):
-            self.parts = {
+        if self._parts and (self._garbage or first_index_of(min(self._parts)) <= archived):
+            self._parts = {
                 name: size
-                for name, size in self.parts.items()
-                if name not in self.garbage and first_index_of(name) > archived
+                for name, size in self._parts.items()
+                if name not in self._garbage and first_index_of(name) > archived
             }
 
     async def _write(self, reached: int) -> None:
@@ -224,7 +286,7 @@ class Stream:
         segment = next(one for one in reversed(replica.wal.segments()) if one.first_index <= after.index + 1)
         run = replica.raft.log.run_after(after.index, _BYTES_MAX, _FRAMES_MAX)
         last = min(reached, segment.last_index, run.last_index)
-        name, offset = self._open_part, self.parts.get(self._open_part, 0)
+        name, offset = self._open_part, self._parts.get(self._open_part, 0)
         if not offset or first_index_of(name) < segment.first_index:
             name, offset = names.segment_name(history.timeline, after.index + 1) + names.PART, 0
 
@@ -238,26 +300,32 @@ class Stream:
             self._record_use(backend)
             return backend, offset + backend.stored_size(key_of(name), data), frames[-1].header.time_ns
 
-        self.writes += 1
+        self._is_writing = True
         try:
-            backend, self.parts[name], self.time_ns = await self._calls.run(write, _PATIENCE_S, run.run_bytes)
+            backend, self._parts[name], self.time_ns = await self._calls.run(
+                write, _PATIENCE_S, run.run_bytes
+            )
         except Corrupt as error:
-            self.writes += 1
+            self._end_write()
             if not replica.has_ended:
                 await replica.repair.repair_file(error)  # this node's own log: a peer may have an intact copy
             raise
         except NeumannError:
-            self.writes += 1
+            self._end_write()
             raise
-        self.writes += 1
+        self._end_write()
         self.index, self.uploaded_ns, self._has_written = last, self._clock.wall_ns(), True
         self._open_part = name if backend.capabilities.append else ""
+
+    def _end_write(self) -> None:
+        self._is_writing = False
+        self._writes += 1
 
     def _seal_if_needed(self) -> None:
         replica = self._replica
         sealed = max(replica.wal.sealed_through, replica.wal.base.index, self._seal_index)
-        is_crowded = len(self.parts) >= _PARTS_MAX and sealed <= replica.state.archiving.through
-        if (self.unconfirmed_index > sealed or is_crowded) and replica.leads and replica.state.pause is None:
+        is_crowded = len(self._parts) >= _PARTS_MAX and sealed <= replica.state.archiving.through
+        if (self._unconfirmed_index > sealed or is_crowded) and replica.leads and replica.state.pause is None:
             self._seal_index = replica.duties.propose_marker(seal=True)
             replica.pump()
 
@@ -268,7 +336,7 @@ class Stream:
         own = replica.wal.sealed_end(first_index)
 
         def is_only_writer() -> bool:
-            if self.is_attached and (self._has_written or own is None or self.index >= own.index):
+            if self._is_attached and (self._has_written or own is None or self.index >= own.index):
                 return True
             if (error := self._failures.error("upload")) is not None:
                 raise Unavailable(error.message, remedy=error.remedy)
@@ -282,5 +350,24 @@ class Stream:
 
         done = await self._calls.run(upload, _SEGMENT_PATIENCE_S, replica.config.wal.segment_bytes_max // 8)
         self._segments.append((first_index, done.last))
-        self.uploaded[name] = done
+        self._uploaded[name] = done
         self.uploaded_ns = self._clock.wall_ns()
+
+    async def clean(self) -> None:
+        """Delete the parts that segments have replaced. Runs until cancelled."""
+        while True:
+            await asyncio.sleep(_CLEAN_INTERVAL_S)
+            if not self._garbage or not self._is_attached:
+                continue
+            going = sorted(self._garbage)[:_CLEAN_MAX]
+            try:
+                await self._calls.run(partial(self._remove, going), _CLEAN_PATIENCE_S)
+            except NeumannError as error:
+                self._failures.add("cleanup", error)
+                await asyncio.sleep(_CLEAN_RETRY_S)
+            else:
+                self._garbage.difference_update(going)
+                self._failures.clear("cleanup")
+
+    def _remove(self, parts: list[str]) -> None:
+        self.backend().remove_all(map(key_of, parts))

@@ -198,8 +198,8 @@ BUGS = (
     ),
     Bug(
         "a lost part of the open segment is not replaced",
-        WATCH,
-        "            stream.distrust_parts()\n            stream.is_attached = False\n",
+        STREAM,
+        "            self._distrust_parts()\n            self.detach()\n",
         "            pass\n",
         SIMULATED + "test_a_bad_part_is_replaced_by_its_segment",
     ),
@@ -233,7 +233,7 @@ BUGS = (
     ),
     Bug(
         "a part that has grown counts as lost, and a truncated one does not",
-        WATCH,
+        STREAM,
         "listed[name] < size",
         "listed[name] > size",
         "node/protection/test_parts.py::test_a_part_that_grows_during_a_probe_is_kept",
