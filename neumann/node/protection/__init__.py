@@ -1,7 +1,9 @@
 """`[backup] protect`: the leader keeps a repository restorable, and reports whether it is.
 
     service.py      `Protection`: attaches to a node, and starts a `Leadership` whenever it leads
-    leadership.py   one leader's repairs and backups, and the status
+    leadership.py   runs the following parts during one term, and finishes their work at a shutdown
+    schedule.py     repairs the repository, and takes, verifies and expires backups
+    report.py       the status, and whether a restore of `latest` reaches an index
     stream.py       uploads committed frames and sealed segments
     monitor.py      schedules probes, and compares their findings with the leader's log
     probe.py        reads what a restore of `latest` needs, in a few requests

@@ -179,6 +179,38 @@ class Monitor:
         ends = (point for point in points if point is not None and point.index >= wal.base.index)
         return next((point.index for point in ends if wal.end_at(point.index) != point), 0)
 
+    # --- what the findings mean for a restore of `latest` ------------------------------------------
+
+    def known_corruption(self) -> str:
+        """The `corruption` that the last probe has found."""
+        return self.corruption(self.view) if self.view is not None else ""
+
+    def corruption(self, view: View) -> str:
+        """Why `latest` cannot be restored from the repository, or ""."""
+        base = view.findings.base
+        if base is None:
+            return f"{self._location} has no complete backup of timeline {self._history.timeline}"
+        if base.is_changed:
+            return f"a table file of backup {base.backup} has changed in {self._location}"
+        if (check := view.findings.last_check(base.backup)) is not None and check.error:
+            return f"backup {base.backup} failed its last check: {check.error}"
+        return self._gap(view)
+
+    def _gap(self, view: View) -> str:
+        timeline = self._history.timeline
+        lost = self._replica.archiving.archiver.given_up_through
+        if hole := view.hole or (lost if lost > view.end else 0):
+            return f"the log of timeline {timeline} in {self._location} is missing or corrupt at index {hole}"
+        return ""
+
+    def lack_of_files(self) -> str:
+        """Like `corruption`, but the files of its ancestors may stand in for a timeline's first backup."""
+        if (view := self.view) is None:
+            return ""
+        if self._replica.state.archiving.through < self._stream.lost_through:
+            return f"a part of the log of timeline {self._history.timeline} was lost in {self._location}"
+        return self._gap(view) if view.findings.uses_parent else self.corruption(view)
+
 
 def _is_inside(location: str, directory: str) -> bool:
     return f"{posixpath.realpath(location)}/".startswith(f"{posixpath.realpath(directory)}/")

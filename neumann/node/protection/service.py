@@ -132,7 +132,7 @@ class Protection:
 
     def obstacle(self) -> Problem | None:
         """What is known to keep uploaded writes out of a restore of `latest`."""
-        return self._leadership.obstacle() if self._leadership is not None else None
+        return self._leadership.report.obstacle() if self._leadership is not None else None
 
     def missing_writes(self, replica: Replica) -> str:
         """Why a restore of `latest` may lack client writes of this halted replica; "" if it has them all."""
@@ -149,7 +149,7 @@ class Protection:
         written = replica.applier.lag.last_write_index
         if written <= self._known_index:
             return True
-        return self._leadership is not None and self._leadership.reaches(written)
+        return self._leadership is not None and self._leadership.report.reaches(written)
 
     def _lacks_log(self, replica: Replica) -> bool:
         index, clock = self.uploaded_index(replica), self._node.env.clock
@@ -167,7 +167,7 @@ class Protection:
     def status(self) -> ProtectionStatus | None:
         if (leadership := self._current()) is None:
             return None
-        return replace(leadership.status(), copy=self._copy_watch.status())
+        return replace(leadership.report.status(), copy=self._copy_watch.status())
 
     async def refresh(self, index: int = 0) -> None:
         if (leadership := self._current()) is not None:
@@ -186,7 +186,7 @@ class Protection:
 
     def request_backup(self) -> bool:
         if (leadership := self._current()) is not None:
-            leadership.request_backup()
+            leadership.schedule.request_backup()
         return leadership is not None
 
     async def flush(self) -> None:

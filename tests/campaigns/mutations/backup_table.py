@@ -16,7 +16,7 @@ class Bug(NamedTuple):
 
 
 POLICY, EXPIRE, COPY = "retention/policy.py", "backup/expire.py", "backup/copy.py"
-LEADERSHIP, PROBE = "protection/leadership.py", "protection/probe.py"
+SCHEDULE, REPORT, PROBE = "protection/schedule.py", "protection/report.py", "protection/probe.py"
 STREAM, WATCH = "protection/stream.py", "protection/monitor.py"
 EDGES, SIMULATED = "backup/test_boundary_cases.py::", "node/protection/test_simulated.py::"
 
@@ -156,35 +156,35 @@ BUGS = (
     ),
     Bug(
         "the lag limit for SAFE is ten times too large",
-        LEADERSHIP,
+        REPORT,
         "lag_s is not None and lag_s > limit_s:",
         "lag_s is not None and lag_s > 10 * limit_s:",
         SIMULATED + "test_a_seed",
     ),
     Bug(
         "a base backup that failed its check counts as restorable",
-        LEADERSHIP,
+        WATCH,
         "last_check(base.backup)) is not None and check.error:",
         "last_check(base.backup)) is not None and check.kind == DRILL and check.error:",
         SIMULATED + "test_a_changed_table_file_leads_to_a_backup_that_does_not_share_it",
     ),
     Bug(
         "an overdue backup is never reported",
-        LEADERSHIP,
+        REPORT,
         "if 0 < 2 * every_s <= (age_s",
         "if 0 < 2000 * every_s <= (age_s",
         SIMULATED + "test_backups_that_keep_failing_degrade_the_cluster_until_one_succeeds",
     ),
     Bug(
         "the size of the log never causes a backup",
-        LEADERSHIP,
+        SCHEDULE,
         "0 < config.backup_log_bytes < view.findings.log_bytes",
         "0 < config.backup_log_bytes < len(view.findings.segments)",
         SIMULATED + "test_a_large_log_triggers_a_backup",
     ),
     Bug(
         "the leader expires with the default limits",
-        LEADERSHIP,
+        SCHEDULE,
         "keep = Keep.of(self._node.config.backup)",
         "keep = Keep()",
         SIMULATED + "test_the_leader_expires_with_the_configured_limits",

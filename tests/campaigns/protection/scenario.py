@@ -15,7 +15,7 @@ from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.status import Status
 from neumann.node import status as node_status
-from neumann.node.protection.leadership import LAG_S_MAX
+from neumann.node.protection.report import LAG_S_MAX
 from tests.campaigns.protection.world import DAY_S, HANG_S, Host, World
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.loop import ProcessDied, SimLoop, current_process

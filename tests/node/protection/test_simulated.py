@@ -7,7 +7,7 @@ import pytest
 
 from neumann.backup import manage, verify
 from neumann.backup.files.check_records import read_checks, verified
-from neumann.node.protection import helper_jobs, leadership, monitor
+from neumann.node.protection import helper_jobs, monitor, report
 from neumann.node.protection.listings import Listings
 from neumann.node.protection.service import Protection
 from tests.campaigns.protection.scenario import new_key_file, simulate
@@ -42,8 +42,8 @@ def test_a_fault_alone(fault):
 @pytest.mark.parametrize(
     ("fault", "owner", "name", "bug"),
     [
-        ("blackout", leadership, "LAG_S_MAX", 1e9),
-        ("emptied", leadership.Leadership, "_corruption", lambda self, view: ""),
+        ("blackout", report, "LAG_S_MAX", 1e9),
+        ("emptied", monitor.Monitor, "corruption", lambda self, view: ""),
         ("staging", monitor.Monitor, "conflict", None),
     ],
     ids=["lag is ignored", "a gap is ignored", "another timeline is ignored"],

@@ -1,0 +1,154 @@
+"""What a leader reports about its repository: the status, and whether a restore of `latest` reaches an index.
+
+It only reads what the stream, the monitor and the schedule know, and makes no request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from neumann.backup.files.check_records import DRILL, Check
+from neumann.errors import RefusedByState, WrongHistory
+from neumann.format.status import Problem, ProtectionStatus, RestorableWindow, StepResult
+from neumann.node.node import Node
+from neumann.node.protection.failures import ACCESS_STEPS, Failure, Failures
+from neumann.node.protection.monitor import Monitor, View
+from neumann.node.protection.schedule import Schedule
+from neumann.node.protection.stream import Stream
+from neumann.node.replica.replica import Replica
+from neumann.remedy import admin_command
+
+LAG_S_MAX = 5.0
+"""For SAFE, in addition to `upload_interval`."""
+_ARCHIVER_FAILURES_MAX = 3
+_AUTOMATIC = f"the leader is repairing this; to follow it: {admin_command('status', '--wait', 300)}"
+_CHECK_STORAGE = "check that the leader can reach and write the repository: neumann-admin archive-check"
+USES_PARENT = "a restore depends on the files of the earlier timeline"
+_WAIT = f"wait a few seconds: {admin_command('status', '--wait', 30)}"
+
+
+class Report:
+    """The state of protection under one leader."""
+
+    def __init__(
+        self,
+        node: Node,
+        replica: Replica,
+        location: str,
+        stream: Stream,
+        monitor: Monitor,
+        schedule: Schedule,
+        failures: Failures,
+    ) -> None:
+        self._node = node
+        self._replica = replica
+        self._history = replica.manifest.history
+        self._location = location
+        self._stream = stream
+        self._monitor = monitor
+        self._schedule = schedule
+        self._failures = failures
+
+    def obstacle(self) -> Problem | None:
+        """What is known to keep the uploaded writes out of a restore of `latest`."""
+        view = self._monitor.view
+        if view is not None and view.fault is not None and view.fault.step == "second-writer":
+            return view.fault
+        for step in (*ACCESS_STEPS, "timelines"):
+            if isinstance(error := self._failures.error(step), WrongHistory):
+                return Problem(step, error.message, error.remedy)
+        if (standing := self._monitor.rivals.standing) is not None and not standing.has_writes:
+            return standing.problem
+        if lack := self._monitor.lack_of_files():
+            return Problem("restore", f"the latest state cannot be restored: {lack}", _AUTOMATIC)
+        return None
+
+    def reaches(self, index: int) -> bool:
+        """Whether a restore of `latest` is known to have the writes through this index: they were uploaded,
+        and a look that began after that found no obstacle. `wait_protected` and `close` require this, and
+        SAFE requires it for the log up to the last probe."""
+        is_confirmed = index <= min(self._stream.index, self._monitor.rivals.index)
+        return is_confirmed and self._monitor.view is not None and self.obstacle() is None
+
+    def status(self) -> ProtectionStatus:
+        """The one status that every interface shows."""
+        stream, view = self._stream, self._monitor.view
+        limit_s = LAG_S_MAX + self._node.config.backup.upload_interval
+        problems = tuple(self._problems(view, limit_s))
+        if not problems and (obstacle := self.obstacle()) is not None:
+            problems = (obstacle,)
+        errors = (self._failures.error(step) for step in ACCESS_STEPS)
+        fatal = ("second-writer",) if view and view.findings.uses_parent else ("second-writer", "restore")
+        is_broken = any(isinstance(error, RefusedByState | WrongHistory) for error in errors) or any(
+            problem.step in fatal for problem in problems
+        )
+        base = view.findings.base if view is not None else None
+        window = None
+        if base is not None and not is_broken and not self._monitor.is_stale and stream.is_confirmed:
+            last_index, last_ns = max((stream.index, stream.time_ns), (base.point.index, base.time_ns))
+            window = RestorableWindow(
+                str(self._history.timeline), base.point.index, last_index, base.time_ns, last_ns
+            )
+        checks = list(view.findings.checks.values()) if view is not None else []
+        lag_s = stream.lag_s if stream.lag_s is not None else self._replica.archiving.archiver.lag().seconds
+        return ProtectionStatus(
+            repository=self._location,
+            problems=problems,
+            window=window,
+            lag_s=round(lag_s, 3),
+            lag_limit_s=limit_s,
+            broken=is_broken,
+            last_upload_ns=stream.uploaded_ns,
+            last_probe_ns=view.wall_ns if view is not None else 0,
+            last_backup=self._schedule.failed_backup
+            or (StepResult(base.backup, base.time_ns) if base and base.backup else None),
+            last_verification=_result(next((check for check in checks if check.kind != DRILL), None)),
+            last_drill=_result(next((check for check in checks if check.kind == DRILL), None)),
+        )
+
+    def _problems(self, view: View | None, limit_s: float) -> Iterator[Problem]:
+        """The most fundamental one comes first: its remedy is the cluster's."""
+        failures, lag_s = self._failures, self._stream.lag_s
+        if view is not None and view.fault is not None:
+            yield view.fault
+        is_foreign = view is not None and view.fault is not None and view.fault.step == "second-writer"
+        causes: list[Failure] = []
+        failing = [step for step in failures.steps if failures.is_failing(step)]
+        for step in sorted(failing, key=lambda step: (step != "upload", step != "probe")):
+            failure, error = failures.steps[step], failures.steps[step].error
+            if (is_foreign and isinstance(error, WrongHistory)) or any(map(failure.is_like, causes)):
+                continue
+            if step in ACCESS_STEPS:
+                causes.append(failure)
+            yield Problem(step, f"{step} fails: {error.message}", error.remedy or _CHECK_STORAGE)
+        archiver = self._replica.archiving.archiver.status
+        if archiver.failures_in_a_row >= _ARCHIVER_FAILURES_MAX and "upload" not in failing:
+            yield Problem("archive", f"a segment cannot be uploaded: {archiver.last_error}", _CHECK_STORAGE)
+        if lag_s is not None and lag_s > limit_s:
+            yield Problem(
+                "lag", f"{self._location} lacks the writes of the last {lag_s:.0f} s", _CHECK_STORAGE
+            )
+        if view is None or lag_s is None or not self._stream.is_confirmed:
+            if not failing:
+                yield Problem(
+                    "starting", f"the leader has not yet confirmed the log in {self._location}", _WAIT
+                )
+        elif self._monitor.is_stale and not failing:
+            yield Problem("probe", f"{self._location} does not respond", _CHECK_STORAGE)
+        if view is None:
+            return
+        if view.findings.uses_parent:
+            cause = f"there is no backup since the restore yet, so {USES_PARENT}"
+            yield Problem("restore", cause, _AUTOMATIC)
+        elif corruption := self._monitor.corruption(view):
+            yield Problem("restore", f"the latest state cannot be restored: {corruption}", _AUTOMATIC)
+        if (conflict := self._monitor.conflict) is not None:
+            yield conflict
+        every_s = self._node.config.backup.backup_every
+        if 0 < 2 * every_s <= (age_s := self._schedule.backup_age_s(view)):
+            cause = f"no backup has been verified for {age_s:,.0f} s, and backup_every is {every_s:g} s"
+            yield Problem("backup-age", cause, "neumann-admin backup && neumann-admin backup-verify")
+
+
+def _result(check: Check | None) -> StepResult | None:
+    return StepResult(check.backup, check.ended_ns, check.error) if check is not None else None

@@ -1,0 +1,296 @@
+"""Decides what a leader does next in its repository, and does it: repair, back up, verify, expire, list.
+
+All decisions rest on the last probe, so a new leader needs nothing from the old one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from neumann.backup.files.check_records import DRILL
+from neumann.errors import Corrupt, NeumannError
+from neumann.format.status import StepResult
+from neumann.node import status
+from neumann.node.node import Node
+from neumann.node.protection import helper_jobs
+from neumann.node.protection.failures import Failures
+from neumann.node.protection.monitor import Monitor, View, wait_for
+from neumann.node.protection.stream import Stream
+from neumann.node.replica.replica import Replica
+from neumann.storage.wal import SegmentInfo
+
+_log = logging.getLogger("neumann.protection")
+_SCHEDULE_S = 1.0
+_QUICK_ATTEMPTS, _QUICK_PAUSE_S_MAX, _SLOW_PAUSE_S = 12, 20.0, 600.0
+_SNAPSHOT_TIMEOUT_S = 3600.0
+
+
+class Verified(NamedTuple):
+    """A backup that this leader took and verified, and when it started, on the elapsed clock."""
+
+    backup: str
+    started_s: float
+
+
+class Schedule:
+    """The work of one leader.
+
+    steps           what remains to do after a backup: (step, backup id)
+    verified        its last verified backup
+    failed_backup   its last attempt to take a backup, if that failed
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        replica: Replica,
+        location: str,
+        stream: Stream,
+        monitor: Monitor,
+        failures: Failures,
+    ) -> None:
+        self.steps: list[tuple[str, str]] = []
+        self.verified: Verified | None = None
+        self.failed_backup: StepResult | None = None
+        self._node = node
+        self._replica = replica
+        self._history = replica.manifest.history
+        self._clock = node.env.clock
+        self._settings = node.config.backup
+        self._location = location
+        self._stream = stream
+        self._monitor = monitor
+        self._failures = failures
+        self._is_requested = False
+        self._last_step = ""
+        self._has_expired = False
+        self._backup_started_s = 0.0
+        self._reuploaded: set[str] = set()
+        self._has_listed = self._is_listing_due = False
+
+    @property
+    def is_in_first_round(self) -> bool:
+        """Whether it has begun its work, and has not yet got as far as an expiry."""
+        return bool(self._last_step) and not self._has_expired
+
+    def request_backup(self) -> None:
+        """Take a backup now."""
+        self._is_requested = True
+        self._monitor.changed.set()
+
+    async def run(self) -> None:
+        """Do what is due, one step at a time, until cancelled."""
+        attempts = 0
+        while True:
+            await wait_for(self._monitor.changed, _SCHEDULE_S)
+            view = self._monitor.view
+            if view is None or self._is_blocked(view):
+                continue
+            self._publish(view)
+            if (work := self._next_work(view)) is None:
+                attempts = 0
+                continue
+            step, run = work
+            self._last_step = step
+            self._is_requested &= step != "backup"
+            try:
+                await run()
+                self._failures.clear(step)
+            except NeumannError as error:
+                if not self._replica.leads:
+                    continue
+                self._failures.add(step, error)
+                if step == "backup":
+                    self.failed_backup = StepResult("", self._clock.wall_ns(), str(error))
+            await self._monitor.refresh()
+            if self.steps and step not in self._failures.steps:
+                continue
+            # A repair that never helps must not fill the repository with backups.
+            attempts = attempts + 1 if step in self._failures.steps or self._monitor.known_corruption() else 0
+            if attempts > 1:
+                await self._pause(attempts)
+
+    async def _pause(self, attempts: int) -> None:
+        pause_s = (
+            min(2.0 ** (attempts - 2), _QUICK_PAUSE_S_MAX) if attempts < _QUICK_ATTEMPTS else _SLOW_PAUSE_S
+        )
+        until_s, failures = self._monitor.now_s + pause_s, self._failures
+        recoveries = failures.recoveries  # the end of an outage is the best time for another attempt
+        while self._monitor.now_s < until_s and not self._is_requested and failures.recoveries == recoveries:
+            await asyncio.sleep(_SCHEDULE_S)
+
+    def _is_blocked(self, view: View) -> bool:
+        """Whether nothing may be written now."""
+        is_foreign = view.fault is not None and view.fault.step == "second-writer"
+        is_unreadable = not self._stream.is_attached or "probe" in self._failures.steps
+        return is_foreign or is_unreadable or not self._replica.leads or self._replica.state.ended is not None
+
+    def _next_work(self, view: View) -> tuple[str, Callable[[], Coroutine[Any, Any, None]]] | None:
+        base = view.findings.base
+        if base is not None and base.is_changed:
+            return "verify", lambda: self._verify(base.backup)
+        if self.steps and base is not None and self.steps[0] == ("verify", base.backup):
+            return "verify", lambda: self._verify(base.backup)
+        if segments := self._segments_to_repair(view):
+            return "repair", lambda: self._upload_again(segments)
+        is_needed = self._monitor.corruption(view) or self._is_requested
+        if (
+            not is_needed
+            and base is not None
+            and self._is_backup_due(view)
+            and self._lacks_only_a_check(view)
+        ):
+            self.steps = [("expire", base.backup)]
+            return "verify", lambda: self._verify(base.backup)
+        # Backups may be due all the time, and expiry may fail all the time. Neither must starve the other.
+        is_expiry_next = self.steps and self._last_step != "expire"
+        if is_needed or (self._is_backup_due(view) and not is_expiry_next):
+            return "backup", self._back_up
+        if self.steps:
+            return "expire", self._expire
+        # A probe that found no cache is the first in an old repository, which has no stored listing either.
+        if self._is_listing_due or (
+            view.findings.read_files > helper_jobs.LARGE_FILES and not self._has_listed
+        ):
+            return "list", self._list
+        for step in ("backup", "verify", "repair"):  # nothing needs them any more
+            self._failures.clear(step)
+        self._reuploaded.clear()
+        return None
+
+    def _segments_to_repair(self, view: View) -> list[SegmentInfo]:
+        """The missing and corrupt segments, if this node still has them all and has not tried in vain."""
+        wal, findings = self._replica.wal, view.findings
+        if not view.hole or findings.base is None or view.hole <= wal.base.index:
+            return []
+        missing = [
+            segment
+            for segment in wal.segments()
+            if view.hole <= segment.first_index <= segment.last_index <= self._replica.state.archiving.through
+            and findings.segments.get(segment.first_index) is None
+        ]
+        return [] if any(segment.name in self._reuploaded for segment in missing) else missing
+
+    async def _upload_again(self, segments: list[SegmentInfo]) -> None:
+        for segment in segments:
+            self._reuploaded.add(segment.name)
+            await self._stream.upload_segment(segment.path, segment.name)
+            _log.warning("uploaded %s again: it was missing or corrupt in %s", segment.name, self._location)
+
+    def _is_backup_due(self, view: View) -> bool:
+        config = self._node.config.backup
+        if not config.backup_every:
+            return False
+        ages = self._verified_ages_s(view)
+        return min(ages, default=config.backup_every) >= config.backup_every or (
+            0 < config.backup_log_bytes < view.findings.log_bytes
+        )
+
+    def is_overdue(self, view: View) -> bool:
+        """Whether a shutdown waits for a backup or its check. A new store with little log needs neither."""
+        config, findings = self._node.config.backup, view.findings
+        return self._is_backup_due(view) and (
+            bool(findings.base and findings.base.backup)
+            or config.backup_every <= self.backup_age_s(view)
+            or 0 < config.backup_log_bytes < findings.log_bytes
+        )
+
+    def _lacks_only_a_check(self, view: View) -> bool:
+        """Whether the newest backup is unverified, as after a restart in between. An old one gets one
+        attempt, or runs that only have time for a backup would never verify any."""
+        base = view.findings.base
+        if base is None or not base.backup or view.findings.last_check(base.backup) is not None:
+            return False
+        age_s = (self._clock.wall_ns() - base.time_ns) / 1e9
+        return not self._last_step or 0 <= age_s < self._node.config.backup.backup_every
+
+    def _verified_ages_s(self, view: View) -> list[float]:
+        """The age of the newest verified backup, by each clock that can tell. After a clock was wrong, the
+        backup's own time may never look right."""
+        if (verified := self._newest_verified(view)) is None:
+            return []
+        ages = [(self._clock.wall_ns() - verified.time_ns) / 1e9]
+        if self.verified is not None and self.verified.backup == verified.backup:
+            ages.append(self._monitor.now_s - self.verified.started_s)
+        return [age for age in ages if age >= 0]
+
+    def backup_age_s(self, view: View) -> float:
+        """The age of the newest verified backup, or of the timeline if there is none."""
+        if self._newest_verified(view) is None:
+            return (self._clock.wall_ns() - self._history.records[-1].time_ns) / 1e9
+        return min(self._verified_ages_s(view), default=0.0)
+
+    def _newest_verified(self, view: View) -> StepResult | None:
+        """With the time of the backup, not of its check."""
+        findings = view.findings
+        last = {check.backup: check for check in reversed(findings.checks.values())}
+        if (base := findings.base) is not None and base.backup in last and not last[base.backup].error:
+            return StepResult(base.backup, base.time_ns)
+        base_index = base.point.index if base is not None else 0
+        good = [
+            check
+            for check in findings.checks.values()
+            if check.kind != DRILL
+            and check.index < base_index
+            and not (check.error or last[check.backup].error)
+        ]
+        newest = max(good, key=lambda check: check.index, default=None)
+        return StepResult(newest.backup, newest.time_ns) if newest is not None else None
+
+    async def _back_up(self) -> None:
+        node, self._backup_started_s = self._node, self._monitor.now_s
+        snapshot = (await node.snapshot(_SNAPSHOT_TIMEOUT_S))["id"]
+        while (counted := await node.counts.poll(snapshot))["rows"] is None:
+            pass  # each call waits for some seconds
+        info = status.cluster_info(self._replica, counted["rows"])
+        directory = f"{node.paths.snapshots}/{snapshot}"
+        taken = await self._submit(helper_jobs.TAKE_BACKUP, directory=directory, count=counted, info=info)
+        _log.info("backup: %s, %d rows, %d bytes copied", taken["id"], taken["rows"], taken["moved_bytes"])
+        self.failed_backup, self.steps = None, [("verify", taken["id"]), ("expire", taken["id"])]
+
+    async def _verify(self, backup: str) -> None:
+        problems = (await self._submit(helper_jobs.VERIFY_BACKUP, backup=backup))["problems"]
+        if is_own := ("verify", backup) in self.steps:
+            self.steps.remove(("verify", backup))
+        if problems:
+            raise Corrupt(problems, remedy="check the storage of the repository")
+        if is_own:
+            self.verified = Verified(backup, self._backup_started_s)
+        _log.info("backup-verify: %s is intact", backup)
+
+    async def _expire(self) -> None:
+        expiry = await self._submit(helper_jobs.EXPIRE_BACKUPS, timeline=str(self._history.timeline))
+        self.steps.clear()
+        self._has_expired = True
+        self._is_listing_due = self._replica.archiving.archiver.status.files_total > helper_jobs.LARGE_FILES
+        if expiry["held"]:
+            _log.warning("expire: suspended: %s", expiry["held"])
+        elif expiry["confirmed"]:
+            _log.info("expire: %d files deleted", expiry["deleted"])
+
+    async def _list(self) -> None:
+        """Prepare the listing for the web console. Protection does not depend on it."""
+        self._has_listed, self._is_listing_due = True, False
+        try:
+            await self._submit(helper_jobs.LIST_BACKUPS, **helper_jobs.listing_params(self._node))
+        except NeumannError as error:
+            _log.warning("%s could not be listed: %s", self._location, error)
+
+    async def _submit(self, job: str, **params: object) -> dict[str, Any]:
+        config = self._node.config
+        # A reload may already have named the key of another repository.
+        backup = replace(config.backup, encryption_key_file=self._settings.encryption_key_file)
+        return await helper_jobs.submit(
+            self._node.env, replace(config, backup=backup), self._location, job, **params
+        )
+
+    def _publish(self, view: View) -> None:
+        """Update the metrics that a node keeps after it has stopped leading."""
+        metrics, base = self._replica.metrics.protected, view.findings.base
+        metrics.backup_ns = base.time_ns if base is not None else 0
+        good = next((check for check in view.findings.checks.values() if not check.error), None)
+        metrics.proven_ns, metrics.proven_by = (good.ended_ns, good.kind) if good else (0, "")
