@@ -13,7 +13,7 @@ import contextlib
 import errno
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from neumann.backends.base import Entry
 from neumann.backends.prefetch import Prefetcher
@@ -22,13 +22,14 @@ from neumann.backup.archive.catalog import NO_END
 from neumann.backup.archive.log_keys import first_index_of
 from neumann.backup.files.check_records import Check, check_names, read_check
 from neumann.backup.files.losses import read_losses
-from neumann.backup.files.repository import LOG, RepositoryFiles
+from neumann.backup.files.repository import RepositoryFiles
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import manifest as manifest_format
 from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import LogPoint
 from neumann.node.protection import log_files
+from neumann.node.protection.probe_cache import FileEnd, ProbeCache, Stamp
 
 _CANDIDATES_MAX = 4
 _NEW_CHECKS_MAX = 3
@@ -72,7 +73,7 @@ class Findings:
     uses_parent: bool = False
     is_complete: bool = True
     read_files: int = 0
-    cache: dict[str, list[Any]] = field(default_factory=dict)
+    cache: ProbeCache = field(default_factory=ProbeCache)
     unsaved: int = 0
 
     @property
@@ -100,13 +101,10 @@ def probe(
     writer.ensure_history(repository.backend, history)
     repository.backend.probe(repair=True)
     claim.record_use(repository.backend, history)
-    record = f"seals-{history.timeline}"
-    before = before or Findings(uses_parent=True, cache=repository.read_cache(LOG, record).get("files", {}))
-    known = {
-        name: [one.entry.size, one.entry.version, *one.last.end, one.last.time_ns]
-        for name, one in uploaded.items()
-    }
-    before = replace(before, cache=before.cache | known, unsaved=before.unsaved + len(known))
+    before = before or Findings(uses_parent=True, cache=ProbeCache.read(repository, history.timeline))
+    known = {name: FileEnd.of(one.entry, one.last) for name, one in uploaded.items()}
+    cache = replace(before.cache, ends=before.cache.ends | known)
+    before = replace(before, cache=cache, unsaved=before.unsaved + len(known))
     run = _Probe(repository, history, before)
     backups = sorted(filter(None, map(names.parse_snapshot, run.backend.list(names.SNAPSHOTS))), reverse=True)
     highest = commit_index + _RESTORE_JUMP
@@ -117,7 +115,7 @@ def probe(
     if before.uses_parent and run.findings.base is None and not run.findings.checks:
         run.findings.uses_parent = _ancestors_reach(repository, history, backups)
     if run.findings.unsaved > _UNSAVED_MAX:
-        repository.write_record(LOG, record, {"files": run.findings.cache})
+        run.findings.cache.write(repository, history.timeline)
         run.findings.unsaved = 0
     return run.findings
 
@@ -128,7 +126,7 @@ def _ancestors_reach(repository: RepositoryFiles, history: History, backups: lis
     while len(history.records) > 1:
         fork_index = history.records[-1].fork_index
         history = History(history.cluster_id, history.records[:-1])
-        cache = repository.read_cache(LOG, f"seals-{history.timeline}").get("files", {})
+        cache = ProbeCache.read(repository, history.timeline)
         run = _Probe(repository, history, Findings(cache=cache))
         own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] <= fork_index]
         try:
@@ -153,10 +151,8 @@ class _Probe:
         self._before = before
         self._suspects: set[str] = set()
 
-    def _remember(self, key: str, value: list[Any], *, is_urgent: bool = False) -> None:
-        self.findings.cache[key] = value
-        if self._before.cache.get(key) != value:
-            self.findings.unsaved += _UNSAVED_MAX + 1 if is_urgent else 1
+    def _count_unsaved(self, *, is_urgent: bool) -> None:
+        self.findings.unsaved += _UNSAVED_MAX + 1 if is_urgent else 1
 
     # --- the base backup ---------------------------------------------------------------------------
 
@@ -179,7 +175,7 @@ class _Probe:
                 files = pool | files
             if all(name in files for name in wanted):
                 check = self._read_checks(backups, backup)
-                is_changed = self._have_changed(f"{backup} {check}", dict(files[name] for name in wanted))
+                is_changed = self._have_changed(backup, check, dict(files[name] for name in wanted))
                 self.findings.base = Base(backup, manifest.point, manifest.time_ns, is_changed)
                 return
         if not history.base.index:
@@ -189,13 +185,15 @@ class _Probe:
     def _entries(self, directory: str) -> dict[str, tuple[str, Entry]]:
         return {name: (f"{directory}/{name}", entry) for name, entry in self.backend.list(directory).items()}
 
-    def _have_changed(self, check: str, tables: Mapping[str, Entry]) -> bool:
+    def _have_changed(self, backup: str, check: str, tables: Mapping[str, Entry]) -> bool:
         """Compare table files with their first listing after the backup's last check."""
         if cold := [key for key, entry in tables.items() if entry.is_cold]:
             raise self.backend.cold_error(cold)
-        now = [[entry.size, entry.version] for entry in tables.values()]
-        first = self._before.cache.get(check, now)
-        self._remember(check, first, is_urgent=True)
+        now = [Stamp.of(entry) for entry in tables.values()]
+        if (first := self._before.cache.tables.get((backup, check))) is None:
+            first = now
+            self._count_unsaved(is_urgent=True)
+        self.findings.cache.tables[backup, check] = first
         return first != now
 
     def _read_checks(self, backups: list[str], base: str) -> str:
@@ -235,27 +233,28 @@ class _Probe:
             lost = read_losses(self._repository).segments if needs_losses else []
         except Corrupt:  # a failed probe would stop the backup that repairs this, and every check reports it
             lost = []
-        reported = [name for one in lost for name in (one, one + names.PART) if name in own]
-        for name in reported:
-            self._remember(f"reported {name}", [])
-        self._suspects = {name for name in reported if f"reported {name}" not in self._before.cache}
+        findings.cache.reported = {name for one in lost for name in (one, one + names.PART) if name in own}
+        self._suspects = findings.cache.reported - self._before.cache.reported
+        findings.unsaved += len(self._suspects)
         findings.has_changed_part |= not self._suspects.isdisjoint(findings.parts)
         for name, end in self._read_ends(segments):
-            findings.segments[own[name]] = LogPoint(*end[:3]) if end else None
+            findings.segments[own[name]] = end
 
     def end_of_parts(self) -> int:
         """The last index that the segments, and the parts after them, reach without a gap."""
         index = self.findings.end
         parts = {name: one for name, one in self.findings.parts.items() if first_index_of(name) > index}
         for name, end in sorted(self._read_ends(parts)):
-            if end and first_index_of(name) <= index + 1:
-                index = max(index, end[0])
+            if end is not None and first_index_of(name) <= index + 1:
+                index = max(index, end.index)
         return index
 
-    def _read_ends(self, files: Mapping[str, Entry]) -> Iterator[tuple[str, list[int]]]:
-        """[index, term, chain, time] of the last frame of each file; [] if it is corrupt."""
-        cache = self._before.cache
-        unknown = [name for name, one in files.items() if cache.get(name, [])[:2] != [one.size, one.version]]
+    def _read_ends(self, files: Mapping[str, Entry]) -> Iterator[tuple[str, LogPoint | None]]:
+        """The end of the last frame of each file; None if it is corrupt or cannot be read."""
+        cache = self._before.cache.ends
+        unknown = [
+            name for name, one in files.items() if name not in cache or cache[name].stamp != Stamp.of(one)
+        ]
         unknown += sorted(self._suspects.intersection(files).difference(unknown))
         self.findings.is_complete &= len(unknown) <= _NEW_SEGMENTS_MAX
         unknown = unknown[:_NEW_SEGMENTS_MAX]
@@ -265,17 +264,19 @@ class _Probe:
             ends = fetcher.each(lambda _, name: self._read_end(name, files[name]), unknown)
             read = dict(zip(unknown, ends, strict=True))
         for name, entry in files.items():
-            end = read[name] if name in read else cache[name][2:] if name in cache else None
+            end = read[name] if name in read else cache.get(name)
             if end is not None:
-                self._remember(name, [entry.size, entry.version, *end], is_urgent=not end)
-            yield name, [] if end is None or entry.is_cold else end
+                self.findings.cache.ends[name] = end
+                if end != cache.get(name):
+                    self._count_unsaved(is_urgent=end.point is None)
+            yield name, None if end is None or entry.is_cold else end.point
 
-    def _read_end(self, name: str, entry: Entry) -> list[int] | None:
+    def _read_end(self, name: str, entry: Entry) -> FileEnd | None:
         """None if the file cannot be read now, although the repository can."""
         try:
             if name.endswith(names.PART):
                 last = (log_files.read_part(self.backend, name) or (None,))[0]
-            elif (name in self._before.cache or name in self._suspects) and not log_files.is_intact(
+            elif (name in self._before.cache.ends or name in self._suspects) and not log_files.is_intact(
                 self.backend, name
             ):
                 last = None
@@ -287,4 +288,4 @@ class _Probe:
             if error.errno not in (errno.EIO, errno.EACCES):
                 raise
             return None
-        return [*last.end, last.time_ns] if last else []
+        return FileEnd.of(entry, last)

@@ -213,8 +213,8 @@ BUGS = (
     Bug(
         "the probe trusts its cache for a segment that was rewritten with the same size",
         PROBE,
-        "cache.get(name, [])[:2] != [one.size, one.version]",
-        "cache.get(name, [])[:1] != [one.size]",
+        "cache[name].stamp != Stamp.of(one)",
+        "cache[name].stamp.size != one.size",
         SIMULATED + "test_a_bad_segment_that_the_leader_still_has_is_uploaded_again",
     ),
     Bug(

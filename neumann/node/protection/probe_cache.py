@@ -1,0 +1,88 @@
+"""What the probe has read, as the record `log/seals-<timeline>` keeps it for the next leader.
+
+The record's "files" is one map with three kinds of keys:
+
+    "<log file>"            [size, version, index, term, chain, time], or [size, version] if it is corrupt
+    "<backup> <check>"      [size, version] of each table file
+    "reported <log file>"   []
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from neumann.backends.base import Entry
+from neumann.backup.files.repository import LOG, RepositoryFiles
+from neumann.format.frame import FrameHeader
+from neumann.format.ids import LogPoint, Timeline
+
+_REPORTED = "reported"
+
+
+class Stamp(NamedTuple):
+    """What a listing shows of a file. It changes when the file does."""
+
+    size: int
+    version: str
+
+    @classmethod
+    def of(cls, entry: Entry) -> Stamp:
+        return cls(entry.size, entry.version)
+
+
+class FileEnd(NamedTuple):
+    """The end of the last frame of a segment or part, and its time. `point` is None if it is corrupt."""
+
+    stamp: Stamp
+    point: LogPoint | None = None
+    time_ns: int = 0
+
+    @classmethod
+    def of(cls, entry: Entry, last: FrameHeader | None) -> FileEnd:
+        return cls(Stamp.of(entry)) if last is None else cls(Stamp.of(entry), last.end, last.time_ns)
+
+
+@dataclass(slots=True)
+class ProbeCache:
+    """The files that one probe has looked at.
+
+    ends       by the name of a segment or part
+    tables     by a backup and the record name of its last check: its table files, as first listed after that
+    reported   log files that a check has reported as lost, and that have been read again since
+    """
+
+    ends: dict[str, FileEnd] = field(default_factory=dict)
+    tables: dict[tuple[str, str], list[Stamp]] = field(default_factory=dict)
+    reported: set[str] = field(default_factory=set)
+
+    @classmethod
+    def read(cls, repository: RepositoryFiles, timeline: Timeline) -> ProbeCache:
+        """The stored cache. It is empty if the record is missing or corrupt."""
+        cache = cls()
+        for key, value in repository.read_cache(LOG, _record_name(timeline)).get("files", {}).items():
+            match key.split(" ", 1), value:
+                case [name], [size, version]:
+                    cache.ends[name] = FileEnd(Stamp(size, version))
+                case [name], [size, version, index, term, chain, time_ns]:
+                    cache.ends[name] = FileEnd(Stamp(size, version), LogPoint(index, term, chain), time_ns)
+                case [kind, name], _ if kind == _REPORTED:
+                    cache.reported.add(name)
+                case [backup, check], stamps:
+                    cache.tables[backup, check] = [Stamp(*stamp) for stamp in stamps]
+        return cache
+
+    def write(self, repository: RepositoryFiles, timeline: Timeline) -> None:
+        """Replace the stored cache."""
+        files: dict[str, list[Any]] = {}
+        for (backup, check), stamps in self.tables.items():
+            files[f"{backup} {check}"] = [list(stamp) for stamp in stamps]
+        for name in sorted(self.reported):
+            files[f"{_REPORTED} {name}"] = []
+        for name, end in self.ends.items():
+            files[name] = [*end.stamp] if end.point is None else [*end.stamp, *end.point, end.time_ns]
+        repository.write_record(LOG, _record_name(timeline), {"files": files})
+
+
+def _record_name(timeline: Timeline) -> str:
+    return f"seals-{timeline}"

@@ -1,0 +1,35 @@
+"""The probe's cache keeps the stored form that other releases read and write."""
+
+from neumann.backup.files.access import opened
+from neumann.backup.files.repository import LOG
+from neumann.format import names
+from neumann.format.ids import LogPoint
+from neumann.node.protection.probe_cache import FileEnd, ProbeCache, Stamp
+from tests.node.protection.simulated import new_history
+
+
+def test_a_stored_cache_is_decoded_and_written_back_unchanged(tmp_path):
+    timeline = new_history(1).timeline
+    intact, corrupt = names.segment_name(timeline, 1), names.segment_name(timeline, 8)
+    backup = names.snapshot_name(7, 1)
+    files = {
+        intact: [100, "a", 7, 1, 42, 5000],
+        corrupt: [200, "b"],
+        f"reported {corrupt}": [],
+        f"{backup} ": [[300, "c"]],
+        f"{backup} check": [],
+    }
+    with opened(str(tmp_path)) as (_, repository):
+        repository.write_record(LOG, f"seals-{timeline}", {"files": files})
+        cache = ProbeCache.read(repository, timeline)
+        assert cache == ProbeCache(
+            ends={
+                intact: FileEnd(Stamp(100, "a"), LogPoint(7, 1, 42), 5000),
+                corrupt: FileEnd(Stamp(200, "b")),
+            },
+            tables={(backup, ""): [Stamp(300, "c")], (backup, "check"): []},
+            reported={corrupt},
+        )
+        repository.remove_record(LOG, f"seals-{timeline}")
+        cache.write(repository, timeline)
+        assert repository.read_cache(LOG, f"seals-{timeline}")["files"] == files
