@@ -69,6 +69,17 @@ def test_a_claim_that_the_owner_recreates_in_an_emptied_bucket_is_not_unused():
     assert unused_history(backend) is None
 
 
+@pytest.mark.parametrize("trace", ["snapshots/1-1/manifest", "tables/00.table", "records/backup/1-1.json"])
+def test_a_claim_beside_any_trace_of_a_backup_is_not_unused(trace):
+    """An operator's backup does not record a use. An empty store must not take the place of its rows."""
+    storage = Storage()
+    backend = backend_on(storage)
+    ensure_history(backend, new_history(1), is_new=True)
+    assert unused_history(backend) == new_history(1)
+    backend.write(trace, b"what is left of a backup")
+    assert unused_history(backend) is None
+
+
 def test_the_index_jump_after_an_empty_state_counts_from_its_creation():
     """Counted from 1970, a few killed starts would push revisions beyond what a JSON number holds."""
     now_ns = 1_800_000_000 * 10**9
