@@ -193,11 +193,12 @@ class Leadership:
         """Why `wait_protected` cannot return for this index yet, or "". Requests the look that it needs."""
         if index <= self.stream.index:
             self._monitor.rivals.request(index)
-        report = self.report.status()
-        if self.report.reaches(index) and report.window is not None:
+        status = self.report.status()
+        is_known = self.stream.is_confirmed and not self._monitor.is_stale
+        if self.report.reaches(index) and is_known and not status.broken:
             return ""
-        if report.problems:
-            return report.problems[0].cause
+        if status.problems:
+            return status.problems[0].cause
         return f"the upload of index {index} has not been confirmed"
 
     async def refresh(self, index: int = 0) -> None:

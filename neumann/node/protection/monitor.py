@@ -166,7 +166,7 @@ class Monitor:
             error = writer.second_writer(repository.backend, self._history.timeline, index)
             fault = Problem("second-writer", error.message, error.remedy)
             stream.detach()
-        elif findings.base is not None:
+        elif findings.base is not None or findings.uses_parent:
             stream.reconcile(mark, findings)
         self.rivals.higher_backups = findings.higher
         await self.rivals.look()

@@ -113,7 +113,7 @@ async def test_concurrent_callers_share_one_listing(it):
 
 @pytest.mark.parametrize("lost", [None, "manifest", ".wal", ".part"])
 @simulated
-async def test_close_without_a_backup_needs_the_whole_path_through_the_parent(it, lost):
+async def test_protection_without_a_backup_needs_the_whole_path_through_the_parent(it, lost):
     storage = await it.start(backend=NoBackupsAfterRestore)
     await it.segments(2)
     await it.world.write()
@@ -125,4 +125,19 @@ async def test_close_without_a_backup_needs_the_whole_path_through_the_parent(it
         del storage.objects[it.keys(lost)[-1]]
     new = await start_other(it.world, disk)
     await it.world.write(new)
+    assert await is_protected(new) != bool(lost)
     assert bool(await missing_at_close(new)) == bool(lost)
+
+
+@simulated
+async def test_a_part_that_is_lost_before_the_first_backup_is_uploaded_again(it):
+    storage = await it.start(backend=NoBackupsAfterRestore)
+    await it.segments(1)
+    assert not await missing_at_close(it.world.leader())
+    new = await start_other(it.world, restored_disk(it.world))
+    await asyncio.sleep(5)
+    await it.world.write(new)
+    assert await is_protected(new)
+    del storage.objects[it.keys(".part")[-1]]
+    await asyncio.sleep(5)
+    assert await is_protected(new) and it.is_uploaded()
