@@ -35,6 +35,10 @@ async def wait_protected(transport: Transport, timeout_s: float) -> None:
                     ) from error
                 if not reply["problem"]:
                     return
+                if "remedy" in reply:
+                    raise Unavailable(
+                        f"a restore of `latest` lacks the writes: {reply['problem']}", remedy=reply["remedy"]
+                    )
                 inputs = {"index": reply["index"]}
                 problem = reply["problem"]
     raise Unavailable(

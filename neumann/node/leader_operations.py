@@ -283,7 +283,8 @@ async def name_restore_point(replica: Replica, name: str, wait_s: float) -> dict
 async def wait_protected(replica: Replica, index: int) -> dict[str, Any]:
     """Wait briefly until the repository has the log through `index`; 0 means all acknowledged writes.
 
-    While `problem` is not empty, the caller repeats this with the returned `index`, on any leader."""
+    While `problem` is not empty, the caller repeats this with the returned `index`, on any leader. A
+    `remedy` says that waiting will not help; clients before release 0.6.0 ignore it."""
     check_leads(replica)
     if not replica.config.archives:
         raise RefusedByState(
@@ -297,11 +298,25 @@ async def wait_protected(replica: Replica, index: int) -> dict[str, Any]:
     check_leads(replica)
     # Every step requests the upload, because the previous one may have reached another leader.
     replica.request_upload(index)
-    if is_first and replica.protector is not None and not replica.config.wal.archive_command:
-        await replica.protector.refresh(index)
-    await replica.wait_until(lambda: not replica.leads or not _unprotected(replica, index), _PROTECTED_WAIT_S)
+    protector = None if replica.config.wal.archive_command else replica.protector
+    if is_first and protector is not None:
+        await protector.refresh(index)
+
+    def is_over() -> bool:
+        if not replica.leads or not _unprotected(replica, index):
+            return True
+        # A later step takes its full time, or a client that ignores `remedy` would repeat it without a pause.
+        return is_first and protector is not None and protector.is_in_conflict()
+
+    await replica.wait_until(is_over, _PROTECTED_WAIT_S)
     check_leads(replica)
-    return {"index": index, "problem": _unprotected(replica, index)}
+    problem = _unprotected(replica, index)
+    conflict = None
+    if problem and protector is not None and (is_first or protector.is_in_conflict()):
+        conflict = await protector.look_for_conflict()
+    if conflict is not None:
+        return {"index": index, "problem": conflict.cause, "remedy": conflict.remedy}
+    return {"index": index, "problem": problem}
 
 
 def _unprotected(replica: Replica, index: int) -> str:

@@ -56,3 +56,19 @@ async def test_the_leader_a_follower_and_a_client_wait_for_the_writes_of_others(
             await a.put("t", key, 1)
             await db.wait_protected()
             assert await asyncio.to_thread(is_uploaded, repository, key)
+
+
+def test_a_conflict_ends_the_wait_with_its_remedy(tmp_path):
+    def start(name):
+        return neumann.sync.open(tmp_path / name, protect=tmp_path / "repo", restore_if_missing=True)
+
+    with pytest.raises(Unavailable), start("old") as old:
+        old.put("t", "shared", 1)
+        old.wait_protected()
+        with start("new") as new:
+            new.put("t", "new", 1)
+            new.wait_protected()
+            old.put("t", "late", 1)
+            with pytest.raises(Unavailable) as refusal:
+                old.wait_protected(timeout_s=3600)
+    assert "neumann-admin timeline-retire" in refusal.value.remedy

@@ -16,6 +16,7 @@ from neumann.backup.files.repository import RepositoryFiles
 from neumann.errors import NeumannError, RefusedByState
 from neumann.format import names
 from neumann.format.limits import ENCRYPTION_LEVEL
+from neumann.format.status import Problem
 from neumann.node.node import Node
 from neumann.node.protection import helper_jobs
 from neumann.node.protection.failures import Failures
@@ -47,8 +48,8 @@ class Leadership:
         self._opened: Backend | None = None
         self._failures = Failures(replica.metrics.protected)
         self.stream = Stream(replica, self._backend, calls, self._failures)
-        self._monitor = Monitor(replica, self.location, self._repository, self.stream, calls, self._failures)
-        monitor = self._monitor
+        monitor = Monitor(replica, self.location, self._repository, self.stream, calls, self._failures)
+        self._monitor = monitor
         self.schedule = Schedule(node, replica, self.location, self.stream, monitor, self._failures)
         self.report = Report(
             node, replica, self.location, self.stream, monitor, self.schedule, self._failures
@@ -143,9 +144,8 @@ class Leadership:
             view = self._monitor.view
             if view is None or self.stream.index < through or self.stream.has_garbage:
                 return False
-            is_due = self.schedule.verified is verified and self.schedule.is_overdue(
-                view
-            )  # one backup is enough
+            has_backed_up = self.schedule.verified is not verified  # one backup is enough
+            is_due = not has_backed_up and self.schedule.is_overdue(view)
             is_sealing = not self.stream.is_confirmed and self.replica.state.pause is None
             is_busy = is_sealing or (is_alone and (is_due or self.schedule.steps))
             return view.fault is not None or not (is_busy or self._monitor.corruption(view))
@@ -200,6 +200,22 @@ class Leadership:
         if status.problems:
             return status.problems[0].cause
         return f"the upload of index {index} has not been confirmed"
+
+    @property
+    def is_in_conflict(self) -> bool:
+        """Whether the last look found that `latest` lacks this timeline's writes until an operator acts."""
+        return self._monitor.rivals.lasting_conflict is not None
+
+    async def look_for_conflict(self) -> Problem | None:
+        """Start a look for rivals. If a conflict is known, wait for that look, and return the conflict that
+        it confirms: an operator may have ended it since. Waits for a bounded time."""
+        rivals = self._monitor.rivals
+        if not (self.stream.is_attached or self.is_in_conflict):  # the history file may not be there yet
+            return None
+        has_looked = rivals.request_look()
+        if self.is_in_conflict and await self.replica.wait_until(has_looked, _REFRESH_S):
+            return rivals.lasting_conflict
+        return None
 
     async def refresh(self, index: int = 0) -> None:
         """Probe if the last probe is some seconds old, and let a new leader finish its first steps. Waits for

@@ -20,6 +20,7 @@ from neumann.backup.standing import Standing, standing_of
 from neumann.errors import NeumannError, Unavailable
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
+from neumann.format.status import Problem
 from neumann.node.protection import log_files, seen_rivals
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
@@ -76,13 +77,28 @@ class Rivals:
         self._lock = asyncio.Lock()
         self._wanted = asyncio.Event()
         self._wanted_index = 0
-        self._started = 0
-        self._finished = 0
+        self._started = self._finished = self._succeeded = self._wanted_look = 0
+        """Looks are numbered in the order in which they begin."""
+
+    @property
+    def lasting_conflict(self) -> Problem | None:
+        """Why `latest` lacks this timeline's writes, if the last look found a cause that only an operator can
+        end: a rival, or the retirement of this timeline."""
+        if self.standing is None or self.standing.has_writes:
+            return None
+        is_retired = names.retired_name(self._history.timeline) in self._others.markers
+        return self.standing.problem if self.standing.rivals or is_retired else None
 
     def request(self, index: int) -> None:
         """Have `run` look for rivals, unless a look already vouches for this uploaded index."""
         self._wanted_index = max(self._wanted_index, index)
         self._wanted.set()
+
+    def request_look(self) -> Callable[[], bool]:
+        """Have `run` begin a new look. The result tells whether that or a later one has succeeded."""
+        number = self._wanted_look = self._started + 1
+        self._wanted.set()
+        return lambda: self._succeeded >= number
 
     async def run(self) -> None:
         """Serve requests and repeat failed looks, until cancelled."""
@@ -92,7 +108,7 @@ class Rivals:
             if "timelines" in self._failures.steps:
                 await asyncio.sleep(_RETRY_S)
                 await self.look()
-            elif self.index < self._wanted_index:
+            elif self.index < self._wanted_index or self._finished < self._wanted_look:
                 await self.look()
 
     async def look(self) -> None:
@@ -110,6 +126,8 @@ class Rivals:
                 self._wanted.set()
             else:
                 self._failures.clear("timelines")
+                self._succeeded = self._started
+                self._replica.waiters.notify()
             self._finished = self._started
 
     async def _look(self) -> None:

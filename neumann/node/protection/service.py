@@ -177,6 +177,14 @@ class Protection:
         leadership = self._current()
         return leadership.unprotected(index) if leadership is not None else "the upload has not begun"
 
+    def is_in_conflict(self) -> bool:
+        leadership = self._current()
+        return leadership is not None and leadership.is_in_conflict
+
+    async def look_for_conflict(self) -> Problem | None:
+        leadership = self._current()
+        return await leadership.look_for_conflict() if leadership is not None else None
+
     async def refresh_copy(self) -> None:
         await self._copy_watch.refresh()
 

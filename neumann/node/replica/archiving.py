@@ -28,7 +28,7 @@ from neumann.format.ids import VOTER, LogPoint, Member
 from neumann.format.manifest import Archiving
 from neumann.format.segment import SegmentHeader, encode_header
 from neumann.format.special import Archived, Break
-from neumann.format.status import ProtectionStatus
+from neumann.format.status import Problem, ProtectionStatus
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.context import Context
 from neumann.node.replica.leader import Duties
@@ -67,6 +67,14 @@ class Protector(Protocol):
 
     def unprotected(self, index: int) -> str:
         """Why a restore of `latest` is not known to reach this index, or ""."""
+        ...
+
+    def is_in_conflict(self) -> bool:
+        """Whether it was last seen that only an operator can bring this timeline's writes into `latest`."""
+        ...
+
+    async def look_for_conflict(self) -> Problem | None:
+        """Start a look for rivals. Returns a known conflict if that look confirms it within a short time."""
         ...
 
     async def refresh_copy(self) -> None:

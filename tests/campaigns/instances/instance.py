@@ -137,6 +137,8 @@ class Instance:
                     reply = await self.process.call(
                         leader_operations.wait_protected(self._node.replica, reply["index"])
                     )
+                    if "remedy" in reply:
+                        return Unavailable(reply["problem"], remedy=reply["remedy"])
         except TimeoutError:
             return Unavailable(reply["problem"])
         except NeumannError as error:

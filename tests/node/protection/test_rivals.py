@@ -8,13 +8,14 @@ import pytest
 
 from neumann.errors import AccessDenied
 from neumann.format import names
+from neumann.format.status import Status
 from neumann.node.protection import seen_rivals
 from tests.campaigns.protection.world import Host
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.net import Network
 from tests.campaigns.sim.trace import Trace
 from tests.node.protection.simulated import BOTH, simulated, step, steps
-from tests.support.memory_backend import MemoryBackend
+from tests.support.memory_backend import OBJECT_STORE, MemoryBackend
 
 
 class NoBackupsAfterRestore(MemoryBackend):
@@ -141,3 +142,53 @@ async def test_a_part_that_is_lost_before_the_first_backup_is_uploaded_again(it)
     del storage.objects[it.keys(".part")[-1]]
     await asyncio.sleep(5)
     assert await is_protected(new) and it.is_uploaded()
+
+
+async def overlap(it, kind):
+    """Two instances, of which the older has a write that the newer lacks."""
+    await it.start(kind)
+    old = it.world.leader()
+    await it.world.write()
+    assert await is_protected(old)
+    new = await start_other(it.world, restored_disk(it.world))
+    await it.world.write(old)
+    await asyncio.sleep(1)
+    return old, new
+
+
+def retirement_marker(host):
+    return f"wal/{names.retired_name(host.node.replica.identity.timeline)}"
+
+
+@BOTH
+@simulated
+async def test_the_first_step_reports_a_conflict_with_its_remedy(it, kind):
+    for host in await overlap(it, kind):
+        for _ in range(2):  # the second call finds its index uploaded, and the conflict known
+            reply = await step(host)
+            status = Status(await host.process.call(host.node.status()))
+            [conflict] = [one for one in status.protection.problems if one.step == "timeline"]
+            assert reply["remedy"] == conflict.remedy
+
+
+@simulated
+async def test_a_conflict_that_an_operator_has_just_ended_is_not_reported(it):
+    old, new = await overlap(it, OBJECT_STORE)
+    reply = await step(old)
+    assert "remedy" in reply
+    it.world.storage.objects[retirement_marker(new)] = b"retired"
+    assert "remedy" not in await step(old, reply["index"])
+    assert await is_protected(old)
+    assert "remedy" in await step(new)
+
+
+@simulated
+async def test_a_known_conflict_is_not_reported_during_an_outage(it):
+    old, _ = await overlap(it, OBJECT_STORE)
+    assert "remedy" in await step(old)
+    it.world.storage.is_down = True
+    reply = await step(old)
+    assert reply["problem"] and "remedy" not in reply
+    it.world.storage.is_down = False
+    await asyncio.sleep(2)
+    assert "remedy" in await step(old, reply["index"])
