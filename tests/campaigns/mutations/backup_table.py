@@ -239,6 +239,13 @@ BUGS = (
         "node/protection/test_parts.py::test_a_part_that_grows_during_a_probe_is_kept",
     ),
     Bug(
+        "a claim beside the remains of a backup counts as unused",
+        "archive/claim.py",
+        "for folder in _TRACES_OF_BACKUPS)",
+        "for folder in _TRACES_OF_BACKUPS[:1])",
+        "node/protection/test_claim.py::test_a_claim_beside_any_trace_of_a_backup_is_not_unused",
+    ),
+    Bug(
         "a backup is written to a repository whose log has vanished",
         "backup/admission.py",
         " or had_log(repository, history.timeline)",
