@@ -15,9 +15,10 @@ class Bug(NamedTuple):
     test: str
 
 
-POLICY, EXPIRE, COPY = "retention/policy.py", "backup/expire.py", "backup/copy.py"
-SCHEDULE, REPORT, PROBE = "protection/schedule.py", "protection/report.py", "protection/probe.py"
-STREAM, WATCH = "protection/stream.py", "protection/monitor.py"
+POLICY, EXPIRE, COPY = "backup/retention/policy.py", "backup/expire.py", "backup/copy.py"
+SCHEDULE, REPORT = "node/protection/schedule.py", "node/protection/report.py"
+PROBE = "node/protection/probe.py"
+STREAM, WATCH = "node/protection/stream.py", "node/protection/monitor.py"
 EDGES, SIMULATED = "backup/test_boundary_cases.py::", "node/protection/test_simulated.py::"
 
 BUGS = (
@@ -79,14 +80,14 @@ BUGS = (
     ),
     Bug(
         "the oldest check of a backup counts instead of the newest",
-        "files/check_records.py",
+        "backup/files/check_records.py",
         "not check.error for check in reversed(checks)}",
         "not check.error for check in checks}",
         "backup/files/test_corrupt_records.py::test_a_corrupt_check_has_failed_until_a_later_one_passes",
     ),
     Bug(
         "a segment is taken to end one entry early",
-        "retention/inventory.py",
+        "backup/retention/inventory.py",
         "ends = [index - 1 for other",
         "ends = [index - 2 for other",
         EDGES + "test_a_segment_ends_just_before_the_next_one",
@@ -121,7 +122,7 @@ BUGS = (
     ),
     Bug(
         "deleting a backup removes its manifest but not its record",
-        "files/repository.py",
+        "backup/files/repository.py",
         "self.remove_record(BACKUP, backup.id)",
         "self.remove_record(PIN, backup.id)",
         "backup/files/test_repository.py::test_a_published_snapshot_is_a_backup_wherever_its_tables_lie[directory]",
@@ -184,9 +185,9 @@ BUGS = (
     ),
     Bug(
         "the leader expires with the default limits",
-        SCHEDULE,
-        "keep = Keep.of(self._node.config.backup)",
-        "keep = Keep()",
+        "node/protection/helper_jobs.py",
+        "keep, now_ns = Keep.of(config.backup)",
+        "keep, now_ns = Keep()",
         SIMULATED + "test_the_leader_expires_with_the_configured_limits",
     ),
     Bug(
@@ -240,7 +241,7 @@ BUGS = (
     ),
     Bug(
         "a claim beside the remains of a backup counts as unused",
-        "archive/claim.py",
+        "backup/archive/claim.py",
         "for folder in _TRACES_OF_BACKUPS)",
         "for folder in _TRACES_OF_BACKUPS[:1])",
         "node/protection/test_claim.py::test_a_claim_beside_any_trace_of_a_backup_is_not_unused",
