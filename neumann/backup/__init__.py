@@ -10,7 +10,7 @@ expire.py     deletes what the retention policy does not keep
 copy.py       copies a repository to a second site; copy_selection.py chooses the files
 planning.py   plans a restore from a repository
 automatic_restore.py   the restore of `restore_if_missing`
-standing.py   what a restore of `latest` would do with a given timeline
+standing.py   what a restore of `latest` would do with a running cluster's timeline, or with a directory
 
 retention/  the retention policy
 files/      the layout of a repository, and its records

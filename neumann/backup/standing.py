@@ -1,21 +1,35 @@
-"""Tells a running cluster what a restore of `latest` would do with its timeline."""
+"""What a restore of `latest` would do with a timeline: that of a running cluster, or of a stopped directory.
+
+A directory is outdated only if replacing it loses nothing but what an operator has discarded. Indexes and
+records decide that, not clocks.
+"""
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import NamedTuple
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.conflict import Conflict
+from neumann.backup.archive.search import client_writes
+from neumann.backup.archive.targets import LATEST
 from neumann.backup.files import retire
 from neumann.backup.files.header_cache import with_histories
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.path import latest_history
 from neumann.errors import ArchiveGap, Corrupt, WrongHistory
 from neumann.format import names
-from neumann.format.history import History
-from neumann.format.ids import Timeline
+from neumann.format.history import History, HistoryRecord
+from neumann.format.ids import LogPoint, Timeline
 from neumann.format.status import Problem
 from neumann.remedy import repository_options
+
+_UNMARKED_LATEST = "restored to latest"
+"""The reason of such a fork up to release 0.4."""
+
+
+# --- a running cluster -----------------------------------------------------------------------------------
 
 
 class Standing(NamedTuple):
@@ -80,3 +94,185 @@ def _is_harmless(catalog: Catalog, own: History, other: History) -> bool:
 
 def _problem(error: WrongHistory) -> Problem:
     return Problem("timeline", error.message, error.remedy)
+
+
+# --- a stopped directory ---------------------------------------------------------------------------------
+
+
+class Leftover(Enum):
+    """What a directory is, compared with the repository."""
+
+    KEPT = auto()
+    EMPTY = auto()
+    """It never held a row and was never restored, and the repository has another state."""
+    OUTDATED = auto()
+    """`latest` has left it behind, and has all its writes that no operator has discarded."""
+
+
+class Directory(NamedTuple):
+    """What the data directory of a sole member knows about itself.
+
+    log              its own log
+    is_empty         it never held a row, and was never restored
+    rivals           the timelines of other instances that it saw while it ran
+    uploaded_index   how far its last `close` had uploaded its timeline
+    """
+
+    history: History
+    log: Catalog
+    is_empty: bool
+    rivals: set[str]
+    uploaded_index: int
+
+
+def standing_of_directory(directory: Directory, archive: Catalog) -> Leftover | Conflict:
+    """Compare a directory with the archive of its own cluster."""
+    history, own = directory.history, directory.log
+    others = {*archive.histories, *archive.timelines} - {history.timeline}
+    if directory.is_empty and not directory.rivals:
+        is_behind = others or timelines.has_writes(
+            archive, history.timeline, after_index=_last_write(own).index
+        )
+        return Leftover.EMPTY if is_behind else Leftover.KEPT
+    if not others:
+        return Leftover.KEPT
+    meant = timelines.resolve(archive, LATEST)
+    if isinstance(meant, Conflict):
+        return meant
+    latest = meant.history
+    if history.timeline in archive.retired and latest.timeline not in archive.retired:
+        return Leftover.OUTDATED
+    split = _Split.of(history, latest)
+    if not _is_left_behind(split, archive):
+        return Leftover.KEPT
+    if _has_run_beside_a_rival(split, own, archive, directory.rivals):
+        cause = "it ran while another instance used the repository"
+    elif _has_all_writes(split, own, archive) or _was_undone(split, own, archive, directory.uploaded_index):
+        return Leftover.OUTDATED
+    else:
+        cause = "latest does not continue its state"
+    theirs = {latest.timeline, *(fork.timeline for fork in split.theirs)} - archive.retired
+    theirs.update(timelines.competitors(archive, history.timeline))
+    rivals = {history.timeline: sorted(theirs), latest.timeline: [history.timeline]}
+    return Conflict.between(archive, cause, [history, latest], rivals)
+
+
+class _Split(NamedTuple):
+    """Where the directory's `history` and that of `latest` part: their last `common` timeline, and the forks
+    of each after it."""
+
+    history: History
+    common: Timeline
+    ours: tuple[HistoryRecord, ...]
+    theirs: tuple[HistoryRecord, ...]
+
+    @classmethod
+    def of(cls, history: History, latest: History) -> _Split:
+        count = len(set(history.records) & set(latest.records))
+        if not count:
+            raise WrongHistory(f"timelines {history.timeline} and {latest.timeline} have no common ancestor")
+        common = history.records[count - 1].timeline
+        return cls(history, common, history.records[count:], latest.records[count:])
+
+
+def _is_left_behind(split: _Split, archive: Catalog) -> bool:
+    """An operator's restore to a chosen point is not, until the repository has learned of it."""
+    if any(not fork.follows_latest and fork.timeline not in archive.histories for fork in split.ours):
+        return False
+    if split.theirs:
+        return True
+    if not split.ours:
+        return False
+    last_index = _last_index(archive, split.common)
+    return _may_have_writes(archive, split.common, split.ours[0].fork_index, last_index)
+
+
+def _has_run_beside_a_rival(split: _Split, own: Catalog, archive: Catalog, rivals: set[str]) -> bool:
+    """A rival that an operator has retired no longer counts, unless `latest` continues it."""
+    live = {*archive.histories} - {*archive.retired} | {fork.timeline for fork in split.theirs}
+    if not rivals.isdisjoint(map(str, live)):
+        return True
+    if split.ours or split.theirs[0].reason != _UNMARKED_LATEST:
+        return False
+    # Release 0.4 recorded no rivals, so its forks keep its rule. Each start and clean stop logs an entry.
+    times = (own.scan(segment, bodies=False).last_time_ns for segment in own.newest_first(split.common))
+    return split.theirs[0].time_ns < next(filter(None, times), 0)
+
+
+def _has_all_writes(split: _Split, own: Catalog, archive: Catalog) -> bool:
+    """Whether `latest` has every client write of the directory."""
+    written = _last_write(own)
+    kept_index = split.theirs[0].fork_index if split.theirs else _last_index(archive, split.common)
+    if not all(fork.follows_latest for fork in split.ours):
+        return False
+    if _is_contradicted(archive, split.history.timeline, written):
+        return False
+    has_expired = archive.last_to_begin(split.common, written.index) is None
+    if not split.ours and has_expired and not _leads_to(own, split.theirs[0]):
+        return False
+    lineage = [split.common, *(fork.timeline for fork in split.ours)]
+    starts = [kept_index, *(fork.base_index for fork in split.ours)]
+    ends = [*(fork.fork_index for fork in split.ours), written.index]
+    return not any(_may_have_writes(archive, *span) for span in zip(lineage, starts, ends, strict=True))
+
+
+def _was_undone(split: _Split, own: Catalog, archive: Catalog, uploaded_index: int) -> bool:
+    """Whether the directory has uploaded all its writes, and an operator then chose a state without them.
+    `uploaded_index` is from its last `close`, because the uploaded log may have expired."""
+    if not split.theirs or split.theirs[0].follows_latest or split.theirs[0].reason == _UNMARKED_LATEST:
+        return False
+    timeline = split.history.timeline
+    written = _last_write(own)
+    is_uploaded = written.index <= max(
+        split.history.base.index, uploaded_index, _last_index(archive, timeline)
+    )
+    return is_uploaded and not _is_contradicted(archive, timeline, written)
+
+
+def _is_contradicted(archive: Catalog, timeline: Timeline, point: LogPoint) -> bool:
+    """A copy of the directory has the same timeline, and may have archived other entries at its indexes."""
+    segment = archive.last_to_begin(timeline, point.index)
+    ends = [one.end for one in archive.headers(segment)] if segment is not None else []
+    return bool(ends) and ends[-1].index >= point.index and point not in ends
+
+
+def _leads_to(own: Catalog, fork: HistoryRecord) -> bool:
+    """Tells the directory from a diverged copy once the archived log has expired. The timestamp only
+    identifies the entry at the fork."""
+    assert fork.parent is not None
+    if (segment := own.last_to_begin(fork.parent, fork.fork_index)) is None:
+        return True  # a node drops only log that it has archived
+    frames = (one for one in own.headers(segment) if one.first_index <= fork.fork_index <= one.last_index)
+    return any(frame.time_ns == fork.fork_time_ns for frame in frames)
+
+
+def _may_have_writes(archive: Catalog, timeline: Timeline, after_index: int, until_index: int) -> bool:
+    """Entries that the repository lacks may be writes."""
+    if until_index <= after_index:
+        return False
+    if (
+        archive.last_to_begin(timeline, after_index + 1) is None
+        or _last_index(archive, timeline) < until_index
+    ):
+        return True
+    return timelines.has_client_writes(archive, timeline, after_index=after_index, until_index=until_index)
+
+
+def _last_index(catalog: Catalog, timeline: Timeline) -> int:
+    segment = catalog.last_to_begin(timeline)
+    return catalog.scan(segment, bodies=False).last.index if segment is not None else 0
+
+
+def _last_write(own: Catalog) -> LogPoint:
+    """The end of the last client write in the directory's log, or the start of a log without one."""
+    start = None
+    for segment in own.newest_first(max(own.timelines)) if own.timelines else ():
+        scan = own.scan(segment, bodies=False)
+        if own.problems or own.is_corrupt(segment, scan) or start not in (None, scan.last):
+            raise Corrupt(f"{own.tail}: the log is corrupt or has a gap")
+        if scan.entries and (write := next(client_writes(own, segment), None)) is not None:
+            return write.end
+        start = segment.previous
+    if start is None:
+        raise Corrupt(f"{own.tail} holds no log")
+    return start

@@ -14,6 +14,7 @@ from typing import Protocol, TypeVar
 
 from neumann.backup.automatic_restore import restore_latest
 from neumann.backup.files.access import backends_of
+from neumann.backup.standing import Leftover
 from neumann.config import Config
 from neumann.embedded import leftover, protection_note
 from neumann.embedded.closing import require_last_upload
@@ -124,15 +125,15 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
             process, partial(leftover.keep_uncompared, config=config, cause="no response in time")
         )
         return
-    if state is not leftover.Leftover.KEPT and config.node.others:
+    if state is not Leftover.KEPT and config.node.others:
         raise RefusedByState(
             f"{root} holds an empty store without peers, and {config.backup.protect} has backups",
             remedy=f"stop what has opened it without peers, delete {root}, and open the store again",
         )
-    if state is leftover.Leftover.EMPTY:
+    if state is Leftover.EMPTY:
         await _on_files(process, partial(leftover.set_aside, root=root))
         await _on_files(process, partial(_restore, config=config))
-    elif state is leftover.Leftover.OUTDATED:
+    elif state is Leftover.OUTDATED:
         why = "outdated, and its state moves to aside/"
         try:
             await _on_files(process, partial(_restore, config=config, why=why))

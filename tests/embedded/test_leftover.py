@@ -14,7 +14,8 @@ import neumann.sync
 from neumann.backends.keys import create_key_file
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.restore.adopt import read_identity
-from neumann.embedded.leftover import Leftover, compare, set_aside
+from neumann.backup.standing import Leftover
+from neumann.embedded.leftover import compare, set_aside
 from neumann.embedded.options import config_of
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, Unavailable, WrongHistory, WrongKey

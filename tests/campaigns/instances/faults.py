@@ -55,9 +55,9 @@ FAULTS = {
         ("refused",),
         [
             _patch(
-                "embedded.leftover:_is_left_behind",
+                "backup.standing:_is_left_behind",
                 "return True",
-                "return any(has_writes(archive, fork.timeline) for fork in split.theirs)",
+                "return any(timelines.has_writes(archive, fork.timeline) for fork in split.theirs)",
             )
         ],
     ),

@@ -12,6 +12,7 @@ from random import Random
 
 import pytest
 
+from neumann.backup.standing import Leftover
 from neumann.config import (
     BackupConfig,
     Config,
@@ -211,7 +212,7 @@ def test_comparison_of_a_leftover_directory(state, kind, tmp_path):
     site.run(restore("/data"), now_ns=NOW + 3600 * SECOND)
     run_store(site, partial(fill, is_closed=True))
     config = Config(node=NodeConfig("n1", "/leftover"), backup=BackupConfig(protect=site.location))
-    wanted = leftover.Leftover.OUTDATED if state == "closed" else leftover.Leftover.KEPT
+    wanted = Leftover.OUTDATED if state == "closed" else Leftover.KEPT
     before = site.state()
 
     def run(fault):
@@ -220,7 +221,7 @@ def test_comparison_of_a_leftover_directory(state, kind, tmp_path):
                 return leftover.compare(env, config)
 
         verdict = site.run(compare, fault)
-        assert verdict is wanted or (fault.failed and verdict is leftover.Leftover.KEPT)
+        assert verdict is wanted or (fault.failed and verdict is Leftover.KEPT)
 
     sweep(run)
     assert site.state() == before
