@@ -14,6 +14,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.conflict import Conflict
 from neumann.backup.archive.search import client_writes
 from neumann.backup.archive.targets import LATEST
+from neumann.backup.archive.writes import Span, Writes, writes_in
 from neumann.backup.files import retire
 from neumann.backup.files.header_cache import with_histories
 from neumann.backup.files.repository import RepositoryFiles
@@ -130,10 +131,10 @@ def standing_of_directory(directory: Directory, archive: Catalog) -> Leftover | 
     history, own = directory.history, directory.log
     others = {*archive.histories, *archive.timelines} - {history.timeline}
     if directory.is_empty and not directory.rivals:
-        is_behind = others or timelines.has_writes(
-            archive, history.timeline, after_index=_last_write(own).index
-        )
-        return Leftover.EMPTY if is_behind else Leftover.KEPT
+        if others:
+            return Leftover.EMPTY
+        later = writes_in(archive, Span(history.timeline, _last_write(own).index), counts_expiry=True)
+        return Leftover.EMPTY if later is Writes.SOME else Leftover.KEPT
     if not others:
         return Leftover.KEPT
     meant = timelines.resolve(archive, LATEST)

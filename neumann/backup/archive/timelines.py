@@ -37,18 +37,17 @@ from typing import NamedTuple
 from neumann.backends.router import key_file_of
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.conflict import Conflict
-from neumann.backup.archive.search import Query, client_writes, search
+from neumann.backup.archive.search import Query, search
 from neumann.backup.archive.targets import Target, TargetKind
-from neumann.errors import BadInput, ColdObject, Corrupt, WrongHistory
+from neumann.backup.archive.writes import FOREVER_NS, Span, Writes, writes_in
+from neumann.errors import BadInput, WrongHistory
 from neumann.format import names
-from neumann.format.frame import Kind
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.times import time_text
 from neumann.remedy import repository_options
 
 NO_FORK = 1 << 64
-_FOREVER_NS = 1 << 64
 Position = tuple[int, int]
 """(number of the stretch, index)."""
 
@@ -198,7 +197,7 @@ def meanings(catalog: Catalog, target: Target, running: str = "") -> list[Timeli
 
 
 def _until_ns(target: Target) -> int:
-    return target.time_ns - target.exclusive if target.kind is TargetKind.TIME else _FOREVER_NS
+    return target.time_ns - target.exclusive if target.kind is TargetKind.TIME else FOREVER_NS
 
 
 def _with_ancestors(records: Mapping[Timeline, HistoryRecord], timelines: set[Timeline]) -> set[Timeline]:
@@ -239,7 +238,7 @@ def _is_idle_run(catalog: Catalog, record: HistoryRecord) -> bool:
         return False
     starts = catalog.first_indexes(record.timeline)
     has_expired = bool(starts) and starts[0] > record.base_index + 1
-    return not has_expired and not _may_have_writes(catalog, record.timeline, record.base_index, _FOREVER_NS)
+    return not has_expired and not _may_have_writes(catalog, record.timeline, record.base_index, FOREVER_NS)
 
 
 def _last_choice(history: History) -> HistoryRecord:
@@ -247,7 +246,7 @@ def _last_choice(history: History) -> HistoryRecord:
     return next((one for one in reversed(history.records) if not one.follows_latest), history.records[0])
 
 
-def conflicts(catalog: Catalog, history: History, until_ns: int = _FOREVER_NS) -> dict[Timeline, int]:
+def conflicts(catalog: Catalog, history: History, until_ns: int = FOREVER_NS) -> dict[Timeline, int]:
     """The timelines that conflict with this lineage, each with the index after which the lineage lacks its
     entries. The module has the rule. Only writes up to `until_ns` count."""
     forks = {record.parent: record for record in history.records}
@@ -269,7 +268,8 @@ def conflicts(catalog: Catalog, history: History, until_ns: int = _FOREVER_NS) -
         if must_be_kept:
             is_written = _may_have_writes(catalog, timeline, after_index, until_ns)
         else:
-            is_written = has_writes(catalog, timeline, after_ns=made_ns, until_ns=until_ns)
+            later = Span(timeline, after_ns=made_ns, until_ns=until_ns)
+            is_written = writes_in(catalog, later, counts_expiry=True) is Writes.SOME
         if is_written and ended_ns(catalog, timeline) is None:
             found[timeline] = after_index
     return found
@@ -279,7 +279,7 @@ def _may_have_writes(catalog: Catalog, timeline: Timeline, after_index: int, unt
     """Like `has_client_writes`, but for the end of the log, a file that cannot be read counts as a write."""
     if has_client_writes(catalog, timeline, after_index=after_index, until_ns=until_ns):
         return True
-    if until_ns < _FOREVER_NS:
+    if until_ns < FOREVER_NS:
         return False
     starts = catalog.first_indexes(timeline)
     for first_index in starts[bisect_right(starts, after_index) :]:
@@ -302,7 +302,7 @@ def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
         *between, highest = higher
         history = catalog.histories[highest]
         lower = [*reversed(between), timeline]
-        if conflicts(catalog, history) and _yields_to(catalog, history, lower, _FOREVER_NS) == timeline:
+        if conflicts(catalog, history) and _yields_to(catalog, history, lower, FOREVER_NS) == timeline:
             return []
     others = {*conflicts(catalog, catalog.histories[timeline]), *higher}
     return [one for one in ranked if one in others]
@@ -337,7 +337,8 @@ def left_out_since(catalog: Catalog, latest: History, lineage: Lineage) -> int |
     for record in latest.records:
         if record.parent == lineage.timeline:
             after_index, since_ns = record.fork_index, record.fork_time_ns
-    return since_ns if has_writes(catalog, lineage.timeline, after_index=after_index) else None
+    left_out = writes_in(catalog, Span(lineage.timeline, after_index), counts_expiry=True)
+    return since_ns if left_out is Writes.SOME else None
 
 
 def conflict_with(catalog: Catalog, cause: str, own: Timeline, others: list[Timeline]) -> Conflict:
@@ -402,66 +403,13 @@ def find_timeline(histories: Mapping[Timeline, History], text: str) -> History:
     )
 
 
-def has_writes(
-    catalog: Catalog,
-    timeline: Timeline,
-    *,
-    after_index: int = 0,
-    until_index: int = NO_FORK,
-    after_ns: int = 0,
-    until_ns: int = _FOREVER_NS,
-) -> bool:
-    """Whether rows were written or expired on this timeline within these bounds. The lower ones are
-    exclusive. Only what the archive has, and can be read, counts."""
-    last = until_index
-    if until_ns < _FOREVER_NS:
-        last = min(last, catalog.index_after(timeline, until_ns) - 1)
-    for segment in catalog.newest_first(timeline, last):
-        scan = catalog.scan(segment, bodies=False)
-        if scan.last_time_ns and (scan.last.index <= after_index or scan.last_time_ns <= after_ns):
-            return False
-        is_within = after_index < segment.first_index and scan.last.index <= until_index
-        if scan.entries and is_within and after_ns < scan.first_time_ns <= scan.last_time_ns <= until_ns:
-            return True  # without a read, which a segment in cold storage would refuse
-        if scan.entries and any(
-            header.kind is Kind.DATA
-            and header.last_index > after_index
-            and header.first_index <= until_index
-            and after_ns < header.time_ns <= until_ns
-            for header in catalog.headers(segment)
-        ):
-            return True
-    return False
-
-
 def has_client_writes(
     catalog: Catalog,
     timeline: Timeline,
     *,
     after_index: int,
     until_index: int = NO_FORK,
-    until_ns: int = _FOREVER_NS,
+    until_ns: int = FOREVER_NS,
 ) -> bool:
-    """Like `has_writes`, but reads the entries to leave out the deletions of expired rows."""
-    if not has_writes(catalog, timeline, after_index=after_index, until_index=until_index, until_ns=until_ns):
-        return False
-    last = until_index
-    if until_ns < _FOREVER_NS:
-        last = min(last, catalog.index_after(timeline, until_ns) - 1)
-    try:
-        for segment in catalog.newest_first(timeline, last):
-            scan = catalog.scan(segment, bodies=False)
-            if scan.last.index <= after_index:
-                break
-            if not scan.entries:
-                continue
-            if catalog.is_corrupt(segment, catalog.scan(segment, bodies=True)):
-                return True
-            if any(
-                one.last_index > after_index and one.first_index <= until_index and one.time_ns <= until_ns
-                for one in client_writes(catalog, segment)
-            ):
-                return True
-    except (ColdObject, Corrupt):  # entries that cannot be read may be a client's
-        return True
-    return False
+    """Whether the archive shows a client's write within these bounds."""
+    return writes_in(catalog, Span(timeline, after_index, until_index, until_ns=until_ns)) is Writes.SOME

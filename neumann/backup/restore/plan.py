@@ -18,6 +18,7 @@ from neumann.backends.router import parallel_reads
 from neumann.backup.archive import backups_only, claim, sources, timelines
 from neumann.backup.archive.catalog import Catalog, KnownSegment, describe_lost_log
 from neumann.backup.archive.targets import Target, TargetKind
+from neumann.backup.archive.writes import Span, Writes, writes_in
 from neumann.backup.restore import newest_backup, swap
 from neumann.backup.restore.adopt import seen_on_disk
 from neumann.backup.restore.bases import has_nearer_base, unlikely_backups
@@ -453,7 +454,7 @@ def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
     if path.target.kind is TargetKind.LATEST and path.origin[0] != own:
         notes.append(f"nothing was written on timeline {own}")
     for parent, child in pairwise(cut.history.records):
-        if timelines.has_writes(catalog, parent.timeline, after_index=child.fork_index):
+        if writes_in(catalog, Span(parent.timeline, child.fork_index), counts_expiry=True) is Writes.SOME:
             notes.append(
                 f"what was written on timeline {parent.timeline} after index {child.fork_index} was left by "
                 f"the restore of {time_text(child.time_ns, 3)}: --timeline {parent.timeline} has it"
@@ -461,9 +462,8 @@ def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
     for history in catalog.histories.values():
         child = history.records[-1]
         is_before = child.parent == own and cut.time_ns <= child.time_ns
-        if is_before and timelines.has_writes(
-            catalog, own, after_index=child.fork_index, until_index=cut.index
-        ):
+        undone = Span(own, child.fork_index, cut.index)
+        if is_before and writes_in(catalog, undone, counts_expiry=True) is Writes.SOME:
             notes.append(
                 f"this is the state that the restore of {time_text(child.time_ns, 3)} left: it had undone "
                 f"what was written after index {child.fork_index}"
@@ -491,7 +491,8 @@ def _notes_on_local_log(disk: Disk, paths: Paths, path: RecoveryPath) -> list[st
     try:
         own = Catalog(disk, paths.wal)
         newest = own.last_to_begin(history.timeline)
-        if newest is None or not timelines.has_writes(own, history.timeline, after_index=path.cut.index):
+        beyond = Span(history.timeline, path.cut.index)
+        if newest is None or writes_in(own, beyond, counts_expiry=True) is not Writes.SOME:
             return []
         end = own.scan(newest, bodies=False).last.index
     except (NeumannError, OSError) as error:

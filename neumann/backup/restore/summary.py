@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from neumann.backup.archive.catalog import restore_points
-from neumann.backup.archive.timelines import has_writes, left_out_since
+from neumann.backup.archive.timelines import left_out_since
+from neumann.backup.archive.writes import Span, Writes, writes_in
 from neumann.backup.restore.clock_errors import clock_errors
 from neumann.backup.restore.path import Survey, Window
 from neumann.errors import NeumannError
@@ -106,7 +107,8 @@ def timeline_state(survey: Survey, number: int) -> str:
     if lineage.history == survey.latest:
         return "lives"
     is_left = any(
-        not has_writes(survey.catalog, lineage.timeline, after_ns=later.made_ns)
+        writes_in(survey.catalog, Span(lineage.timeline, after_ns=later.made_ns), counts_expiry=True)
+        is not Writes.SOME
         for later in survey.lineages[number + 1 :]
         if later.timeline not in survey.catalog.retired
     )

@@ -57,7 +57,7 @@ FAULTS = {
             _patch(
                 "backup.standing:_is_left_behind",
                 "return True",
-                "return any(timelines.has_writes(archive, fork.timeline) for fork in split.theirs)",
+                "return any(writes_in(archive, Span(one.timeline)) is Writes.SOME for one in split.theirs)",
             )
         ],
     ),
