@@ -29,7 +29,6 @@ that the restore saw. Markers are not writes. Deletions of expired rows count on
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -238,7 +237,7 @@ def _is_idle_run(catalog: Catalog, record: HistoryRecord) -> bool:
         return False
     starts = catalog.first_indexes(record.timeline)
     has_expired = bool(starts) and starts[0] > record.base_index + 1
-    return not has_expired and not _may_have_writes(catalog, record.timeline, record.base_index, FOREVER_NS)
+    return not has_expired and writes_in(catalog, Span(record.timeline, record.base_index)) is Writes.NONE
 
 
 def _last_choice(history: History) -> HistoryRecord:
@@ -266,29 +265,13 @@ def conflicts(catalog: Catalog, history: History, until_ns: int = FOREVER_NS) ->
             is_unseen = is_above_choice or (record.is_marked and timeline.counter == choice.timeline.counter)
             must_be_kept = is_unseen and _made_ns(record) <= until_ns
         if must_be_kept:
-            is_written = _may_have_writes(catalog, timeline, after_index, until_ns)
+            is_written = writes_in(catalog, Span(timeline, after_index, until_ns=until_ns)) is not Writes.NONE
         else:
             later = Span(timeline, after_ns=made_ns, until_ns=until_ns)
             is_written = writes_in(catalog, later, counts_expiry=True) is Writes.SOME
         if is_written and ended_ns(catalog, timeline) is None:
             found[timeline] = after_index
     return found
-
-
-def _may_have_writes(catalog: Catalog, timeline: Timeline, after_index: int, until_ns: int) -> bool:
-    """Like `has_client_writes`, but for the end of the log, a file that cannot be read counts as a write."""
-    if has_client_writes(catalog, timeline, after_index=after_index, until_ns=until_ns):
-        return True
-    if until_ns < FOREVER_NS:
-        return False
-    starts = catalog.first_indexes(timeline)
-    for first_index in starts[bisect_right(starts, after_index) :]:
-        segment = catalog.last_to_begin(timeline, first_index)
-        if segment is None or segment.first_index != first_index:
-            return True
-        if catalog.is_corrupt(segment, catalog.scan(segment, bodies=False)):
-            return True
-    return False
 
 
 def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
