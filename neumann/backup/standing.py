@@ -14,7 +14,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.conflict import Conflict
 from neumann.backup.archive.search import client_writes
 from neumann.backup.archive.targets import LATEST
-from neumann.backup.archive.writes import Span, Writes, writes_in
+from neumann.backup.archive.writes import Span, Writes, last_index, writes_in
 from neumann.backup.files import retire
 from neumann.backup.files.header_cache import with_histories
 from neumann.backup.files.repository import RepositoryFiles
@@ -184,8 +184,8 @@ def _is_left_behind(split: _Split, archive: Catalog) -> bool:
         return True
     if not split.ours:
         return False
-    last_index = _last_index(archive, split.common)
-    return _may_have_writes(archive, split.common, split.ours[0].fork_index, last_index)
+    beyond = Span(split.common, split.ours[0].fork_index, last_index(archive, split.common))
+    return _may_have_writes(archive, beyond)
 
 
 def _has_run_beside_a_rival(split: _Split, own: Catalog, archive: Catalog, rivals: set[str]) -> bool:
@@ -203,7 +203,7 @@ def _has_run_beside_a_rival(split: _Split, own: Catalog, archive: Catalog, rival
 def _has_all_writes(split: _Split, own: Catalog, archive: Catalog) -> bool:
     """Whether `latest` has every client write of the directory."""
     written = _last_write(own)
-    kept_index = split.theirs[0].fork_index if split.theirs else _last_index(archive, split.common)
+    kept_index = split.theirs[0].fork_index if split.theirs else last_index(archive, split.common)
     if not all(fork.follows_latest for fork in split.ours):
         return False
     if _is_contradicted(archive, split.history.timeline, written):
@@ -214,7 +214,7 @@ def _has_all_writes(split: _Split, own: Catalog, archive: Catalog) -> bool:
     lineage = [split.common, *(fork.timeline for fork in split.ours)]
     starts = [kept_index, *(fork.base_index for fork in split.ours)]
     ends = [*(fork.fork_index for fork in split.ours), written.index]
-    return not any(_may_have_writes(archive, *span) for span in zip(lineage, starts, ends, strict=True))
+    return not any(_may_have_writes(archive, Span(*span)) for span in zip(lineage, starts, ends, strict=True))
 
 
 def _was_undone(split: _Split, own: Catalog, archive: Catalog, uploaded_index: int) -> bool:
@@ -225,7 +225,7 @@ def _was_undone(split: _Split, own: Catalog, archive: Catalog, uploaded_index: i
     timeline = split.history.timeline
     written = _last_write(own)
     is_uploaded = written.index <= max(
-        split.history.base.index, uploaded_index, _last_index(archive, timeline)
+        split.history.base.index, uploaded_index, last_index(archive, timeline)
     )
     return is_uploaded and not _is_contradicted(archive, timeline, written)
 
@@ -247,21 +247,13 @@ def _leads_to(own: Catalog, fork: HistoryRecord) -> bool:
     return any(frame.time_ns == fork.fork_time_ns for frame in frames)
 
 
-def _may_have_writes(archive: Catalog, timeline: Timeline, after_index: int, until_index: int) -> bool:
-    """Entries that the repository lacks may be writes."""
-    if until_index <= after_index:
-        return False
-    if (
-        archive.last_to_begin(timeline, after_index + 1) is None
-        or _last_index(archive, timeline) < until_index
-    ):
-        return True
-    return timelines.has_client_writes(archive, timeline, after_index=after_index, until_index=until_index)
-
-
-def _last_index(catalog: Catalog, timeline: Timeline) -> int:
-    segment = catalog.last_to_begin(timeline)
-    return catalog.scan(segment, bodies=False).last.index if segment is not None else 0
+def _may_have_writes(archive: Catalog, span: Span) -> bool:
+    """UNKNOWN counts as a write if the archive lacks either end of the range."""
+    writes = writes_in(archive, span)
+    if writes is not Writes.UNKNOWN:
+        return writes is Writes.SOME
+    has_start = archive.last_to_begin(span.timeline, span.after_index + 1) is not None
+    return not has_start or last_index(archive, span.timeline) < span.until_index
 
 
 def _last_write(own: Catalog) -> LogPoint:
