@@ -304,7 +304,7 @@ def has_all_writes(catalog: Catalog, latest: History, other: History) -> bool:
             starts = catalog.first_indexes(record.timeline)
             if last_index > kept and not (starts and starts[0] <= kept + 1):
                 return False  # the log that would tell has expired
-            return not has_client_writes(catalog, record.timeline, after_index=kept, until_index=last_index)
+            return writes_in(catalog, Span(record.timeline, kept, last_index)) is not Writes.SOME
         has_expired = record.base_index < last_index < NO_FORK and not catalog.first_indexes(record.timeline)
         if has_expired or not _is_idle_run(catalog, record):
             return False
@@ -384,15 +384,3 @@ def find_timeline(histories: Mapping[Timeline, History], text: str) -> History:
     raise WrongHistory(
         f"{text!r} names {'no' if not matches else 'more than one'} timeline", remedy=f"there are: {known}"
     )
-
-
-def has_client_writes(
-    catalog: Catalog,
-    timeline: Timeline,
-    *,
-    after_index: int,
-    until_index: int = NO_FORK,
-    until_ns: int = FOREVER_NS,
-) -> bool:
-    """Whether the archive shows a client's write within these bounds."""
-    return writes_in(catalog, Span(timeline, after_index, until_index, until_ns=until_ns)) is Writes.SOME
