@@ -38,8 +38,8 @@ class Span(NamedTuple):
 def writes_in(catalog: Catalog, span: Span, *, counts_expiry: bool = False) -> Writes:
     """Whether clients wrote in this range. Markers are not writes.
 
-    The deletion of an expired row is a write with `counts_expiry`, which needs only the frame headers. It also
-    counts if the entries that would tell it from a client's write cannot be read.
+    The deletion of an expired row is a write with `counts_expiry`, which needs only the frame headers. It
+    also counts if the entries that would tell it from a client's write cannot be read.
 
     A range with `until_index` is known to exist, so any part of it that the archive lacks is UNKNOWN. Without
     one, the range is whatever the archive still has, and only an unusable file is UNKNOWN. Such a file has no

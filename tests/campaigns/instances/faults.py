@@ -35,20 +35,22 @@ FAULTS = {
         ("lost",),
         [
             _patch(
-                "protection.probe:_ancestors_reach",
+                "node.protection.probe:_ancestors_reach",
                 "    while len(",
                 "    return len(history.records) > 1\n    while len(",
             )
         ],
     ),
     "write-during-a-restore-vanishes": Fault(
-        20, ("lost",), [_patch("archive.timelines:conflicts", "= fork.is_marked", "= False")]
+        20, ("lost",), [_patch("backup.archive.timelines:conflicts", "= fork.is_marked", "= False")]
     ),
     "two-first-starts-spoil-the-repository": Fault(
-        11, ("lost",), [_patch("archive.claim:acquire", "return winner", "return own")]
+        11, ("lost",), [_patch("backup.archive.claim:acquire", "return winner", "return own")]
     ),
     "killed-first-start-blocks-all-starts": Fault(
-        14, ("refused",), [_patch("archive.claim:unused_history", "if claim.is_first_start", "if False")]
+        14,
+        ("refused",),
+        [_patch("backup.archive.claim:unused_history", "if claim.is_first_start", "if False")],
     ),
     "return-after-an-idle-run-blocks-restores": Fault(
         0,
@@ -62,12 +64,14 @@ FAULTS = {
         ],
     ),
     "stray-copy-replaces-production": Fault(
-        3, ("replaced",), [_patch("protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")]
+        3,
+        ("replaced",),
+        [_patch("node.protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")],
     ),
     "one-fast-clock-blocks-restores": Fault(
         11,
         ("lost", "refused"),
-        [_patch("restore.plan:_refuse_slow_clock", " and _has_several_members(catalog, path)", "")],
+        [_patch("backup.restore.plan:_refuse_slow_clock", " and _has_several_members(catalog, path)", "")],
     ),
     "token-outlives-its-time-without-a-volume": Fault(
         0, ("expiry",), [_patch("format.history:History.undone_ns", " and not record.is_automatic", "")]
