@@ -136,9 +136,9 @@ def test_a_timeline_that_is_retired_only_at_the_target_fails_the_copy(tmp_path, 
     months.restore(months.cluster.archived_end.last)
     months.pass_days(1)
     source, timeline = Repository(months.path), str(months.cluster.manifest.history.timeline)
-    retire.retire(months.repository(), timeline, 0)
+    retire.retire(months.repository(), [timeline], 0)
     assert source.copy_to(offsite).ok
-    retire.reinstate(months.repository(), timeline)
+    retire.reinstate(months.repository(), [timeline])
     assert [type(error) for error in source.copy_to(offsite).problems] == [WrongHistory]
-    retire.reinstate(months.repository(offsite), timeline)
+    retire.reinstate(months.repository(offsite), [timeline])
     assert source.copy_to(offsite).ok

@@ -219,7 +219,7 @@ def test_latest_follows_a_restore_and_a_retirement(months, offsite):
     assert copy_now(months, offsite, backups_only=True).ok
     assert rows_at(offsite, until="latest") == {"k1": 1, "k4": 4, "last": 4}
     assert Repository(offsite).verify("restore").ok
-    retire.retire(source, str(months.cluster.manifest.history.timeline), months.cluster.now_ns)
+    retire.retire(source, [str(months.cluster.manifest.history.timeline)], months.cluster.now_ns)
     assert copy_now(months, offsite, backups_only=True).ok
     assert rows_at(offsite, until="latest") == rows_of_day(3)
 

@@ -172,10 +172,10 @@ def test_retiring_a_staging_timeline_restores_latest(staged, tmp_path, productio
         months.cluster.seal()
     assert standing_of(repository, own).problem.remedy.endswith(f" {other}")
     with pytest.raises(RefusedByState):
-        retire.retire(repository, str(own), T0, running=str(own))
-    assert retire.retire(repository, str(other)[:6], T0, running=str(own)) == other
+        retire.retire(repository, [str(own)], T0, running=str(own))
+    assert retire.retire(repository, [str(other)[:6]], T0, running=str(own)) == [other]
     with pytest.raises(RefusedByState):
-        retire.retire(repository, str(own), T0)
+        retire.retire(repository, [str(own)], T0)
     assert standing_of(repository, own).problem is None
     assert repository.find("latest").manifest.history.timeline == own
     assert "--undo" in standing_of(repository, other).problem.remedy
@@ -189,7 +189,7 @@ def test_retiring_a_staging_timeline_restores_latest(staged, tmp_path, productio
         "lives",
         "retired",
     ]
-    retire.reinstate(repository, str(other))
+    retire.reinstate(repository, [str(other)])
     assert standing_of(repository, own).problem
 
 
@@ -197,7 +197,7 @@ def test_retiring_a_staging_timeline_resumes_retention(staged):
     months, staging = staged
     own, other = (str(one.manifest.history.timeline) for one in (months.cluster, staging))
     assert other in expire_twice(months, own).held
-    retire.retire(months.repository(), other, T0)
+    retire.retire(months.repository(), [other], T0)
     before = files_in(months.path)
     assert expire_twice(months, other).held and files_in(months.path) == before
     assert expire_twice(months).deleted and restored_rows(months) == months.cluster.rows
@@ -222,6 +222,6 @@ def test_a_retired_parent_still_has_the_times_before_the_fork(staged):
     months.cluster.seal()
     parent, child = months.cluster.manifest.history.timeline, staging.manifest.history.timeline
     assert standing_of(repository, child).problem.remedy.endswith(f" {parent}")
-    retire.retire(repository, str(parent), T0)
+    retire.retire(repository, [str(parent)], T0)
     assert standing_of(repository, child).problem is None and restored_rows(months) == staging.rows
     assert restored_rows(months, Target(TargetKind.TIME, "before", time_ns=before_ns)) == rows

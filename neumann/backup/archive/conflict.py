@@ -33,7 +33,20 @@ class Conflict(NamedTuple):
     ) -> Conflict:
         """`rivals` has the competitors of each side that may be kept. The archive may lack a side."""
         forks = {side.timeline: min(map(side.shared_index, sides)) for side in sides}
-        return cls(cause, forks, {kept: list(others) for kept, others in rivals.items()})
+        histories = {**catalog.histories, **{side.timeline: side for side in sides}}
+        retired = [history for timeline, history in histories.items() if timeline in catalog.retired]
+        retire = {}
+        for kept, others in rivals.items():
+            # `timeline-retire` refuses to drop the writes of a retired timeline that it does not name.
+            sharing = [
+                one.timeline
+                for one in retired
+                if any(
+                    one.shared_index(histories[other]) > one.shared_index(histories[kept]) for other in others
+                )
+            ]
+            retire[kept] = list(dict.fromkeys([*others, *sharing]))
+        return cls(cause, forks, retire)
 
     @property
     def detail(self) -> dict[str, object]:

@@ -8,9 +8,13 @@ retention, and its backups and log expire by age. Retiring deletes nothing and c
 from __future__ import annotations
 
 import contextlib
+import copy
+from collections.abc import Sequence
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.targets import LATEST
+from neumann.backup.archive.writes import Span, Writes, writes_in
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.errors import Corrupt, RefusedByState, WrongHistory
@@ -19,29 +23,103 @@ from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.times import time_text
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, repository_options
 
 
-def retire(repository: RepositoryFiles, wanted: str, now_ns: int, running: str = "") -> Timeline:
-    """Retire the timeline with this id or prefix. Refuses the `running` one, and the last one left."""
+def retire(
+    repository: RepositoryFiles, wanted: Sequence[str], now_ns: int, running: str = ""
+) -> list[Timeline]:
+    """Retire all the timelines with these ids or prefixes, or none of them.
+
+    Raises RefusedByState for the `running` one, for the last ones left, and if `latest` would lose writes
+    that it shares with a retired timeline that is not named.
+    """
     catalog = _catalog(repository)
-    timeline = timelines.find_timeline(catalog.histories, wanted).timeline
-    if str(timeline) == running:
+    named = [timelines.find_timeline(catalog.histories, one).timeline for one in wanted]
+    if running in map(str, named):
         raise RefusedByState(
-            f"the running cluster is on timeline {timeline}", remedy="retire the other one, or stop it first"
+            f"the running cluster is on timeline {running}",
+            remedy="to keep its writes, retire the other timeline; to discard them, stop the cluster first",
         )
-    if not catalog.histories.keys() - catalog.retired - {timeline}:
-        raise RefusedByState(f"{timeline} is the only timeline in {repository.location} that is not retired")
-    if timeline not in catalog.retired:
-        repository.write(_marker(timeline), f"retired at {time_text(now_ns, 0)}\n".encode())
-    return timeline
+    added = set(named) - catalog.retired
+    _check_retirement(repository, catalog, named, added)
+    with contextlib.ExitStack() as rollback:
+        for timeline in sorted(added):
+            rollback.callback(repository.remove, _marker(timeline))
+            repository.write(_marker(timeline), f"retired at {time_text(now_ns, 0)}\n".encode())
+        # Of two concurrent commands that retire each other's side, at least one now sees both markers.
+        _check_retirement(repository, _catalog(repository), named, added)
+        rollback.pop_all()
+    return named
 
 
-def reinstate(repository: RepositoryFiles, wanted: str) -> Timeline:
+def reinstate(repository: RepositoryFiles, wanted: Sequence[str]) -> list[Timeline]:
     """Undo `retire`."""
-    timeline = timelines.find_timeline(_catalog(repository).histories, wanted).timeline
-    repository.remove(_marker(timeline))
-    return timeline
+    histories = _catalog(repository).histories
+    named = [timelines.find_timeline(histories, one).timeline for one in wanted]
+    for timeline in named:
+        repository.remove(_marker(timeline))
+    return named
+
+
+def _check_retirement(
+    repository: RepositoryFiles, catalog: Catalog, named: list[Timeline], added: set[Timeline]
+) -> None:
+    """An operator who retires one side of a conflict relies on the other to keep their shared writes."""
+    earlier = catalog.retired - added
+    unnamed = [catalog.histories[one] for one in sorted(earlier - {*named}) if one in catalog.histories]
+    names_text = " and ".join(map(str, named))
+    command = ["timeline-retire", *repository_options(repository.location, repository.key_file)]
+    if not catalog.histories.keys() - earlier - added:
+        undo = admin_command(*command, "--undo", *(one.timeline for one in unnamed))
+        raise RefusedByState(
+            f"no timeline in {repository.location} would be left after retiring {names_text}",
+            remedy=f"to change sides, first run: {undo}" if unnamed else "name only those to discard",
+        )
+    if not unnamed:
+        return
+    before, after = _latest_sides(catalog, earlier), _latest_sides(catalog, earlier | added)
+    found = {one.timeline: _dropped_writes(catalog, one, before, after) for one in unnamed}
+    if not (sharing := [timeline for timeline, writes in found.items() if writes is not Writes.NONE]):
+        return
+    sharing_text = " and ".join(map(str, sharing))
+    what = f"drop writes from `latest` that the retired timeline {sharing_text} has too"
+    if Writes.SOME in found.values():
+        cause = f"retiring {names_text} would {what}"
+    else:
+        cause = f"retiring {names_text} might {what}: the log that would tell is missing or corrupt"
+    raise RefusedByState(
+        cause,
+        remedy=f"nothing was retired; to keep {sharing_text} instead, run "
+        f"{admin_command(*command, '--undo', *sharing)}; then repeat this command; or, to discard the writes "
+        f"of {names_text} and {sharing_text}, including those that they share: "
+        + admin_command(*command, *named, *sharing),
+        detail={"retired": list(map(str, sharing))},
+    )
+
+
+def _latest_sides(catalog: Catalog, retired: set[Timeline]) -> list[History]:
+    """What `latest` would mean with these timelines retired: one lineage, or the sides of a conflict."""
+    supposed = copy.copy(catalog)  # it shares what has been read
+    supposed.retired = retired
+    try:
+        return [catalog.histories[side] for side in timelines.meanings(supposed, LATEST)]
+    except WrongHistory:  # every timeline that is left has been fenced
+        return []
+
+
+def _dropped_writes(
+    catalog: Catalog, retired: History, before: list[History], after: list[History]
+) -> Writes:
+    """The writes of a retired lineage that `latest` has before the command, and lacks after it."""
+    shared_index = max(map(retired.shared_index, before), default=0)
+    kept_index = max(map(retired.shared_index, after), default=0)
+    spans = (
+        Span(one.timeline, max(kept_index, one.base.index), min(shared_index, one.fork_index))
+        for one in timelines.stretches(retired)
+    )
+    found = {writes_in(catalog, span) for span in spans}
+    return next((one for one in (Writes.SOME, Writes.UNKNOWN) if one in found), Writes.NONE)
 
 
 def open_timelines(repository: RepositoryFiles) -> Catalog:
@@ -54,7 +132,8 @@ def open_timelines(repository: RepositoryFiles) -> Catalog:
 
 def retired_error(repository: RepositoryFiles, timeline: Timeline) -> WrongHistory:
     """The error for a cluster that runs on a retired timeline."""
-    undo = admin_command("timeline-retire", "--repo", repository.location, "--undo", timeline)
+    options = repository_options(repository.location, repository.key_file)
+    undo = admin_command("timeline-retire", *options, "--undo", timeline)
     return WrongHistory(
         f"timeline {timeline} is retired in {repository.location}",
         remedy=f"give this cluster its own repository, or undo that: {undo}",

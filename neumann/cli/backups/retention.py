@@ -192,13 +192,14 @@ def timeline_retire(call: Call, wanted: tuple[str, ...], undo: bool, repo: str |
 
     Restores ignore it unless --timeline names it, and retention works again. Its backups and log expire by
     age. backup-list shows the timelines.
+
+    `latest` loses the writes that only the retired timelines have. The command retires nothing and exits 9 if
+    `latest` would or might also lose writes of a timeline that was retired earlier. To change sides, --undo
+    that retirement first. To discard both sides, name both.
     """
     running, now_ns = running_timeline(call), time.time_ns()
     with open_repository(call, repo) as there:
-        done = [
-            retire.reinstate(there, one) if undo else retire.retire(there, one, now_ns, running)
-            for one in wanted
-        ]
+        done = retire.reinstate(there, wanted) if undo else retire.retire(there, wanted, now_ns, running)
     body = {"timelines": [str(timeline) for timeline in done], "retired": not undo}
     call.show(body, lambda: f"{'reinstated' if undo else 'retired'} timeline {', '.join(map(str, done))}")
 

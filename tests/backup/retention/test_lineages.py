@@ -114,7 +114,7 @@ def test_a_base_stays_unless_the_archive_has_the_tail_that_it_forked_from(job, h
         old.fail_over()
     if tail != "lost":
         old.seal()
-    retire(job.repository(), str(old.manifest.history.timeline), old.wall_ns)
+    retire(job.repository(), [str(old.manifest.history.timeline)], old.wall_ns)
     base, index = work(job)
     following, _ = runs(job, 2)
     left = thin(job)
@@ -174,7 +174,7 @@ def test_both_sides_of_a_conflict_stay_until_a_retirement(job, running):
     assert not deleted()
     check_restores(job, stopped.frames[-1].last, stopped)
     for record in stopped.manifest.history.records[running == "parent" :]:
-        retire(repository, str(record.timeline), 0)
+        retire(repository, [str(record.timeline)], 0)
     assert deleted()
 
 

@@ -1,5 +1,6 @@
 """The repository, the link of one run to it, and what an operator does with it."""
 
+import re
 from dataclasses import replace
 from random import Random
 from typing import NamedTuple
@@ -26,6 +27,7 @@ from tests.support.memory_backend import MemoryBackend, Storage
 DATA_DIR = "/data"
 ROWS = "rows"
 TOKENS = "tokens"
+_TIMELINE = re.compile(r"\b\d+-[0-9a-f]{16}\b")
 
 
 class Link(Storage):
@@ -62,6 +64,25 @@ class Link(Storage):
         return self.random.uniform(0.001, self.latency_s)
 
 
+class Printed(NamedTuple):
+    """A `timeline-retire` command of a remedy, and what the words before it promise."""
+
+    kept: str
+    discarded: list[str]
+    named: list[str]
+
+
+def printed_in(remedy):
+    """Read a remedy as an operator does. No command may retire a timeline without saying what that costs."""
+    found = []
+    for words, arguments in re.findall(r"([^;]*)neumann-admin timeline-retire ([^;]*)", remedy):
+        if "--undo" not in arguments:
+            kept, *discarded = _TIMELINE.findall(words)
+            assert "discard" in words and discarded, remedy
+            found.append(Printed(kept, discarded, _TIMELINE.findall(arguments)))
+    return found
+
+
 class Restored(NamedTuple):
     """The result of a restore: the keys in ROWS at an index of a timeline, or a refusal."""
 
@@ -69,11 +90,12 @@ class Restored(NamedTuple):
     timeline: str = ""
     index: int = 0
     refusal: NeumannError | None = None
+    lineage: tuple[str, ...] = ()
 
     @property
     def choices(self):
-        """The remedy of a conflict: for each side, the timelines to retire in order to keep it."""
-        return self.refusal.detail.get("retire", {}) if self.refusal else {}
+        """The commands in the remedy of a conflict."""
+        return printed_in(self.refusal.remedy) if self.refusal else []
 
 
 class Bucket:
@@ -113,11 +135,13 @@ class Bucket:
                 execute_plan(env, plan)
         except NeumannError as error:
             return Restored(refusal=error)
-        return Restored(_stored_rows(disk), str(plan.path.cut.history.timeline), plan.path.cut.index)
+        cut = plan.path.cut
+        lineage = tuple(str(record.timeline) for record in cut.history.records)
+        return Restored(_stored_rows(disk), lineage[-1], cut.index, lineage=lineage)
 
-    def retire(self, timeline):
+    def retire(self, timelines):
         _, repository = self._open(SimDisk())
-        retire(repository, timeline, self.clock.wall_ns())
+        retire(repository, timelines, self.clock.wall_ns())
 
     def _open(self, disk):
         env = self.file_env(disk, self.clock, Storage(self.objects), self._random)

@@ -187,12 +187,11 @@ def _unreachable(bucket, rows):
     """Those of the rows that `latest` lacks, whichever choice of its remedy an operator takes."""
     latest = bucket.latest()
     rows = rows - latest.rows
-    for others in latest.choices.values():
+    for printed in latest.choices:
         if not rows:
             break
         trial = bucket.copy()
-        for timeline in others:
-            trial.retire(timeline)
+        trial.retire(printed.named)
         require(trial.objects != bucket.objects, "remedy", f"it changes nothing: {latest.refusal}")
         rows = _unreachable(trial, rows)
     return rows

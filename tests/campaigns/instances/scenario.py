@@ -96,7 +96,7 @@ class Scenario:
 
     def follow_remedy(self):
         while choices := self.world.bucket.latest().choices:
-            self.world.retire(self.random.choice(list(choices.values())))
+            self.world.retire(self.random.choice(choices).named)
             require(self.world.bucket.latest().choices != choices, "remedy", f"{choices} still compete")
 
     # --- episodes ------------------------------------------------------------------------------------

@@ -146,8 +146,8 @@ class World:
         self.note("lost volume", machine.name)
 
     def retire(self, timelines):
+        self.bucket.retire(timelines)
         for timeline in timelines:
-            self.bucket.retire(timeline)
             self.checker.retired(timeline)
         self.step("retirement", *timelines)
 

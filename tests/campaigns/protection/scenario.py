@@ -187,8 +187,8 @@ class Scenario:
                 del world.storage.objects[key]
         elif "timeline-retire" in remedy:
             arguments = remedy.split(f"timeline-retire --repo {world.location} ")[1]
-            for timeline in re.sub(r"^--encryption-key-file \S+", "", arguments).split():
-                retire.retire(world.direct()[1], timeline, world.clock.wall_ns(), status["timeline"])
+            named = re.sub(r"^--encryption-key-file \S+", "", arguments).split()
+            retire.retire(world.direct()[1], named, world.clock.wall_ns(), status["timeline"])
         else:
             assert self.spare != world.location, "the new repository was refused too"
             world.location, self.hidden = self.spare, {}

@@ -1,0 +1,149 @@
+"""`timeline-retire` discards only the writes of the timelines that it names."""
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+import neumann
+from neumann.backup.files import retire
+from neumann.backup.files.access import opened
+from neumann.env.disk import RealDisk
+from neumann.errors import RefusedByState, WrongHistory
+from tests.embedded.driving import admin
+from tests.support.histories import Cluster
+
+
+class Runs:
+    """Runs of one application, each of which restores `latest` and writes one row with its name."""
+
+    def __init__(self, root):
+        self.root = root
+        self.repo = neumann.Repository(root / "repo")
+        self.wal = root / "repo/wal"
+        self.clusters = {"first": Cluster.fresh(RealDisk(), str(root), archive=str(self.wal))}
+        self.write("first", "first")
+        self.clusters["first"].snapshot(f"{self.repo.location}/snapshots")
+
+    def start(self, name, *, writes=True):
+        self.repo.restore(self.root / name, node_id="n1", until="latest")
+        cluster = self.clusters[name] = Cluster.restored(self.clusters["first"], str(self.root / name), {})
+        cluster.wall_ns = cluster.manifest.history.records[-1].time_ns
+        if writes:
+            cluster.put(name, 1)
+        cluster.seal()
+
+    def write(self, name, key):
+        self.clusters[name].put(key, 1)
+        self.clusters[name].seal()
+
+    def timeline(self, name):
+        return self.clusters[name].manifest.history.timeline
+
+    def retire(self, *names):
+        with opened(self.repo.location, "") as (_, files):
+            retire.retire(files, [str(self.timeline(name)) for name in names], 0)
+
+    def markers(self):
+        return sorted(self.wal.glob("*.retired"))
+
+    def latest(self):
+        with self.repo.open_at("latest") as past:
+            return {row.key for row in past.scan("t")}
+
+    def printed(self):
+        with pytest.raises(WrongHistory) as conflict:
+            self.latest()
+        return commands_in(conflict.value.remedy)
+
+
+def commands_in(remedy):
+    return [shlex.split(one) for one in re.findall(r"neumann-admin (timeline-retire [^;]+)", remedy)]
+
+
+@pytest.fixture
+def runs(tmp_path):
+    return Runs(tmp_path)
+
+
+@pytest.fixture
+def overlap(runs):
+    runs.start("old")
+    runs.start("new")
+    runs.write("old", "late")
+    return runs
+
+
+@pytest.mark.parametrize(("keeps_old", "row"), [(True, "late"), (False, "new")])
+def test_the_second_of_two_printed_commands_is_refused(overlap, keeps_old, row):
+    first, second = overlap.printed()[:: 1 if keeps_old else -1]
+    assert [admin(*command).code for command in (first, second, first)] == [0, 9, 0]
+    assert overlap.latest() == {"first", "old", row}
+
+
+def test_the_refusal_offers_to_change_sides_and_then_to_discard_both(overlap):
+    overlap.retire("new")
+    with pytest.raises(RefusedByState) as refused:
+        overlap.retire("old")
+    undo, both = commands_in(refused.value.remedy)
+    assert admin(*undo).code == 0
+    overlap.retire("old")
+    assert overlap.latest() == {"first", "old", "new"}
+    assert admin(*both).code == 0
+    assert overlap.latest() == {"first"}
+
+
+def test_two_stray_runs_are_retired_together(overlap):
+    overlap.retire("old", "new")
+    assert overlap.latest() == {"first"}
+
+
+def test_runs_that_share_no_write_are_retired_one_by_one(runs):
+    runs.start("idle", writes=False)
+    runs.start("stray")
+    runs.retire("stray")
+    runs.retire("idle")
+    assert runs.latest() == {"first"}
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"garbage")])
+def test_log_that_cannot_be_read_may_hold_shared_writes(overlap, damage):
+    overlap.retire("new")
+    damage(min(overlap.wal.glob(f"{overlap.timeline('old').counter:08}-*.wal")))
+    with pytest.raises(RefusedByState):
+        overlap.retire("old")
+    assert len(overlap.markers()) == 1
+
+
+def test_a_printed_command_names_the_retired_timelines_whose_writes_it_drops(overlap):
+    overlap.retire("new")
+    overlap.write("first", "forgotten")
+    keep_first, _ = overlap.printed()
+    assert admin(*keep_first).code == 0
+    assert overlap.latest() == {"first", "forgotten"}
+
+
+def test_a_command_that_is_refused_in_part_changes_nothing(overlap):
+    with pytest.raises(RefusedByState):
+        overlap.retire("new", "old", "first")
+    new = str(overlap.timeline("new"))
+    assert admin("timeline-retire", "--repo", overlap.repo.location, new, "99-").code == 6
+    assert not overlap.markers()
+    overlap.retire("new")
+    assert admin("timeline-retire", "--repo", overlap.repo.location, "--undo", new, "99-").code == 6
+    assert overlap.markers()
+
+
+def test_a_command_takes_its_marker_back_if_a_concurrent_one_retired_the_other_side(overlap, monkeypatch):
+    with opened(overlap.repo.location, "") as (_, files):
+        write = files.write
+
+        def write_after_the_other_command(path, data):
+            overlap.retire("new")
+            write(path, data)
+
+        monkeypatch.setattr(files, "write", write_after_the_other_command)
+        with pytest.raises(RefusedByState):
+            retire.retire(files, [str(overlap.timeline("old"))], 0)
+    assert overlap.latest() == {"first", "old", "late"}
