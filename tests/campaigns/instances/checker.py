@@ -148,6 +148,14 @@ class Checker:
             elif key not in self._extended:
                 require(-left_s <= error_s, "expiry", f"{key} is still there after {-left_s:.0f} s more")
 
+    def reported_conflict(self, instance):
+        """The instance reports that `latest` does not mean its timeline. A sibling that has written nothing
+        is no rival: it has the same rows, so replacing the directory with it loses nothing."""
+        directory, latest = self.directories[instance.name], self.bucket.latest()
+        is_sibling = not latest.refusal and instance.timeline not in latest.lineage
+        if not (is_sibling and latest.rows <= directory.rows):
+            directory.reported_rival = True
+
     def protected(self, instance):
         directory = self.directories[instance.name]
         discarded = self._undone | self._retired.get(instance.timeline, set())

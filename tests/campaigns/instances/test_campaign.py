@@ -6,8 +6,11 @@ from tests.campaigns.instances.checker import Violation
 from tests.campaigns.instances.faults import FAULTS
 from tests.campaigns.instances.scenario import simulate
 
+IDLE_SIBLINGS = 7100042
+"""Two instances restore at once and write nothing. The directory of the lower one is then replaced."""
 
-@pytest.mark.parametrize("seed", range(8))
+
+@pytest.mark.parametrize("seed", [*range(8), IDLE_SIBLINGS])
 def test_the_rule_holds(seed):
     simulate(seed)
 

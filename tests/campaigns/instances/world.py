@@ -124,7 +124,7 @@ class World:
         elif "timeline" in steps:
             self.checker.refused(instance, status["protection"]["problems"])
             if self.counts["retirement"] == retirements:
-                self.checker.directories[instance.name].reported_rival = True
+                self.checker.reported_conflict(instance)
         self.step(f"verdict {status['verdict']}", instance.name, *sorted(steps))
         self.checker.saw_tokens(instance, await instance.keys(TOKENS))
 
