@@ -127,9 +127,13 @@ class Bucket:
             self._latest = self.copy().restore(SimDisk(), LATEST)
         return self._latest
 
-    def restore(self, disk, target):
+    def end_of(self, timeline):
+        """What a restore with `--timeline` would give now."""
+        return self.copy().restore(SimDisk(), LATEST, timeline)
+
+    def restore(self, disk, target, timeline=""):
         env, repository = self._open(disk)
-        request = Request.of(target, config_of(DATA_DIR, NODE_ID, {}))
+        request = replace(Request.of(target, config_of(DATA_DIR, NODE_ID, {})), timeline=timeline)
         try:
             with planned(env, replace(request, segment_bytes=16384), repository) as plan:
                 execute_plan(env, plan)

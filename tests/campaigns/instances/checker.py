@@ -4,6 +4,8 @@
    writes, or is refused with a remedy that can keep them. Only an operator discards them.
 2. An application that runs one instance at a time is not refused, unless it starts on a directory that has
    diverged. That conflict is reported at once, and neither side is discarded.
+3. A printed `timeline-retire` command, alone or after another one, loses only the writes that it said it
+   would discard. Otherwise it is refused, and changes nothing.
 
 Every write has a key of its own, so a state is a set of keys.
 """
@@ -48,7 +50,8 @@ class Checker:
         self.excuse = ""
         self.running = set()
         self.directories = defaultdict(Directory)
-        self._written = set()
+        self._written = {}
+        """For each row, the timeline on which it was written."""
         self._promises = defaultdict(set)
         """For each timeline, the rows that were reported as protected on it."""
         self._retired = {}
@@ -134,7 +137,7 @@ class Checker:
         return bool(missing)
 
     def wrote(self, instance, key, expires_in):
-        self._written.add(key)
+        self._written[key] = instance.timeline
         self.directories[instance.name].rows.add(key)
         if expires_in:
             self._expires_s[key] = self._now_s() + expires_in
@@ -167,6 +170,15 @@ class Checker:
         require(self.excuse or not instance.link.is_healthy, "refused", f"{instance.name}: {error}")
 
     # --- an operator ---------------------------------------------------------------------------------
+
+    def pasted(self, printed, before):
+        """`before` is a copy of the bucket from before the command."""
+        written = set(self._written)
+        lost = _unreachable(self.bucket, written - _unreachable(before, written))
+        if lost:
+            announced = {row for row in lost if self._written[row] in printed.discarded}
+            silent = lost - (announced - before.end_of(printed.kept).rows)
+            require(not silent, "unannounced", f"{printed} has also lost {sorted(silent)}")
 
     def retired(self, timeline):
         self._promises.pop(timeline, None)

@@ -68,6 +68,9 @@ FAULTS = {
         ("replaced",),
         [_patch("node.protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")],
     ),
+    "both-remedies-roll-back-the-store": Fault(
+        0, ("unannounced",), [_patch("backup.files.retire:_check_retirement", "if not unnamed:", "if True:")]
+    ),
     "one-fast-clock-blocks-restores": Fault(
         11,
         ("lost", "refused"),

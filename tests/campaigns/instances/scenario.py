@@ -22,6 +22,7 @@ EPISODES = 7
 class Scenario:
     def __init__(self, loop, seed):
         self.random = Random(seed)
+        self.operator = Random(f"operator {seed}")
         self.world = World(loop, self.random)
         self.skews_s = self.random.choice(((0,), (0,), (0, 20, -20), (0, 0, 0, DAY_S, -3600)))
         self.loss_rate = self.random.choice((0.1, 0.3, 0.8))
@@ -95,9 +96,17 @@ class Scenario:
             await self.world.close(instance)
 
     def follow_remedy(self):
-        while choices := self.world.bucket.latest().choices:
-            self.world.retire(self.random.choice(choices).named)
-            require(self.world.bucket.latest().choices != choices, "remedy", f"{choices} still compete")
+        """Run a command of the refusal. A hasty operator then runs a second one, also from a status."""
+        world = self.world
+        statuses, world.printed = world.printed, []
+        while choices := world.bucket.latest().choices:
+            chosen = self.random.choice(choices)
+            world.paste(chosen)
+            require(world.bucket.latest().choices != choices, "remedy", f"{choices} still compete")
+            others = [one for one in (*choices, *statuses) if one != chosen]
+            if others and self.operator.random() < 0.5:
+                world.note("second remedy")
+                world.paste(self.operator.choice(others))
 
     # --- episodes ------------------------------------------------------------------------------------
 

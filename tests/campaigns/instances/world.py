@@ -8,7 +8,8 @@ from random import Random
 
 from neumann.config import BackupConfig, SnapshotConfig, StoreConfig, WalConfig
 from neumann.embedded.options import NODE_ID, config_of
-from tests.campaigns.instances.bucket import DATA_DIR, ROWS, TOKENS, Bucket
+from neumann.errors import RefusedByState
+from tests.campaigns.instances.bucket import DATA_DIR, ROWS, TOKENS, Bucket, printed_in
 from tests.campaigns.instances.checker import Checker, require
 from tests.campaigns.instances.instance import Instance
 from tests.campaigns.sim.disk import SimDisk
@@ -33,6 +34,8 @@ class World:
         self.random = random
         self.counts = Counter()
         self.events = []
+        self.printed = []
+        """The commands in the statuses that the operator has read, and not yet acted on."""
         self.clock = SimClock(loop)
         self.checker = Checker(
             Bucket("s3://memory/repo", random.choice((OBJECT_STORE, FILE_SYSTEM)), self.clock)
@@ -123,6 +126,8 @@ class World:
             self.checker.protected(instance)
         elif "timeline" in steps:
             self.checker.refused(instance, status["protection"]["problems"])
+            for problem in status["protection"]["problems"]:
+                self.printed += printed_in(problem["remedy"])
             if self.counts["retirement"] == retirements:
                 self.checker.reported_conflict(instance)
         self.step(f"verdict {status['verdict']}", instance.name, *sorted(steps))
@@ -145,8 +150,23 @@ class World:
         self.checker.directories.pop(machine.name, None)
         self.note("lost volume", machine.name)
 
+    def paste(self, printed):
+        """Run a printed command, which may be outdated by now."""
+        before = self.bucket.copy()
+        try:
+            self.bucket.retire(printed.named)
+        except RefusedByState as error:
+            require(self.bucket.objects == before.objects, "remedy", f"it was refused too late: {error}")
+            self.note("refused retirement", error)
+        else:
+            self.checker.pasted(printed, before)
+            self._retired(printed.named)
+
     def retire(self, timelines):
         self.bucket.retire(timelines)
+        self._retired(timelines)
+
+    def _retired(self, timelines):
         for timeline in timelines:
             self.checker.retired(timeline)
         self.step("retirement", *timelines)
