@@ -13,6 +13,7 @@ from neumann.backup.restore.plan import Request
 from neumann.config import Config
 from neumann.env.interfaces import Env
 from neumann.errors import BeyondArchive, NotFound, WrongHistory
+from neumann.remedy import admin_command, repository_options
 
 
 def restore_latest(env: Env, config: Config, to: str = "") -> list[str]:
@@ -30,6 +31,18 @@ def restore_latest(env: Env, config: Config, to: str = "") -> list[str]:
             error.remedy = f"two instances have written to this repository; {error.remedy}"
         raise
     except (NotFound, BeyondArchive) as error:  # without an unused claim, the repository has lost its files
-        error.remedy = f"bring the files back; or, to start an empty store, delete all in {location}"
+        error.remedy = _lost_files_remedy(config, repository_options(location, key_file))
         raise
     return [f"restored {restored.rows} rows, up to index {plan.path.cut.index}", *plan.notes]
+
+
+def _lost_files_remedy(config: Config, options: list[str]) -> str:
+    """The ways forward, from the one that loses nothing to the one that loses most."""
+    node = config.node
+    target = "--data-dir", node.data_dir, "--node-id", node.id, "--until-name", "BACKUP"
+    return (
+        "mount the repository, or bring its files back; or choose a backup from "
+        f"{admin_command('backup-list', *options)}; then restore it, which loses the writes after it: "
+        f"{admin_command('restore', *options, *target)}; or, to start an empty store without any of the rows, "
+        "set protect to another location"
+    )

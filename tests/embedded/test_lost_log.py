@@ -1,0 +1,32 @@
+"""A store without a volume starts on a repository whose log is gone, and whose backups are intact."""
+
+import re
+import shlex
+import shutil
+
+import pytest
+
+import neumann.sync
+from neumann.errors import NotFound
+from tests.embedded.driving import admin, keys
+
+
+def test_the_remedy_restores_a_backup(tmp_path):
+    data, repo = tmp_path / "data", tmp_path / "repo"
+    with neumann.sync.open(data, protect=repo, restore_if_missing=True) as db:
+        db.put("t", "a", 1)
+        db.wait_protected()
+        backup = db.backup(repo)
+    shutil.rmtree(data)
+    for path in repo.glob("wal/*.wal*"):
+        path.unlink()
+    with pytest.raises(NotFound) as refused:
+        neumann.sync.open(data, protect=repo, restore_if_missing=True)
+
+    listing, restore = re.findall(r"neumann-admin ([^;]+)", refused.value.remedy)
+    assert backup.id in admin(*shlex.split(listing)).out
+    assert admin(*shlex.split(restore.replace("BACKUP", backup.id))).code == 0
+    with neumann.sync.open(data, protect=repo, restore_if_missing=True) as db:
+        db.put("t", "b", 1)
+    with neumann.sync.open(tmp_path / "next", protect=repo, restore_if_missing=True) as db:
+        assert keys(db) == ["a", "b"]
