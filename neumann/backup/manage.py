@@ -15,7 +15,7 @@ from neumann.backup.retention import inventory, policy
 from neumann.backup.retention.inventory import FOREVER_NS, Inventory
 from neumann.errors import NotFound, RefusedByState
 from neumann.format.times import time_text
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, repository_options
 
 
 class Pin(NamedTuple):
@@ -68,9 +68,11 @@ def delete(
     catalog = open_log(repository)
     reasons = _refusals(repository, inventory.take(repository, running, catalog), catalog, backup, now_ns)
     if reasons and not force:
+        options = repository_options(repository.location, repository.key_file)
         raise RefusedByState(
             f"backup {backup.id} was not deleted: {'; '.join(reasons.values())}",
-            remedy=f"to delete it anyway: {admin_command('backup-delete', backup.id, '--force')}",
+            remedy="to delete it anyway, and lose the states that only it restores: "
+            + admin_command("backup-delete", backup.id, *options, "--force"),
             detail={"reasons": list(reasons)},
         )
     # If this is killed, the mark tells checks that the remains are not corruption.

@@ -69,10 +69,13 @@ def standing_of(repository: RepositoryFiles, timeline: Timeline) -> Standing:
             rivals=tuple(one for one in others if not _is_harmless(catalog, own, catalog.histories[one])),
         )
     if timelines.ended_ns(catalog, timeline) is not None:
-        fenced = Problem("timeline", f"timeline {timeline} was fenced", "neumann-admin rejoin")
-        return Standing(fenced, has_writes=False)
+        remedy = "to set this node's writes aside and join the other timeline: neumann-admin rejoin"
+        return Standing(Problem("timeline", f"timeline {timeline} was fenced", remedy), has_writes=False)
     where = f"{repository.location}/{names.WAL}"
-    remedy = f"put that timeline's history file back, or move all its files out of {where}"
+    remedy = (
+        "put that timeline's history file back; or, to exclude its writes from every restore, move all its "
+        f"files out of {where}"
+    )
     return Standing(Problem("timeline", f"`latest` would be refused: {cause}", remedy), has_writes=False)
 
 

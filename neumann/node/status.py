@@ -267,7 +267,8 @@ def archive_problem(replica: Replica, archiver: Archiver) -> Problem | None:
         return None
     if not config.archives:
         remedy = (
-            "set [wal] archive_command or [backup] protect on every node, or run neumann-admin archive-stop"
+            "set [wal] archive_command or [backup] protect on every node; or, to drop the log that is not "
+            "archived, so that no restore reaches those writes, run neumann-admin archive-stop"
         )
         return Problem("archive", "archiving is on, and the leader has no archive_command", remedy)
     status, lag, timeout_s = archiver.status, archiver.lag(), config.wal.archive_timeout

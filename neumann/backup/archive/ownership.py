@@ -59,7 +59,8 @@ def require_own(
     for owner in sorted(set(owners) - {cluster_id}):
         if is_archiving:
             remedy += (
-                "; or, to bring that cluster back, stop all nodes, run neumann-admin rejoin on each, and "
+                "; or, to bring that cluster back and set this one's rows aside, stop all nodes, run "
+                "neumann-admin rejoin on each, and "
                 f"{admin_command('restore', '--until', 'latest')} on one"
             )
         raise WrongHistory(

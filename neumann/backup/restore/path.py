@@ -602,7 +602,7 @@ def _discontinuity(segment: SegmentFile, cursor: LogPoint) -> WrongHistory:
     return WrongHistory(
         f"{segment.path} does not continue the log that ends at index {cursor.index}, term {cursor.term}: "
         "they are of different histories",
-        remedy="remove the files of other clusters and timelines from the source",
+        remedy="move the files of other clusters and timelines out of the source, and keep them",
         detail={"reason": "discontinuity"},
     )
 

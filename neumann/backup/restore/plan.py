@@ -409,7 +409,7 @@ def _check_space(plan: Plan) -> None:
     raise DiskFull(
         f"{plan.request.root} has {plan.free_bytes} bytes free and {plan.needed_bytes} are needed",
         remedy="free disk space, or name a --to DIR on another disk; aside-list shows what restores have set "
-        "aside, and aside-delete ID deletes it",
+        "aside, and aside-delete ID deletes it, with any writes that were never archived",
     )
 
 

@@ -76,7 +76,10 @@ class Claimer:
                 case (_, int(), str() as job_id), {"value": _, "attempts": int(), "error": str(), **other}:
                     if other.keys() <= {"padding"}:
                         return await self._claim(row, job_id)
-            raise BadInput("it is not a job of this release", remedy="upgrade the worker, or delete the row")
+            raise BadInput(
+                "it is not a job of this release",
+                remedy="upgrade the worker; or delete the row, which discards the job",
+            )
         except ConditionFailed:  # Another worker was faster.
             return None
         finally:

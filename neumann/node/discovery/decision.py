@@ -426,7 +426,8 @@ def _without_data(
         return Decision(
             Action.WAIT,
             f"nothing is restored, because {unsure} has state in aside/, or runs an older release",
-            f"there, see {admin_command('aside-list')}, return or delete that state, and restart the node",
+            f"there, see {admin_command('aside-list')}, and return that state, or delete it, which loses "
+            "any writes that were never archived; then restart the node",
         )
     first = reports.get(min(states))
     if first is not None and first.repository:

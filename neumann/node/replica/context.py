@@ -104,7 +104,9 @@ class Context(ABC):
         overturn = f"stop {', '.join(node_ids)}; {bootstrap} on {own}; start {own}"
         if others:
             overturn += f", {others}; neumann-admin rejoin on {others}"
-        accept = f"neumann-admin rejoin on {own}, which joins the other timeline"
+        accept = (
+            f"neumann-admin rejoin on {own}, which joins the other timeline and sets its own writes aside"
+        )
         return Unavailable(text, remedy=f"to accept it: {accept}; to overturn it: {overturn}")
 
     @abstractmethod
