@@ -13,7 +13,7 @@ EXECUTED = {
     "guides/import-and-export.md": {"console"},  # test_import_page.py
     "guides/standard-tools.md": {"console", "toml"},  # test_procedures_page.py
     "guides/repositories.md": {"sh", "toml"},  # test_repositories_page.py
-    "runbook.md": {"console"},  # test_runbook_page.py
+    "runbook.md": {"console", "python"},  # test_runbook_page.py
     "internals/performance.md": {"sh"},  # tests/bench/test_page.py
     "guides/python.md": {"python"},  # test_python.py
     "guides/rows.md": {"python"},  # test_python.py

@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
+import neumann.sync
 from neumann.cli.commands import group
+from neumann.errors import Unavailable, WrongHistory
 from tests.support import programs
 from tests.support.pages import DOCS, blocks
 from tests.support.site import Site, dialogue
@@ -27,6 +29,7 @@ SECTIONS = {
     "Restore to a point in time",
     "One disk is lost",
     "An old node comes back",
+    "Two timelines conflict",
     "A majority is lost",
     "All nodes are lost",
 }
@@ -112,6 +115,44 @@ def test_the_page(site: Site) -> None:
     site.section("All nodes are lost")
     assert site.rows(site.new_cluster) == {**before, "last": 1}
     assert not site.problems, "\n\n".join(site.problems)
+
+
+def test_two_timelines_conflict(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+    """Two instances overlap. The procedure ends with the rows of both."""
+
+    def start(directory: Path) -> neumann.sync.Store:
+        return neumann.sync.open(directory, protect=site.repository, restore_if_missing=True)
+
+    site.repository.mkdir(parents=True)
+    old = start(site.root / "old")
+    for key in ("shared", "updated", "deleted", "contested"):
+        old.put("t", key, "before")
+    old.wait_protected()
+    with start(Path(site.adapted("/var/lib/app/data", "admin"))) as new:
+        for key in ("new", "contested"):
+            new.put("t", key, "new")
+        new.wait_protected()
+        for key in ("old", "updated", "contested"):
+            old.put("t", key, "old")
+        old.delete("t", "deleted")
+        with pytest.raises(Unavailable):
+            old.close()
+        with pytest.raises(WrongHistory) as conflict:
+            start(site.root / "next")
+        (discarded, index), (kept, _) = conflict.value.detail["forks"].items()
+        site.replaced |= {"1207@": f"{index}@", "2-51d0": discarded, "3-9c4e": kept}
+
+        for block in (one for one in blocks(PAGE) if one.section == "Two timelines conflict"):
+            if block.language == "python":
+                exec(site.adapted(block.text, "admin"), {})
+            else:
+                for typed in dialogue(block):
+                    site.type(typed, block.line)
+    assert not site.problems, "\n\n".join(site.problems)
+    assert [line.split()[5] for line in capsys.readouterr().out.splitlines()] == ["contested"]
+    with start(site.root / "next") as db:
+        rows = {row.key: row.value for row in db.scan("t")}
+    assert rows == {"shared": "before", "updated": "old", "old": "old", "new": "new", "contested": "new"}
 
 
 @pytest.mark.parametrize("page", [PAGE, DEPLOY, UPGRADE, TOOLS])
