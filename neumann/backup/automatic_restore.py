@@ -43,6 +43,6 @@ def _lost_files_remedy(config: Config, options: list[str]) -> str:
     return (
         "mount the repository, or bring its files back; or choose a backup from "
         f"{admin_command('backup-list', *options)}; then restore it, which loses the writes after it: "
-        f"{admin_command('restore', *options, *target)}; or, to start an empty store without any of the rows, "
+        f"{admin_command('restore', *options, *target)}; or, to start an empty store without any rows, "
         "set protect to another location"
     )

@@ -256,7 +256,7 @@ def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeli
     undo = admin_command("timeline-retire", "--repo", target.location, "--undo", timeline)
     return WrongHistory(
         f"timeline {timeline} is retired in {target.location}, but not in {source.location}",
-        remedy=f"retire it in both, or run: {undo}",
+        remedy=f"to keep its writes, run: {undo}; or, to discard them, retire it in both",
     )
 
 
