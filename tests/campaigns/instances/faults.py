@@ -69,7 +69,7 @@ FAULTS = {
         [_patch("node.protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")],
     ),
     "both-remedies-roll-back-the-store": Fault(
-        0, ("unannounced",), [_patch("backup.files.retire:_check_retirement", "if not unnamed:", "if True:")]
+        1, ("unannounced",), [_patch("backup.files.retire:_check_retirement", "if not unnamed:", "if True:")]
     ),
     "one-fast-clock-blocks-restores": Fault(
         11,
