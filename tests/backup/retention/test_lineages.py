@@ -173,8 +173,8 @@ def test_both_sides_of_a_conflict_stay_until_a_retirement(job, running):
 
     assert not deleted()
     check_restores(job, stopped.frames[-1].last, stopped)
-    for record in stopped.manifest.history.records[running == "parent" :]:
-        retire(repository, [str(record.timeline)], 0)
+    discarded = stopped.manifest.history.records[running == "parent" :]
+    retire(repository, [str(record.timeline) for record in discarded], 0)
     assert deleted()
 
 
