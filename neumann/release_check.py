@@ -29,6 +29,11 @@ def install(package: ModuleType) -> None:
         sys.meta_path.insert(0, _ReleaseCheck(package, path))
 
 
+def are_files_replaced() -> bool:
+    """Whether the running release is no longer the one on disk."""
+    return any(isinstance(finder, _ReleaseCheck) and not finder.is_on_disk() for finder in sys.meta_path)
+
+
 class _ReleaseCheck:
     """An import finder that leaves all imports to the others while the release on disk is the running one."""
 
@@ -42,7 +47,7 @@ class _ReleaseCheck:
         # A reloader may have dropped the whole package and imported it again, with a check of its own.
         if not name.startswith(f"{_PACKAGE}.") or sys.modules.get(_PACKAGE) is not self._package:
             return None
-        if self._is_on_disk():
+        if self.is_on_disk():
             if name == _BACKENDS:
                 self._keep_backends()
             return None
@@ -55,7 +60,7 @@ class _ReleaseCheck:
             name=f"{_PACKAGE} {self._version}",
         )
 
-    def _is_on_disk(self) -> bool:
+    def is_on_disk(self) -> bool:
         try:
             return f'__version__ = "{self._version}"'.encode() in _read(self._path)
         except FileNotFoundError:  # pip removes one release before it installs the next

@@ -19,6 +19,7 @@ from neumann.env.child import exit_status, start_helper
 from neumann.env.io_thread import RealIoThread
 from neumann.env.worker import IDLE_PROGRAM, LENGTH_BYTES, PROGRAM, decode_result, encode_job, run_here
 from neumann.errors import StorageFailed
+from neumann.release_check import are_files_replaced
 
 _NICE = 15
 """Writes have priority: with 5, a bulk load on two cores was 7 % slower. Beside a busy program, a helper
@@ -94,7 +95,7 @@ class _Helper:
             channel.close()
             await self.stop()
             if isinstance(error, ConnectionError):
-                raise StorageFailed(f"the helper process died in {job}") from error
+                raise _died(job) from error
             raise
         self._channel = channel
         return response
@@ -122,6 +123,14 @@ class _Helper:
         code = IDLE_PROGRAM if self._is_idle else f"import os; os.nice({_NICE}); {PROGRAM}"
         self._process, self._channel = start_helper(code)
         self._channel.setblocking(False)
+
+
+def _died(job: str) -> StorageFailed:
+    """A helper can't start while pip has removed the files, and 0.5.0 and older do not know the jobs."""
+    message = f"the helper process died in {job}"
+    if are_files_replaced():  # a node that stops reports only the message, and not the remedy
+        message += "; neumann was replaced or removed while this process was running, so restart it"
+    return StorageFailed(message)
 
 
 async def _receive(channel: socket.socket, size: int) -> bytes:

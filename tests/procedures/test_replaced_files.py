@@ -158,6 +158,26 @@ print(asyncio.run(RealJobs().run(CHECK, {{"data_dir": {str(tmp_path / "data")!r}
     assert run_in(upgrade.old, script) == "{}\n"
 
 
+def test_a_helper_that_a_downgrade_has_broken_is_reported_with_the_remedy(tmp_path):
+    installed, wheel = tmp_path / "site-packages", tmp_path / "wheel"
+    wheel.mkdir()
+    running, older = copy_this(installed), check_out(wheel, "0.5.0")
+    script = f"""
+import os, neumann.errors, neumann.sync
+with neumann.sync.open({str(tmp_path / "data")!r}) as db:
+    db.put("t", "k", 1)
+    os.rename({str(installed / "neumann")!r}, {str(tmp_path / "removed")!r})
+    os.rename({str(older.directory / "neumann")!r}, {str(installed / "neumann")!r})
+    try:
+        db.snapshot()
+    except neumann.errors.NeumannError as error:
+        print(error)
+"""
+    assert "restart" in run_in(running, script)
+    script = f"import neumann.sync\nwith neumann.sync.open({str(tmp_path / 'data')!r}) as db:\n"
+    assert run_in(running, script + "    print(neumann.__version__, db.get('t', 'k').value)") == "0.5.0 1\n"
+
+
 _LOADED = ["neumann", "neumann.client", "neumann.embedded", "neumann.sync", "neumann.cli.server"]
 _LATE_IN_LEGACY = """
     backup.restoring changes.compare client client.backup client.revert contrib.apscheduler contrib.django
