@@ -37,7 +37,7 @@ from neumann.backup.files.expired import track_expired
 from neumann.backup.files.extent import missing_log, note_log
 from neumann.backup.files.losses import read_losses
 from neumann.backup.files.repository import BACKUP, CLUSTER, LOG, PIN, Backup, RepositoryFiles
-from neumann.backup.integrity import missing_backup
+from neumann.backup.integrity import missing_backup, read_backup
 from neumann.backup.manage import write_pin
 from neumann.backup.retention import inventory
 from neumann.backup.verify import Scope, verify
@@ -101,7 +101,7 @@ def copy(
     *,
     backups_only: bool = False,
 ) -> CopyResult:
-    """Copy what the target lacks, or with `backups_only` the newest verified backup and the pinned ones.
+    """Copy what the target lacks, or with `backups_only` the newest good backup and the pinned ones.
 
     Raises WrongHistory if the target belongs to another cluster, and RefusedByState if it is a copy in the
     other mode. `progress` counts backups and log files.
@@ -126,12 +126,16 @@ def copy(
     wanted = selection.backups - present - inventory.unfinished(source, backups)
     missing = {backup.id: backup for backup in reversed(backups) if backup.id in wanted}
     intact: set[str] = set()
+
+    def copy_backup(backup: Backup) -> int | None:
+        if backup.id in selection.unverified:
+            read_backup(source, backup)  # first: once it is at the target, it is `latest` there
+        return _copy_backup(source, target, backup, clock, intact, has_failed=not passed.get(backup.id, True))
+
     work: _Work = {}
     for name in map(names.retired_name, sorted(selection.retired)):  # first: they decide what `latest` means
         work[name] = partial(_copy_marker, source, target, name)
-    for name, backup in missing.items():
-        has_failed = not passed.get(name, True)
-        work[name] = partial(_copy_backup, source, target, backup, clock, intact, has_failed=has_failed)
+    work |= {name: partial(copy_backup, backup) for name, backup in missing.items()}
     corrupt = _corrupt_histories(there.catalog)
     work |= _log_work(source, target, selection.log, corrupt, lost.segments)
     expired = set(listed).difference(selection.log)
@@ -139,6 +143,15 @@ def copy(
         if data and name not in expired:
             work[name] = partial(_copy_part, source, target, name, data)
     moved, problems = _transfer(source, work, progress)
+    for backup in selection.candidates:  # if the newest is bad, fall back to older ones
+        if backup.id not in present and backup.id not in missing:
+            missing[backup.id] = backup
+            sizes, errors = _transfer(source, {backup.id: partial(copy_backup, backup)}, None)
+            moved |= sizes
+            problems += errors
+        if backup.id in present or backup.id in moved:
+            break
+    problems += selection.problems
     present |= moved.keys() & missing.keys()
     unreadable = _copy_records(source, target, present)
     log_files = tuple(name for name in moved if name not in missing)

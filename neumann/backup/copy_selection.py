@@ -6,12 +6,13 @@ from typing import NamedTuple
 
 from neumann.backup.archive import backups_only, timelines
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.files.check_records import READ
 from neumann.backup.files.expired import Expired
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.repository import Backup, RepositoryFiles
 from neumann.backup.restore.path import latest_history
-from neumann.backup.retention import inventory, policy
-from neumann.errors import RefusedByState
+from neumann.backup.retention import inventory
+from neumann.errors import Corrupt, NeumannError, RefusedByState
 from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
@@ -33,13 +34,20 @@ class Site(NamedTuple):
 class Selection(NamedTuple):
     """What the target should have: backups by id, files of wal/ by name, and markers of retired timelines.
 
-    `current` has the timelines that a backups-only copy must no longer treat as fenced.
+    The other fields are for a backups-only copy.
     """
 
     backups: set[str]
     log: list[str]
     retired: set[Timeline]
     current: frozenset[Timeline] = frozenset()
+    """The timelines that the target must no longer treat as fenced."""
+    candidates: tuple[Backup, ...] = ()
+    """The backups of `latest`, newest first. The target needs the first one that turns out to be intact."""
+    unverified: frozenset[str] = frozenset()
+    """The ids of the backups whose rows must be checked before they are copied."""
+    problems: tuple[NeumannError, ...] = ()
+    """An error for each newer backup that is known to be bad."""
 
 
 def check_mode(source: Site, target: Site, *, is_backups_only: bool) -> None:
@@ -61,26 +69,58 @@ def check_mode(source: Site, target: Site, *, is_backups_only: bool) -> None:
 
 
 def select_backups(source: Site, target: Site) -> Selection:
-    """The newest verified backup of `latest` and the pinned ones. Those that the target has are included, so
+    """The newest complete backup of `latest` and the pinned ones. Those that the target has are included, so
     that a corrupt one is replaced."""
     repository = source.repository
     latest = latest_history(source.catalog)
-    contents = inventory.take(repository, str(latest.timeline), source.catalog, source.backups).contents
-    if not (verified := policy.own_verified(contents)):
+    taken = inventory.take(repository, str(latest.timeline), source.catalog, source.backups)
+    bases = _bases(source, latest)
+    rejected = _failed_restore_tests(repository, taken) | taken.foreign
+    candidates = tuple(backup for backup in bases if backup.id not in rejected)
+    if not bases:
         raise RefusedByState(
-            f"{repository.location} has no verified backup",
-            remedy=f"take a backup, then run {admin_command('backup-verify', '--repo', repository.location)}",
+            f"{repository.location} has no complete backup that `latest` can start from",
+            remedy=f"take one: {admin_command('backup', '--repo', repository.location)}",
         )
-    newest = verified[0]
-    wanted = _pinned(source, newest.time_ns) | _held(target)
+    if not candidates:
+        raise rejected[bases[0].id]
+    newest = candidates[0]
+    skipped = [backup.id for backup in bases[: bases.index(newest)]]
+    # What a failed transfer left at the target must not make every later copy try that backup again.
+    held = _held(target) - inventory.unfinished(target.repository, target.backups)
+    wanted = {newest.id} | held | _pinned(source, inventory.state_ns(newest))
     for backup in source.backups:
-        is_lost = not backup.is_complete and backup.published.index > newest.index  # the copy reports it
-        if is_lost or inventory.name_of(repository, backup) == newest.name:
-            wanted.add(backup.id)
+        if not backup.is_complete and backup.published.index > newest.published.index:
+            wanted.add(backup.id)  # the transfer reports it
+    verified = {item.name for item in taken.contents.backups if item.verified}
+    unverified = (one.id for one in source.backups if inventory.name_of(repository, one) not in verified)
     # Only the log shows that a timeline was fenced. Without a marker, its backup could become `latest` there.
-    ended = {timeline for timeline, item in contents.timelines.items() if item.ended}
+    ended = {timeline for timeline, item in taken.contents.timelines.items() if item.ended}
     current = frozenset(record.timeline for record in latest.records)
-    return Selection(wanted, [], ended - current, current)
+    return Selection(
+        backups=wanted.difference(skipped),
+        log=[],
+        retired=ended - current,
+        current=current,
+        candidates=candidates,
+        unverified=frozenset(unverified),
+        problems=tuple(rejected[name] for name in skipped),
+    )
+
+
+def _failed_restore_tests(repository: RepositoryFiles, taken: inventory.Inventory) -> dict[str, NeumannError]:
+    """An error for each backup whose last check was a restore that failed, by id. The copy repeats any other
+    failed check, but reading a backup cannot show what a restore has found."""
+    last_checks = {check.backup: check for check in reversed(taken.checks)}
+    test_again = admin_command("drill", "--repo", repository.location)
+    return {
+        name: Corrupt(
+            f"backup {name} in {repository.location} has failed a restore test: {check.error}",
+            remedy=f"take a new backup, or repair the cause and run {test_again}",
+        )
+        for name, check in last_checks.items()
+        if check.error and check.kind != READ
+    }
 
 
 def select_all(source: Site, target: Site, listed: list[str], expired: Expired) -> Selection:

@@ -368,7 +368,8 @@ class Repository:
         Args:
             other: The target. A location gets the encryption key of this repository. To change or remove
                 the encryption, pass a `Repository` with another key or without one.
-            backups_only: Copy the newest verified backup and the pinned ones, without the log.
+            backups_only: Copy the newest backup and the pinned ones, without the log. If that backup is
+                bad, the newest good one is copied instead, and the result is not `ok`.
             target_profile: The AWS profile for the target.
             progress: Called with the work done and the total work.
         """

@@ -11,8 +11,9 @@ from neumann.backup import manage
 from neumann.backup.copy import copy
 from neumann.backup.expire import WAIT_NS, expire
 from neumann.backup.files import retire
+from neumann.backup.files.check_records import READ, RESTORE, Check, write_check
 from neumann.backup.files.copy_records import successful_copies
-from neumann.backup.files.repository import COPY, RepositoryFiles
+from neumann.backup.files.repository import BACKUP, COPY, RepositoryFiles
 from neumann.backup.retention.policy import Keep
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NotFound, RefusedByState
@@ -166,14 +167,77 @@ def test_a_copy_that_is_overtaken_in_a_table_file_succeeds(months, offsite):
     assert overtaken and all(done.ok for done in overtaken)
 
 
-def test_only_a_verified_backup_is_copied(months, offsite):
-    months.pass_days(2)
-    older, newer = sorted(months.path.glob("records/check/*"))
-    newer.unlink()
-    assert copy_now(months, offsite, backups_only=True).backups == (ids(months.repository())[1],)
-    older.unlink()
+def forget_checks(months):
+    shutil.rmtree(months.path / "records" / "check")
+
+
+def test_the_newest_backup_is_copied_although_it_was_never_verified(months, offsite):
+    for day in (1, 2):
+        months.pass_days(1)
+        forget_checks(months)
+        assert copy_now(months, offsite, backups_only=True).ok
+        assert rows_at(offsite, until="latest") == rows_of_day(day)
+
+
+def test_a_source_without_a_backup_is_refused(months, offsite):
+    months.pass_days(1, every=2)
     with pytest.raises(RefusedByState):
         copy_now(months, offsite, backups_only=True)
+    assert not files(offsite)
+
+
+def fail_check(months, backup, kind):
+    timeline = str(backup.manifest.history.timeline)
+    check = Check(backup.id, kind, months.cluster.now_ns + 10**9, "a test", timeline, 0, 0)
+    write_check(months.repository(), check)
+
+
+@pytest.mark.parametrize("harm", ["unverified", "after its check", "rows", "restore test", "manifest"])
+def test_bad_backups_fail_the_copy_which_takes_the_newest_good_one(months, offsite, harm):
+    source = months.repository()
+    months.pass_days(4)
+    *bad, good, oldest = source.backups()
+    if harm in ("unverified", "rows"):
+        forget_checks(months)
+    for backup in bad:
+        directory = months.path / "snapshots" / backup.id
+        if harm == "rows":
+            source.write_record(BACKUP, backup.id, {"rows": 99, "content_digest": "00", "counted_by": "n1"})
+        elif harm == "restore test":
+            fail_check(months, backup, RESTORE)
+        elif harm == "manifest":
+            flip(directory / "manifest", 20)
+        else:
+            flip(directory / names.table_name(backup.manifest.tables[0].digest), 20)
+    for expected in ((good.id,), ()):
+        done = copy_now(months, offsite, backups_only=True)
+        assert [error.code for error in done.problems] == [Corrupt.code] * 2
+        assert (done.backups, done.newest_backup) == (expected, good.id)
+        assert rows_at(offsite, until="latest") == rows_of_day(2)
+        assert Repository(offsite).verify().ok
+        assert not successful_copies(source)
+    assert oldest.id not in ids(months.repository(offsite))
+
+
+def test_a_new_backup_ends_the_failures_of_a_corrupt_one(months, offsite):
+    months.pass_days(2)
+    bad = months.repository().find("latest")
+    path = months.path / "snapshots" / bad.id / names.table_name(bad.manifest.tables[0].digest)
+    data = path.read_bytes()
+    path.unlink()  # the node's own file may be a hard link to it
+    path.write_bytes(data)
+    flip(path, 20)
+    assert not copy_now(months, offsite, backups_only=True).ok
+    months.pass_days(1)
+    assert copy_now(months, offsite, backups_only=True).ok
+    assert rows_at(offsite, until="latest") == rows_of_day(3)
+
+
+def test_a_backup_that_was_repaired_after_a_failed_check_is_copied(months, offsite):
+    months.pass_days(2)
+    fail_check(months, months.repository().find("latest"), READ)
+    assert copy_now(months, offsite, backups_only=True).ok
+    assert rows_at(offsite, until="latest") == rows_of_day(2)
 
 
 @pytest.mark.parametrize("is_from_earlier_release", [False, True])

@@ -209,7 +209,7 @@ def timeline_retire(call: Call, wanted: tuple[str, ...], undo: bool, repo: str |
 @repo_option
 @click.option("--target-key-file", metavar="FILE", help="Key of R2; '' for none. Default: the same key.")
 @click.option("--target-profile", metavar="NAME", help="AWS profile of R2, for another account or provider.")
-@click.option("--backups-only", is_flag=True, help="Copy the newest verified backup and pinned ones, no log.")
+@click.option("--backups-only", is_flag=True, help="Copy the newest backup and pinned ones, but no log.")
 def backup_copy(
     call: Call,
     target: str,
@@ -225,6 +225,7 @@ def backup_copy(
     encrypted copy of an unencrypted repository, give --target-key-file.
 
     R2 records --backups-only, and `latest` then means its newest backup. A copy in the other mode exits 9.
+    If the newest backup is corrupt, the newest good one is copied instead, and the command exits 5.
     """
     if target_profile == "":
         raise BadInput("--target-profile is empty", remedy="name a profile, or leave out the option")
