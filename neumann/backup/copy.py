@@ -32,7 +32,7 @@ from neumann.backup.copy_selection import (
     select_backups,
 )
 from neumann.backup.files.check_records import READ, Check, read_checks, verified, write_check
-from neumann.backup.files.copy_records import CopyRun, record_copy
+from neumann.backup.files.copy_records import CopyRun, last_success, record_copy
 from neumann.backup.files.expired import track_expired
 from neumann.backup.files.extent import missing_log, note_log
 from neumann.backup.files.losses import read_losses
@@ -58,6 +58,7 @@ from neumann.format import names
 from neumann.format.ids import Timeline
 from neumann.format.manifest import layout_digest
 from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.format.times import time_text
 from neumann.progress import Progress
 from neumann.remedy import admin_command
 from neumann.storage.snapshot.publish import table_path
@@ -100,11 +101,13 @@ def copy(
     progress: Progress | None = None,
     *,
     backups_only: bool = False,
+    start_over: bool = False,
 ) -> CopyResult:
     """Copy what the target lacks, or with `backups_only` the newest good backup and the pinned ones.
 
     Raises WrongHistory if the target belongs to another cluster, and RefusedByState if it is a copy in the
-    other mode. `progress` counts backups and log files.
+    other mode. Without `start_over`, so is an empty directory that once had a copy. `progress` counts backups
+    and log files.
     """
     if _is_same(source, target):
         raise BadInput(f"cannot copy {source.location} to itself", remedy="name another location")
@@ -118,6 +121,9 @@ def copy(
     _refuse_dangling(source, backups, parts)
     here = Site.of(source, backups)
     there = Site.of(target, target.backups(with_records=False))
+    was_empty = there.is_empty
+    if was_empty and not start_over:
+        _refuse_unmounted(source, target)
     selection = _prepare(here, there, listed, backups_only=backups_only)
     lost = read_losses(target)
     passed = verified(read_checks(target)) | dict.fromkeys(lost.backups, False)
@@ -166,7 +172,9 @@ def copy(
     if (moved or there.catalog.retired) and not problems:
         there = Site.of(target, target.backups(with_records=False))
     data_ns = 0 if problems else newest_data_ns(there)
-    record_copy(source, CopyRun(target.location, clock(), newest, data_ns), len(problems))
+    record_copy(
+        source, CopyRun(target.location, clock(), newest, data_ns), len(problems), was_empty=was_empty
+    )
     copied = tuple(name for name in missing if name in moved)
     return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))
 
@@ -231,6 +239,24 @@ def _refuse_dangling(source: RepositoryFiles, backups: list[Backup], parts: dict
     unread |= {f"{names.SNAPSHOTS}/{name}" for name in listed - {backup.id for backup in backups}}
     for path in sorted(unread):
         source.refuse_dangling(path)
+
+
+def _refuse_unmounted(source: RepositoryFiles, empty: RepositoryFiles) -> None:
+    """A copy into an empty mount point would fill the local disk, and count as the off-site copy."""
+    if not empty.backend.capabilities.directories:
+        return
+    try:
+        if (success := last_success(source, empty.location, _resolved)) is None:
+            return
+        evidence = f"a copy to it succeeded at {time_text(success.time_ns, 0)}"
+    except Corrupt as error:
+        evidence = f"it may have had a copy ({error.message})"
+    raise RefusedByState(
+        f"{empty.location} is empty, but {evidence}: it is probably not mounted",
+        remedy="mount it; if its files are lost or it is a new disk, repeat the copy once with --start-over "
+        "(in Python, start_over=True)",
+        detail={"path": empty.location},
+    )
 
 
 def _check_owner(

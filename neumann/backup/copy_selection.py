@@ -30,6 +30,11 @@ class Site(NamedTuple):
     def of(cls, repository: RepositoryFiles, backups: list[Backup]) -> Site:
         return cls(repository, backups, with_histories(open_log(repository), backups))
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has neither backups nor anything in wal/."""
+        return not self.backups and not self.catalog.names
+
 
 class Selection(NamedTuple):
     """What the target should have: backups by id, files of wal/ by name, and markers of retired timelines.

@@ -360,6 +360,7 @@ class Repository:
         other: Repository | PathLike,
         *,
         backups_only: bool = False,
+        start_over: bool = False,
         target_profile: str = "",
         progress: Progress | None = None,
     ) -> copy.CopyResult:
@@ -370,8 +371,13 @@ class Repository:
                 the encryption, pass a `Repository` with another key or without one.
             backups_only: Copy the newest backup and the pinned ones, without the log. If that backup is
                 bad, the newest good one is copied instead, and the result is not `ok`.
+            start_over: Accept an empty directory that once had a successful copy. This deletes nothing.
             target_profile: The AWS profile for the target.
             progress: Called with the work done and the total work.
+
+        Raises:
+            RefusedByState: The target is a copy in the other mode. Or it had a successful copy and is now
+                an empty directory, so it is probably not mounted.
         """
         target = (
             other if isinstance(other, Repository) else Repository(other, encryption_key_file=self._key_file)
@@ -380,7 +386,9 @@ class Repository:
             opened(self.location, self._key_file) as (env, files),
             opened(target.location, target._key_file, target_profile) as (_, there),
         ):
-            return copy.copy(files, there, env.clock.wall_ns, progress, backups_only=backups_only)
+            return copy.copy(
+                files, there, env.clock.wall_ns, progress, backups_only=backups_only, start_over=start_over
+            )
 
 
 def _target(

@@ -162,9 +162,56 @@ def test_a_copy_that_is_overtaken_in_a_table_file_succeeds(months, offsite):
         shutil.rmtree(offsite)
         offsite.mkdir()
         with before_step(step, overtake):
-            assert copy_now(months, offsite, backups_only=True).ok
+            assert copy_now(months, offsite, backups_only=True, start_over=True).ok
         assert rows_at(offsite, until="latest") == rows_of_day(1)
     assert overtaken and all(done.ok for done in overtaken)
+
+
+def unmount(offsite):
+    offsite.rename(offsite.with_name("the-real-site"))
+    (offsite / "lost+found").mkdir(parents=True)
+
+
+@pytest.mark.parametrize("backups_only", [False, True])
+def test_an_empty_mount_point_is_refused_until_the_copy_starts_over(months, offsite, backups_only):
+    months.pass_days(1)
+    source = Repository(months.path)
+    assert source.copy_to(offsite, backups_only=backups_only).ok
+    unmount(offsite)
+    link = offsite.with_name("link")
+    link.symlink_to(offsite)
+    before = files(months.path)
+    for target in (offsite, f"{offsite}/", link):
+        with pytest.raises(RefusedByState):
+            source.copy_to(target, backups_only=backups_only)
+    assert [path.name for path in offsite.iterdir()] == ["lost+found"]
+    assert files(months.path) == before
+    assert source.copy_to(offsite, backups_only=backups_only, start_over=True).ok
+    months.pass_days(1)
+    assert source.copy_to(offsite, backups_only=backups_only).ok
+    kept = files_in(offsite)
+    assert source.copy_to(offsite, backups_only=backups_only, start_over=True).ok
+    assert files_in(offsite) == kept
+    assert rows_at(offsite, until="latest") == rows_of_day(2)
+
+
+def test_a_corrupt_record_does_not_make_an_empty_mount_point_a_new_target(months, offsite, monkeypatch):
+    months.pass_days(1)
+    words = "backup-copy", "--repo", months.path, offsite
+    assert run_admin(words, {}, monkeypatch).code == 0
+    unmount(offsite)
+    flip(next(months.path.glob("records/copy/*")), 30)
+    assert run_admin(words, {}, monkeypatch).code == 9
+    assert run_admin((*words, "--start-over"), {}, monkeypatch).code == 0
+
+
+def test_the_lost_copy_no_longer_counts_after_a_failed_start_over(months, offsite):
+    months.pass_days(2)
+    assert copy_now(months, offsite).ok
+    unmount(offsite)
+    flip(months.path / "snapshots" / ids(months.repository())[0] / "manifest", 20)
+    assert not copy_now(months, offsite, start_over=True).ok
+    assert not successful_copies(months.repository())
 
 
 def forget_checks(months):

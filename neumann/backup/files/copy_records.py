@@ -6,7 +6,7 @@ problem. A copy writes nothing else at the source.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from neumann.backup.archive.targets import parse_time
@@ -25,10 +25,12 @@ class CopyRun(NamedTuple):
     data_time_ns: int
 
 
-def record_copy(source: RepositoryFiles, run: CopyRun, problems: int) -> None:
-    """Store the result of a run. One with problems keeps the last success."""
-    name = digest(run.target.encode()).hex()[:16]
-    success = _success_in(source.read_unless_corrupt(COPY, name)) if problems else run
+def record_copy(source: RepositoryFiles, run: CopyRun, problems: int, *, was_empty: bool) -> None:
+    """Store the result of a run. One with problems keeps the last success, unless the target `was_empty`."""
+    name = _record_name(run.target)
+    success: CopyRun | None = run
+    if problems:
+        success = None if was_empty else _success_in(source.read_unless_corrupt(COPY, name))
     record = {
         "place": run.target,
         "time": time_text(run.time_ns, 3),
@@ -46,6 +48,21 @@ def successful_copies(source: RepositoryFiles) -> list[CopyRun]:
     if corrupt and not successes:
         raise next(iter(corrupt.values()))
     return successes
+
+
+def last_success(source: RepositoryFiles, target: str, resolve: Callable[[str], str]) -> CopyRun | None:
+    """The last success for this target, under any name that resolves to it. Raises Corrupt if its record may
+    hide one."""
+    good, corrupt = source.records(COPY)
+    if error := corrupt.get(_record_name(target)):
+        raise error
+    successes = filter(None, map(_success_in, good.values()))
+    own = (run for run in successes if resolve(run.target) == resolve(target))
+    return max(own, key=lambda run: run.time_ns, default=None)
+
+
+def _record_name(target: str) -> str:
+    return digest(target.encode()).hex()[:16]
 
 
 def _success_in(record: Mapping[str, Any]) -> CopyRun | None:

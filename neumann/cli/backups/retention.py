@@ -210,6 +210,7 @@ def timeline_retire(call: Call, wanted: tuple[str, ...], undo: bool, repo: str |
 @click.option("--target-key-file", metavar="FILE", help="Key of R2; '' for none. Default: the same key.")
 @click.option("--target-profile", metavar="NAME", help="AWS profile of R2, for another account or provider.")
 @click.option("--backups-only", is_flag=True, help="Copy the newest backup and pinned ones, but no log.")
+@click.option("--start-over", is_flag=True, help="Accept an empty R2 that once had a copy. Deletes nothing.")
 def backup_copy(
     call: Call,
     target: str,
@@ -217,12 +218,15 @@ def backup_copy(
     target_key_file: str | None,
     target_profile: str | None,
     backups_only: bool,
+    start_over: bool,
 ) -> None:
     """Copy the repository to a second location, transferring only what is missing there.
 
     Every byte is verified in transit. Exits 5 if something is corrupt and was not copied. Nothing expires at
     R2 until you run `expire --repo R2`, and what has expired there is not transferred again. To make an
     encrypted copy of an unencrypted repository, give --target-key-file.
+
+    If R2 had a successful copy and is now an empty directory, it is probably not mounted. That exits 9.
 
     R2 records --backups-only, and `latest` then means its newest backup. A copy in the other mode exits 9.
     If the newest backup is corrupt, the newest good one is copied instead, and the command exits 5.
@@ -235,7 +239,7 @@ def backup_copy(
         open_repository(for_target, local(target), profile=target_profile or "") as other,
         output.progress("copying", quiet=call.quiet) as advance,
     ):
-        done = copy(source, other, time.time_ns, advance, backups_only=backups_only)
+        done = copy(source, other, time.time_ns, advance, backups_only=backups_only, start_over=start_over)
     problems = [str(error) for error in done.problems]
     body = {"log": done.log_files, "backups": done.backups, "moved_bytes": done.moved_bytes}
     body |= {"newest": done.newest_backup, "wrong": problems, "place": done.location}
