@@ -134,10 +134,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The off-site copy is overdue, or there has never been one
+          summary: The off-site copy is overdue, lacks old writes, or has never run
           description: >-
-            `neumann-admin status` shows the last success. Check the job that runs backup-copy. Runbook:
-            "What happened".
+            `neumann-admin status` shows the cause. Check the job that runs backup-copy and, with
+            --backups-only, that backups are taken. Runbook: "What happened".
       - alert: NeumannSnapshotsFail
         expr: increase(neumann_snapshot_failures_total[1h]) > 0
         for: 1m

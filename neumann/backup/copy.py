@@ -106,8 +106,8 @@ def copy(
     """Copy what the target lacks, or with `backups_only` the newest good backup and the pinned ones.
 
     Raises WrongHistory if the target belongs to another cluster, and RefusedByState if it is a copy in the
-    other mode. Without `start_over`, so is an empty directory that once had a copy. `progress` counts backups
-    and log files.
+    other mode. It also refuses an empty directory that once had a copy, unless `start_over` is set.
+    `progress` counts backups and log files.
     """
     if _is_same(source, target):
         raise BadInput(f"cannot copy {source.location} to itself", remedy="name another location")

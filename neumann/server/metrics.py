@@ -118,7 +118,7 @@ METRICS: dict[str, Spec] = {
     "backup_last_success_timestamp_seconds": Spec("when the newest backup was taken, as known to the leader"),
     "backup_last_verified_timestamp_seconds": Spec("when a backup was last verified, as known to the leader"),
     "backup_failures_total": Spec("failed attempts of `protect`; `verb` names the step", ("verb",)),
-    "copy_ok": Spec("on a leader with `copy_every`: 0 if the off-site copy is overdue or unknown"),
+    "copy_ok": Spec("on a leader with `copy_every`: 0 if the off-site copy is overdue, outdated or unknown"),
     "copy_interval_seconds": Spec("`copy_every`, on a leader that has it"),
     "copy_last_success_timestamp_seconds": Spec("when the last successful copy ended; 0: never", ("target",)),
     "copy_data_timestamp_seconds": Spec("time of the newest data in that copy; 0: unknown", ("target",)),

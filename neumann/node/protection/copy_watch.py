@@ -1,5 +1,6 @@
 """`[backup] copy_every`: the leader reads the records that `backup-copy` leaves in its repository.
 
+It reports a job that has stopped, and one that succeeds without bringing new writes to the second site.
 The copy is a separate job, so no node needs credentials for the second site. Nothing in protection waits for
 this module or depends on its result: only the verdict does.
 """
@@ -12,9 +13,10 @@ from functools import partial
 from typing import NamedTuple
 
 from neumann.backup.archive import ownership
+from neumann.backup.copy_lag import copied_through_ns, first_write_ns
 from neumann.backup.files.access import open_repository
 from neumann.backup.files.copy_records import CopyRun, successful_copies
-from neumann.backup.files.repository import LOG
+from neumann.backup.files.repository import LOG, RepositoryFiles
 from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.status import COPY_STEP, CopyStatus, Problem
@@ -23,6 +25,7 @@ from neumann.node.node import Node
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.leadership import Leadership
 from neumann.node.protection.monitor import wait_for
+from neumann.remedy import admin_command
 
 _WATCH_RECORD = "copy-watch"
 _INTERVAL_S = 60.0
@@ -32,13 +35,27 @@ _REFRESH_S = 1.0
 _CLOCK_SKEW_NS = 3600 * NS_PER_S
 """A record from further in the future does not count, because it would hide a job that has stopped."""
 _REMEDY = "check the schedule, the log and the clock of the job that runs backup-copy"
+_BACKUP_REMEDY = (
+    f"take a backup with {admin_command('backup')}, then run the job of backup-copy; "
+    "with --backups-only, a write is copied only after a backup, so set [backup] backup_every"
+)
 
 
 class _Reading(NamedTuple):
-    """The last successful copy. The interval counts from `since_ns`, also if there is none."""
+    """The last successful copy. The interval counts from `since_ns`, also if there is none. Some copy has
+    all writes through `copied_ns`, which is 0 without a copy."""
 
     last: CopyRun | None
     since_ns: int
+    copied_ns: int = 0
+
+
+class _Uncopied(NamedTuple):
+    """No write that the copies lack is older than `since_ns`. With `is_found`, one has that time. Otherwise
+    the log need not be searched until a write of that time would be overdue."""
+
+    since_ns: int
+    is_found: bool = False
 
 
 class CopyWatch:
@@ -49,8 +66,9 @@ class CopyWatch:
         self._calls = calls
         self._current = current
         self._leadership: Leadership | None = None
-        """The one that `_reading` and `_error` belong to. The next may have another repository."""
+        """The one that the next three fields belong to. The next may have another repository."""
         self._reading: _Reading | None = None
+        self._uncopied: _Uncopied | None = None
         self._error: NeumannError | None = None
         self._due_s = 0.0
         self._wanted = asyncio.Event()
@@ -89,13 +107,17 @@ class CopyWatch:
         if leadership is not self._leadership:
             self._leadership = leadership
             self._reading = None
+            self._uncopied = None
             self._error = None
             self._due_s = 0.0
         return leadership
 
     def _problem(self, every_s: float) -> Problem | None:
-        reading = self._reading
-        if reading is not None and self._node.env.clock.wall_ns() - reading.since_ns < 2 * every_s * NS_PER_S:
+        reading, uncopied = self._reading, self._uncopied
+        is_on_time = reading is not None and self._age_s(reading.since_ns) < 2 * every_s
+        if is_on_time and uncopied is not None and self._is_overdue(uncopied):
+            return self._write_problem(uncopied)
+        if is_on_time:
             return None
         if self._error is not None:
             cause = f"the last off-site copy is unknown: {self._error.message}"
@@ -106,28 +128,68 @@ class CopyWatch:
         cause = f"no off-site copy has succeeded since {since}, which is more than twice copy_every ago"
         return Problem(COPY_STEP, cause, _REMEDY)
 
+    def _write_problem(self, uncopied: _Uncopied) -> Problem | None:
+        since = time_text(uncopied.since_ns, 0)
+        if uncopied.is_found:
+            cause = (
+                f"no off-site copy has the writes since {since}, "
+                "which is more than twice copy_every plus backup_every ago"
+            )
+            return Problem(COPY_STEP, cause, _BACKUP_REMEDY)
+        if self._error is not None:
+            cause = (
+                f"cannot tell whether an off-site copy has the writes since {since}: {self._error.message}"
+            )
+            return Problem(COPY_STEP, cause, self._error.remedy or _REMEDY)
+        return None  # the next update searches the log
+
+    def _age_s(self, time_ns: int) -> float:
+        return (self._node.env.clock.wall_ns() - time_ns) / NS_PER_S
+
+    def _is_overdue(self, uncopied: _Uncopied) -> bool:
+        """A write may wait for the next backup, and then for two runs of the job."""
+        settings = self._node.config.backup
+        return self._age_s(uncopied.since_ns) >= 2 * settings.copy_every + settings.backup_every
+
     async def _update(self, leadership: Leadership) -> None:
-        reading = self._reading
+        reading, uncopied = self._reading, self._uncopied
         failure = None
         try:
+            copied_before_ns = reading.copied_ns if reading is not None else 0
             reading = await self._calls.run(partial(self._read, leadership), _INTERVAL_S)
+            if reading.copied_ns != copied_before_ns:
+                uncopied = _Uncopied(reading.copied_ns) if reading.copied_ns else None
+            if uncopied is not None and not uncopied.is_found and self._is_overdue(uncopied):
+                uncopied = await self._search(leadership, reading.copied_ns)
         except NeumannError as error:
             failure = error
         if leadership is self._watched():
             self._reading = reading
+            self._uncopied = uncopied
             self._error = failure
             self._due_s = self._now_s + (_INTERVAL_S if failure is None else _RETRY_S)
             self._updated.set()
 
+    async def _search(self, leadership: Leadership, copied_ns: int) -> _Uncopied:
+        """Search the repository's log, which unlike this node's memory outlasts restarts and elections."""
+        uploaded_ns = self._node.env.clock.wall_ns() - round(leadership.status().lag_s * NS_PER_S)
+        history = leadership.replica.manifest.history
+        write_ns = await self._calls.run(
+            lambda: first_write_ns(self._open(leadership), history, copied_ns), _INTERVAL_S
+        )
+        return _Uncopied(uploaded_ns) if write_ns is None else _Uncopied(write_ns, is_found=True)
+
+    def _open(self, leadership: Leadership) -> RepositoryFiles:
+        return open_repository(self._node.env, leadership.location, leadership.settings.encryption_key_file)
+
     def _read(self, leadership: Leadership) -> _Reading:
         """Blocks. Until the first copy, a record holds the start of the watch for all later leaders."""
-        env = self._node.env
-        repository = open_repository(env, leadership.location, leadership.settings.encryption_key_file)
-        now_ns = env.clock.wall_ns()
+        repository = self._open(leadership)
+        now_ns = self._node.env.clock.wall_ns()
         copies = [one for one in successful_copies(repository) if one.time_ns <= now_ns + _CLOCK_SKEW_NS]
         if copies:
             last = max(copies, key=lambda one: one.time_ns)
-            return _Reading(last, last.time_ns)
+            return _Reading(last, last.time_ns, copied_through_ns(copies))
         watch = repository.read_unless_corrupt(LOG, _WATCH_RECORD)
         if watch and watch["since_ns"] <= now_ns + _CLOCK_SKEW_NS:
             return _Reading(None, watch["since_ns"])

@@ -2,8 +2,11 @@
 
 import asyncio
 
+import pytest
+
 import neumann.sync
 from neumann.backup.copy import copy
+from neumann.backup.files.copy_records import record_copy, successful_copies
 from neumann.backup.files.repository import RepositoryFiles
 from tests.campaigns.protection.world import DAY_S
 from tests.node.protection import COPY_METRICS
@@ -20,11 +23,12 @@ async def pass_days(it, days):
     await asyncio.sleep(30)
 
 
-def run_copy(it, clock_error_days=0):
+def run_copy(it, clock_error_days=0, target=TARGET, backups_only=True):
     env, source = it.world.direct()
-    env.backends.mount(MemoryBackend(TARGET, Storage(), OBJECT_STORE))
+    env.backends.mount(MemoryBackend(target, Storage(), OBJECT_STORE))
     now_ns = env.clock.wall_ns() + clock_error_days * DAY_S * 10**9
-    assert copy(source, RepositoryFiles(env.backends, TARGET, b"t"), lambda: now_ns, backups_only=True).ok
+    there = RepositoryFiles(env.backends, target, b"t")
+    assert copy(source, there, lambda: now_ns, backups_only=backups_only).ok
 
 
 async def steps(it):
@@ -63,6 +67,59 @@ async def test_a_record_from_the_future_or_a_corrupt_one_is_no_success(it):
     assert await steps(it) == ["copy"]
     run_copy(it)
     assert await steps(it) == []
+
+
+async def back_up(it):
+    it.world.leader().node.host.protector.request_backup()
+    await asyncio.sleep(30)
+
+
+async def copy_daily(it, days):
+    for _ in range(days):
+        await pass_days(it, 1)
+        run_copy(it)
+    return await steps(it)
+
+
+@BOTH
+@pytest.mark.parametrize("backup_days", [0, 3])
+@simulated
+async def test_a_write_that_successful_copies_lack_is_reported(it, kind, backup_days):
+    await it.start(kind, copy_every=DAY_S, backup_every=backup_days * DAY_S)
+    await back_up(it)
+    run_copy(it)
+    [success] = successful_copies(it.world.direct()[1])
+
+    async def repeat_the_success(days):
+        for _ in range(days):
+            await pass_days(it, 1)
+            env, source = it.world.direct()
+            record_copy(source, success._replace(time_ns=env.clock.wall_ns()), 0, was_empty=False)
+        return await steps(it)
+
+    assert await repeat_the_success(6) == []  # the data is old, but the store is idle
+    await it.world.write()
+    await asyncio.sleep(5)
+    assert await repeat_the_success(1 + backup_days) == []
+    await it.world.write()  # a later write does not hide the first
+    await it.restart()
+    assert await repeat_the_success(1) == ["copy"]
+    gauges = it.world.leader().node.gauges()
+    assert (gauges["copy_ok"], gauges["protection_ok"]) == (0, 1)
+    run_copy(it, target="s3://memory/full", backups_only=False)
+    assert await steps(it) == []
+
+
+@simulated
+async def test_without_automatic_backups_a_backups_only_copy_falls_behind(it):
+    await it.start(copy_every=DAY_S, backup_every=0)
+    await back_up(it)
+    await it.world.write()
+    await asyncio.sleep(5)
+    assert await copy_daily(it, 1) == []
+    assert await copy_daily(it, 1) == ["copy"]
+    await back_up(it)
+    assert await copy_daily(it, 3) == []
 
 
 def test_no_procedure_waits_for_an_overdue_copy(tmp_path):
