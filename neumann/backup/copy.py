@@ -111,14 +111,8 @@ def copy(
     """
     if _is_same(source, target):
         raise BadInput(f"cannot copy {source.location} to itself", remedy="name another location")
-    recorded, backups = source.record_names(BACKUP), source.backups()
-    # Read the parts before listing the segments: the archiver removes a part once its segment is there.
-    part_names = [] if backups_only else list(filter(names.parse_part, _log(source)))
-    parts = {name: _read_part(source, name) for name in part_names}
-    listed = _log(source)
-    if not backups and not listed:
-        raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
-    _refuse_dangling(source, backups, parts)
+    recorded = source.record_names(BACKUP)
+    backups, parts, listed = _list_source(source, with_parts=not backups_only)
     here = Site.of(source, backups)
     there = Site.of(target, target.backups(with_records=False))
     was_empty = there.is_empty
@@ -172,11 +166,25 @@ def copy(
     if (moved or there.catalog.retired) and not problems:
         there = Site.of(target, target.backups(with_records=False))
     data_ns = 0 if problems else newest_data_ns(there)
-    record_copy(
-        source, CopyRun(target.location, clock(), newest, data_ns), len(problems), was_empty=was_empty
-    )
+    run = CopyRun(target.location, clock(), newest, data_ns)
+    record_copy(source, run, len(problems), was_empty=was_empty)
     copied = tuple(name for name in missing if name in moved)
     return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))
+
+
+def _list_source(
+    source: RepositoryFiles, *, with_parts: bool
+) -> tuple[list[Backup], dict[str, bytes | None], list[str]]:
+    """Its backups, the content of its partial segments by name, and the names in wal/."""
+    backups = source.backups()
+    # Read the parts before listing the segments: the archiver removes a part once its segment is there.
+    part_names = list(filter(names.parse_part, _log(source))) if with_parts else []
+    parts = {name: _read_part(source, name) for name in part_names}
+    listed = _log(source)
+    if not backups and not listed:
+        raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
+    _refuse_dangling(source, backups, parts)
+    return backups, parts, listed
 
 
 def _prepare(here: Site, there: Site, listed: list[str], *, backups_only: bool) -> Selection:
