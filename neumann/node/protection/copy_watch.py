@@ -172,7 +172,8 @@ class CopyWatch:
 
     async def _search(self, leadership: Leadership, copied_ns: int) -> _Uncopied:
         """Search the repository's log, which unlike this node's memory outlasts restarts and elections."""
-        uploaded_ns = self._node.env.clock.wall_ns() - round(leadership.status().lag_s * NS_PER_S)
+        lag_s = leadership.report.status().lag_s
+        uploaded_ns = self._node.env.clock.wall_ns() - round(lag_s * NS_PER_S)
         history = leadership.replica.manifest.history
         write_ns = await self._calls.run(
             lambda: first_write_ns(self._open(leadership), history, copied_ns), _INTERVAL_S
