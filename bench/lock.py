@@ -23,6 +23,8 @@ from bench.harness.stage import Stage
 
 _CONTENDERS = (1, 10, 200)
 _NAME = "bench"
+_TURNS_MIN = 3
+"""With fewer, many contenders would only enqueue together and drain the queue."""
 _TTL_S = 600
 """Long enough that nothing is renewed during a round."""
 
@@ -36,7 +38,7 @@ class Contender(NamedTuple):
 
 def measure(stage: Stage) -> Measured:
     """Each contender has its own client, and takes and releases the lock in a loop. All run in one event
-    loop.
+    loop. A contender's first turn does not count, because it also opens a session and a connection.
 
     neumann's queue runs in the Python client. etcd's runs in its server, behind the JSON gateway, which is
     slower than gRPC. An etcd contender keeps one lease for the whole round.
@@ -55,17 +57,23 @@ def measure(stage: Stage) -> Measured:
 
 
 async def _contend(side: Side, count: int, seconds: float) -> dict[str, float]:
-    holders, is_held = 0, False
+    is_held = False
 
-    async def take_turns(contender: Contender) -> None:
-        nonlocal holders, is_held
-        while time.perf_counter() < start_s + seconds:
-            async with contender.lock():
-                if is_held:
-                    raise LoadFailed(f"{side.name} gave the lock to two holders")
-                holders, is_held = holders + 1, True
-                await asyncio.sleep(0)
-                is_held = False
+    async def take_turn(contender: Contender) -> None:
+        nonlocal is_held
+        async with contender.lock():
+            if is_held:
+                raise LoadFailed(f"{side.name} gave the lock to two holders")
+            is_held = True
+            await asyncio.sleep(0)
+            is_held = False
+
+    async def take_turns(contender: Contender) -> int:
+        turns = 0
+        while turns < _TURNS_MIN or time.perf_counter() < start_s + seconds:
+            await take_turn(contender)
+            turns += 1
+        return turns
 
     assert isinstance(side, Neumann | Etcd)
     connect = (
@@ -73,8 +81,9 @@ async def _contend(side: Side, count: int, seconds: float) -> dict[str, float]:
     )
     async with AsyncExitStack() as stack:
         contenders = [await stack.enter_async_context(connect()) for _ in range(count)]
+        await asyncio.gather(*map(take_turn, contenders))
         first_index, cpu_s, start_s = await contenders[0].log_index(), side.cpu_seconds(), time.perf_counter()
-        await asyncio.gather(*map(take_turns, contenders))
+        holders = sum(await asyncio.gather(*map(take_turns, contenders)))
         return {
             "holders_per_s": holders / (time.perf_counter() - start_s),
             "server_cpu_ms_per_holder": (side.cpu_seconds() - cpu_s) * 1000 / holders,
