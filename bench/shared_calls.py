@@ -1,73 +1,137 @@
-"""The part of `shared` with transactions, counters and jobs: one process, beside sqlite3."""
+"""The part of `shared` with transactions, counters and jobs: one process, beside sqlite3 and a floor."""
 
 from __future__ import annotations
 
+import itertools
 import random
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from bench.harness import orders
-from bench.harness.application import Application, NeumannApplication, SqliteApplication
+from bench.harness.application import ColdNeumann, ColdSqlite, NeumannApplication, SqliteApplication
+from bench.harness.floor import FloorApplication
 from bench.harness.measured import Measured, tell
 from bench.harness.stage import OURS, THEIRS, Stage
 
 PART_OF = "shared"
-_KEYS = [orders.key(number) for number in range(5000)]
-_APPLICATIONS: dict[str, Callable[[Path], Application]] = {
-    OURS: NeumannApplication,
-    THEIRS: SqliteApplication,
-}
-_Call = Callable[[Application, random.Random], object]
-_WORKLOADS: dict[str, tuple[str, _Call]] = {
-    # The reads come first, while every row is still cached.
-    "get": ("get", lambda app, rng: app.get(rng.choice(_KEYS))),
-    "typed_get": ("typed get", lambda app, rng: app.get_typed(rng.choice(_KEYS))),
-    "get_many_3": ("get_many of 3", lambda app, rng: app.get_many(rng.sample(_KEYS, 3))),
-    "get_many_100": ("get_many of 100", lambda app, rng: app.get_many(rng.sample(_KEYS, 100))),
-    "count": ("SQL count of 5,000 rows", lambda app, rng: app.count()),
-    "read_5": ("transaction that reads 5 rows", lambda app, rng: app.read_together(rng.sample(_KEYS, 5))),
-    "change_2": (
-        "transaction that changes 2 rows",
-        lambda app, rng: app.change_together(rng.sample(_KEYS, 2)),
+_FLOOR = "floor"
+_COLD_KEYS = [orders.key(number) for number in range(30_000)]
+_KEYS = _COLD_KEYS[:5000]
+_BATCH_ROWS = 1000
+_Stores = Mapping[str, Callable[[Path], Any]]
+_CACHED: _Stores = {OURS: NeumannApplication, THEIRS: SqliteApplication, _FLOOR: FloorApplication}
+_COLD: _Stores = {OURS: ColdNeumann, THEIRS: ColdSqlite, _FLOOR: FloorApplication}
+"""Ours and the floor both run next to sqlite3, by which they are divided."""
+_Call = Callable[[Any, random.Random], object]
+
+
+class _Workload(NamedTuple):
+    text: str
+    call: _Call
+    has_floor: bool = True
+
+
+_WORKLOADS = {
+    "get": _Workload("get", lambda app, rng: app.get(rng.choice(_KEYS)), has_floor=False),
+    "typed_get": _Workload("typed get", lambda app, rng: app.get_typed(rng.choice(_KEYS)), has_floor=False),
+    "get_many_3": _Workload(
+        "get_many of 3", lambda app, rng: app.get_many(rng.sample(_KEYS, 3)), has_floor=False
     ),
-    "change_100": (
-        "transaction that changes 100 rows",
-        lambda app, rng: app.change_together(rng.sample(_KEYS, 100)),
+    "get_many_100": _Workload(
+        "get_many of 100", lambda app, rng: app.get_many(rng.sample(_KEYS, 100)), has_floor=False
     ),
-    "put": ("put", lambda app, rng: app.put(rng.choice(_KEYS), _invoice(rng))),
-    "increment": ("increment with an expiry", lambda app, rng: app.increment()),
-    "job": ("job: put, take and finish", lambda app, rng: app.add_and_run_job()),
-    "job_put": ("job: put", lambda app, rng: app.add_job()),
+    "count": _Workload("SQL count of 5,000 rows", lambda app, rng: app.count(), has_floor=False),
+    "read_5": _Workload(
+        "transaction that reads 5 rows",
+        lambda app, rng: app.read_together(rng.sample(_KEYS, 5)),
+        has_floor=False,
+    ),
+    "change_2": _Workload(
+        "transaction that changes 2 rows", lambda app, rng: app.change_together(rng.sample(_KEYS, 2))
+    ),
+    "change_100": _Workload(
+        "transaction that changes 100 rows", lambda app, rng: app.change_together(rng.sample(_KEYS, 100))
+    ),
+    "put": _Workload("put", lambda app, rng: app.put(rng.choice(_KEYS), _invoice(rng))),
+    "put_in_turn": _Workload(
+        "put, 4 workers that take turns", lambda app, rng: app.put_in_turn(rng.choice(_KEYS), _invoice(rng))
+    ),
+    "increment": _Workload("increment with an expiry", lambda app, rng: app.increment()),
+    "job": _Workload("job: put, take and finish", lambda app, rng: app.add_and_run_job()),
+    "job_put": _Workload("job: put", lambda app, rng: app.add_job()),
 }
-MEANINGS = {f"calls_{name}_ratio": f"against sqlite3, {text}" for name, (text, _) in _WORKLOADS.items()}
+_COLD_WORKLOADS = {
+    "get_cold": _Workload(
+        "get of a row that is only in a table file", lambda app, rng: app.get(rng.choice(_COLD_KEYS))
+    ),
+}
+
+
+def _meanings() -> dict[str, str]:
+    meanings = {}
+    for name, workload in (_WORKLOADS | _COLD_WORKLOADS).items():
+        meanings[f"calls_{name}_ratio"] = f"against sqlite3, {workload.text}"
+        if workload.has_floor:
+            meanings[f"calls_{name}_floor_ratio"] = "  its floor, against sqlite3"
+    return meanings
+
+
+MEANINGS = _meanings()
 
 
 def measure(stage: Stage) -> Measured:
     """The sides take turns, and each workload finishes all its rounds before the next begins."""
     rng = random.Random(1)
-    rows = {key: _invoice(rng) for key in _KEYS}
-    rounds: list[dict[str, dict[str, float]]] = [{} for _ in range(stage.rounds)]
-    with ExitStack() as running:
-        apps = {}
-        for side in stage.sides:
-            directory = Path(tempfile.mkdtemp(dir=stage.root))
-            app = apps[side] = running.enter_context(closing(_APPLICATIONS[side](directory)))
-            app.put_all(rows)
-            assert {key: app.get(key) for key in _KEYS} == rows
-        for name, (_, call) in _WORKLOADS.items():
-            for app in apps.values():
-                _rate(call, app, rng, stage.warmup_s / 10)
-            for number, figures in enumerate(rounds, 1):
-                rates = {side: _rate(call, app, rng, stage.seconds / 20) for side, app in apps.items()}
-                tell(f"shared_calls {name}", number, stage.rounds, {"": rates})
-                for side, rate in rates.items():
-                    figures.setdefault(side, {})[f"calls_{name}_per_s"] = rate
-                if rates.keys() == {OURS, THEIRS}:
-                    figures[OURS][f"calls_{name}_ratio"] = rates[OURS] / rates[THEIRS]
+    rounds: list[dict[str, dict[str, float]]] = [
+        {side: {} for side in stage.sides} for _ in range(stage.rounds)
+    ]
+    for stores, keys, workloads in ((_CACHED, _KEYS, _WORKLOADS), (_COLD, _COLD_KEYS, _COLD_WORKLOADS)):
+        rows = {key: _invoice(rng) for key in keys}
+        with ExitStack() as running:
+            apps = _fill(stage, stores, rows, running)
+            for name, workload in workloads.items():
+                sides = {side: app for side, app in apps.items() if workload.has_floor or side != _FLOOR}
+                for app in sides.values():
+                    _rate(workload.call, app, rng, stage.warmup_s / 10)
+                for number, figures in enumerate(rounds, 1):
+                    rates = {
+                        side: _rate(workload.call, app, rng, stage.seconds / 20)
+                        for side, app in sides.items()
+                    }
+                    tell(f"shared_calls {name}", number, stage.rounds, {"": rates})
+                    _record(figures, f"calls_{name}", rates)
     return Measured.of_ratios("shared_calls", MEANINGS, rounds, "sqlite3")
+
+
+def _fill(
+    stage: Stage, stores: _Stores, rows: Mapping[str, orders.Order], running: ExitStack
+) -> dict[str, Any]:
+    """Open a store for each side, and write the rows. The floor runs only if both sides do."""
+    apps = {}
+    for side in stores if len(stage.sides) > 1 else stage.sides:
+        app = apps[side] = running.enter_context(
+            closing(stores[side](Path(tempfile.mkdtemp(dir=stage.root))))
+        )
+        unwritten = iter(rows.items())
+        while batch := dict(itertools.islice(unwritten, _BATCH_ROWS)):
+            app.put_all(batch)
+        if isinstance(app, ColdNeumann | ColdSqlite):
+            app.flush()
+        assert all(app.get(key) == rows[key] for key in _KEYS)  # This also fills the caches.
+    return apps
+
+
+def _record(figures: dict[str, dict[str, float]], name: str, rates: Mapping[str, float]) -> None:
+    for side, numbers in figures.items():
+        numbers[f"{name}_per_s"] = rates[side]
+    if OURS in rates and THEIRS in rates:
+        figures[OURS][f"{name}_ratio"] = rates[OURS] / rates[THEIRS]
+    if _FLOOR in rates:
+        figures[OURS][f"{name}_floor_ratio"] = rates[_FLOOR] / rates[THEIRS]
 
 
 def _invoice(rng: random.Random) -> orders.Order:
@@ -79,7 +143,7 @@ def _invoice(rng: random.Random) -> orders.Order:
     }
 
 
-def _rate(call: _Call, app: Application, rng: random.Random, seconds: float) -> float:
+def _rate(call: _Call, app: object, rng: random.Random, seconds: float) -> float:
     count = 0
     begin = time.perf_counter()
     while (elapsed := time.perf_counter() - begin) < seconds or not count:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import time
 from collections.abc import Sequence
@@ -10,12 +11,15 @@ from pathlib import Path
 from typing import Any
 
 import neumann
-from bench.harness.orders import Order
-from bench.harness.shared_stores import TABLE, Neumann, Sqlite
+import neumann.sync
+from bench.harness.orders import Order, with_fee
+from bench.harness.shared_stores import TABLE, TIMEOUT_S, Neumann, Sqlite
 
 _COUNT = f"SELECT count(*) FROM {TABLE}"
 _JOB = {"invoice": 7}
 _HOUR_S = 3600
+_TURN_TAKERS = 4
+_COLD_CACHE_BYTES = 256 * 1024
 
 
 @dataclass
@@ -35,6 +39,19 @@ class NeumannApplication(Neumann):
         super().__init__(directory)
         self._invoices = self._db.table(TABLE, Invoice)
         self._queue = self._db.queue("reminders")
+        # `open` would return handles that share one connection.
+        self._workers = [
+            neumann.sync.connect(f"unix:{directory}", timeout_s=TIMEOUT_S) for _ in range(_TURN_TAKERS)
+        ]
+        self._turns = itertools.cycle(self._workers)
+
+    def put_in_turn(self, key: str, value: Order) -> None:
+        next(self._turns).put(TABLE, key, value)
+
+    def close(self) -> None:
+        for worker in self._workers:
+            worker.close()
+        super().close()
 
     def get_typed(self, key: str) -> object:
         return self._invoices.get(key)
@@ -53,7 +70,7 @@ class NeumannApplication(Neumann):
             for key in keys:
                 row = tx.get(TABLE, key)
                 assert row is not None
-                tx.put(TABLE, key, _with_fee(row.value))
+                tx.put(TABLE, key, with_fee(row.value))
 
         self._db.transact(change)
 
@@ -79,6 +96,16 @@ class SqliteApplication(Sqlite):
             CREATE TABLE reminders (payload TEXT, visible_at REAL, deliveries INTEGER DEFAULT 0);
             CREATE INDEX next_reminder ON reminders (visible_at);
         """)
+        self._workers = [Sqlite(directory) for _ in range(_TURN_TAKERS)]
+        self._turns = itertools.cycle(self._workers)
+
+    def put_in_turn(self, key: str, value: Order) -> None:
+        next(self._turns).put(key, value)
+
+    def close(self) -> None:
+        for worker in self._workers:
+            worker.close()
+        super().close()
 
     def get_typed(self, key: str) -> object:
         return Invoice(**self.get(key))
@@ -100,7 +127,7 @@ class SqliteApplication(Sqlite):
     def change_together(self, keys: Sequence[str]) -> None:
         self._db.execute("BEGIN IMMEDIATE")
         for key in keys:
-            self.put(key, _with_fee(self.get(key)))
+            self.put(key, with_fee(self.get(key)))
         self._db.execute("COMMIT")
 
     def increment(self) -> object:
@@ -128,8 +155,21 @@ class SqliteApplication(Sqlite):
         self._db.execute("DELETE FROM reminders WHERE rowid = ? AND deliveries = ?", lease)
 
 
-Application = NeumannApplication | SqliteApplication
+class ColdNeumann(Neumann):
+    """Has no row cache, and a tiny cache in the node. After `flush`, its rows are only in table files."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, row_cache_bytes=0, cache_bytes_max=_COLD_CACHE_BYTES)
+
+    def flush(self) -> None:
+        self._db.snapshot()
 
 
-def _with_fee(invoice: Order) -> Order:
-    return {**invoice, "amount": invoice["amount"] + 1}
+class ColdSqlite(Sqlite):
+    """Has an equally small cache. After `flush`, its rows are only in the database file."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, cache_bytes=_COLD_CACHE_BYTES)
+
+    def flush(self) -> None:
+        self._db.execute("PRAGMA wal_checkpoint")

@@ -31,3 +31,8 @@ def order(number: int, version: int = 0) -> Order:
         "total": rng.randrange(100_000) / 100,
         "note": " ".join(rng.choices(_WORDS, k=10)),
     }
+
+
+def with_fee(invoice: Order) -> Order:
+    """The change that a transaction makes to each of its rows."""
+    return {**invoice, "amount": invoice["amount"] + 1}

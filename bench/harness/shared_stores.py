@@ -67,18 +67,20 @@ class Neumann:
 
 
 class Sqlite:
-    """WAL mode, with values as JSON. The database fits in its cache and in its memory map."""
+    """WAL mode, with values as JSON. By default, the database fits in its cache and in its memory map."""
 
     FILE = "orders.db"
     _PUT = "INSERT INTO orders VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 
-    def __init__(self, directory: Path, layout: str = "WITHOUT ROWID") -> None:
+    def __init__(
+        self, directory: Path, layout: str = "WITHOUT ROWID", cache_bytes: int = _CACHE_BYTES
+    ) -> None:
         self._db = sqlite3.connect(directory / self.FILE, isolation_level=None, timeout=TIMEOUT_S)
         self._db.executescript(f"""
             PRAGMA journal_mode = WAL;
             PRAGMA synchronous = FULL;
-            PRAGMA cache_size = -{_CACHE_BYTES // 1024};
-            PRAGMA mmap_size = {_CACHE_BYTES};
+            PRAGMA cache_size = -{cache_bytes // 1024};
+            PRAGMA mmap_size = {cache_bytes};
             CREATE TABLE IF NOT EXISTS orders (key TEXT PRIMARY KEY, value TEXT) {layout};
         """)
 
