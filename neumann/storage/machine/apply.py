@@ -57,13 +57,8 @@ class Result(NamedTuple):
 _ALL_APPLIED = Result(None, ())
 
 
-class _Step(NamedTuple):
-    """One operation, fully checked."""
-
-    op: int
-    row: str
-    condition: tuple[int, int | bytes | None] | None
-    value: bytes | None
+_Step = tuple[int, str, tuple[int, int | bytes | None] | None, bytes | None]
+"""One operation, fully checked: (op, row, condition, value). A NamedTuple would cost a call for each."""
 
 
 class _NoCommand(Exception):
@@ -100,7 +95,9 @@ def needed_rows(commands: Commands) -> list[str]:
             steps = _steps(command)
         except _MALFORMED:
             continue
-        rows.update((step.row, None) for step in steps if step.condition is not None)
+        for _, row, condition, _ in steps:
+            if condition is not None:
+                rows[row] = None
     return list(rows)
 
 
@@ -289,7 +286,7 @@ def _steps(command: Any) -> list[_Step]:
     if (session or serial) and not _is_session(session, serial):
         raise _NoCommand
     if op == PUT and condition is None and type(value) is bytes and type(op) is int:
-        return [_Step(PUT, table + SEPARATOR + key, None, value)]
+        return [(PUT, table + SEPARATOR + key, None, value)]
     if op in (PUT, DELETE):
         return [_step(op, table, key, condition, value)]
     if (table, key, condition, session, value) == ("", "", None, 0, None) and op == OPEN and type(op) is int:
@@ -310,7 +307,7 @@ def _step(op: object, table: object, key: object, condition: object, value: obje
     if not is_shaped:
         raise _NoCommand
     assert isinstance(op, int) and isinstance(value, bytes | None)
-    return _Step(op, f"{table}{SEPARATOR}{key}", _condition(condition), value)
+    return op, f"{table}{SEPARATOR}{key}", _condition(condition), value
 
 
 def _condition(plain: object) -> tuple[int, int | bytes | None] | None:
