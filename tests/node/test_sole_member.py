@@ -67,7 +67,9 @@ async def test_a_removal_that_is_not_applied_does_not_end_read_rounds(tmp_path, 
                 await one.stop()
 
 
-async def test_only_a_lone_writer_is_answered_at_once(tmp_path, monkeypatch):
+@pytest.fixture
+async def at_once(tmp_path, monkeypatch):
+    """Submits the writes of several callers in one turn of the loop, to a node with a fast disk."""
     monkeypatch.setattr(io_thread, "_FAST_S", 60.0)
     config = without_port(config_of(tmp_path))
     node = await Node.start(config, real_env(), bootstrap=True)
@@ -75,6 +77,7 @@ async def test_only_a_lone_writer_is_answered_at_once(tmp_path, monkeypatch):
         for _ in range(30):  # the disk has to prove fast
             await node.write(put("a"))
         await until(lambda: node.replica.snapshots.published is not None, "the first snapshot is made")
+        await node.write(put("a", bytes(40_000)))  # The log then reserves space for all later writes.
 
         async def at_once(*sinks, count=1):
             """How many of these writes were answered before the loop turned, and the syncs of all."""
@@ -88,13 +91,28 @@ async def test_only_a_lone_writer_is_answered_at_once(tmp_path, monkeypatch):
             await until(lambda: sum(s.answers["ok"] for s in {*sinks}) == total, "all are answered")
             return early, sum(buckets) - syncs
 
-        writers = [CountingSink() for _ in range(4)]
-        assert [await at_once(*writers) for _ in range(2)] == [(0, 1), (0, 1)]
-        assert [await at_once(writers[0]) for _ in range(2)] == [(0, 1), (1, 1)]
-        assert await at_once(writers[0], count=8) == (0, 1)
-        assert await at_once(writers[0]) == (0, 1)
+        await at_once(CountingSink(), count=2)  # It ends the run of lone writes.
+        yield at_once
     finally:
         await node.stop()
+
+
+async def test_only_a_lone_writer_is_answered_at_once(at_once):
+    writers = [CountingSink() for _ in range(4)]
+    assert [await at_once(*writers) for _ in range(2)] == [(0, 1), (0, 1)]
+    assert [await at_once(writers[0]) for _ in range(2)] == [(0, 1), (1, 1)]
+    assert await at_once(writers[0], count=8) == (0, 1)
+    assert await at_once(writers[0]) == (0, 1)
+
+
+@pytest.mark.parametrize("turns", range(32, 36))
+@pytest.mark.parametrize("count", [2, 4])
+async def test_writers_that_take_turns_are_answered_at_once_until_they_come_together(at_once, count, turns):
+    writers = [CountingSink() for _ in range(count)]
+    early = [(await at_once(writers[turn % count]))[0] for turn in range(turns)]
+    assert not any(early[:16]) and sum(early[-16:]) == 14
+    together = [await at_once(*writers) for _ in range(12)]
+    assert together[-3:] == [(0, 1)] * 3
 
 
 async def test_peers_give_the_address_of_a_member_that_had_no_port(tmp_path):

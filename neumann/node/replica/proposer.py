@@ -42,6 +42,11 @@ be smaller, and a frame costs the same at any size: on two cores, throughput fel
 doubled."""
 _COMMAND_BYTES = 256
 """Memory that an unanswered command takes besides its own bytes."""
+_LONE_FRAMES = 16
+"""After this many frames of one entry each, writers are presumed to take turns."""
+_PROBING_WRITES = 2
+"""This many of every _LONE_FRAMES writes still queue, so that concurrent writers find each other. A single
+one could always be the last of its group."""
 _RUN_BYTES_MAX = 64 * 1024
 _Slice = tuple[Sink, Sequence[int]]
 _Run = tuple[Sink, Sequence[int], Sequence[bytes]]
@@ -75,6 +80,7 @@ class Proposer:
         self._outstanding: deque[int] = deque()
         self._ended: NeumannError | None = None
         self._range_checks = 0
+        self._lone_frames = 0
         self.changes: RecentChanges
         self.log_time = log_time
         self.pending: dict[int, PendingFrame] = {}
@@ -109,6 +115,11 @@ class Proposer:
         self._run = [call_id], [raw]
         self._run_limit_bytes = min(self._unanswered_bytes + _RUN_BYTES_MAX, self._unanswered_bytes_max)
         self.submit(sink, *self._run)
+
+    @property
+    def expects_lone_write(self) -> bool:
+        """Whether the next write should not wait for others, because the last ones waited in vain."""
+        return self._lone_frames >= _LONE_FRAMES and self._lone_frames % _LONE_FRAMES >= _PROBING_WRITES
 
     def frame_now(self, sink: Sink, call_id: int, raw: bytes) -> Frame | None:
         """Create the frame of one command, which the caller must write and commit. None if the command has
@@ -385,6 +396,7 @@ class Proposer:
     def _frame(self, kind: Kind, entries: list[bytes]) -> Frame:
         last, time_ns = self._raft.last, self.log_time.next_ns()
         self.log_time.seen(time_ns)
+        self._lone_frames = self._lone_frames + 1 if len(entries) == 1 else 0
         return frame_format.encode(kind, last.index + 1, self._raft.term, time_ns, last.chain, entries)
 
 
