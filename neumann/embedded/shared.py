@@ -72,6 +72,7 @@ class SharedTransport(RpcTransport):
     def __init__(self, options: Options) -> None:
         self._data_dir = options.config.node.data_dir
         super().__init__([local.SCHEME + self._data_dir], options.timeout_s)
+        self.cluster.wants_stamps = options.row_cache_bytes > 0
         self.options = options
         self.config = options.config
         self.context.encryption_key_file = options.config.backup.encryption_key_file

@@ -12,7 +12,10 @@ from collections.abc import Sequence
 
 from neumann.errors import NeumannError
 from neumann.format import rpc
+from neumann.format.change_page import ChangePage
 from neumann.node.node import Node
+
+_Caller = tuple[asyncio.Transport, int, ChangePage | None]
 
 
 class WriteBatcher:
@@ -20,14 +23,16 @@ class WriteBatcher:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._callers: list[tuple[asyncio.Transport, int]] = []
+        self._callers: list[_Caller] = []
         self.commands: list[bytes] = []
 
-    def add(self, transport: asyncio.Transport, call_id: int, command: bytes) -> None:
-        """Take a write. Its response goes to this transport."""
+    def add(
+        self, transport: asyncio.Transport, call_id: int, command: bytes, page: ChangePage | None
+    ) -> None:
+        """Take a write. Its response goes to this transport, with a stamp if there is a `page`."""
         if not self.commands:
             asyncio.get_running_loop().call_soon(self.submit)
-        self._callers.append((transport, call_id))
+        self._callers.append((transport, call_id, page))
         self.commands.append(command)
 
     def submit(self) -> None:
@@ -40,9 +45,9 @@ class WriteBatcher:
 class _BatchSink:
     """The Sink of one run. An id is a position in `callers`."""
 
-    def __init__(self, callers: list[tuple[asyncio.Transport, int]]) -> None:
+    def __init__(self, callers: list[_Caller]) -> None:
         self._callers = callers
-        self._responses: list[tuple[int, object, object]] = []
+        self._responses: list[tuple[int, object, tuple[int, ...] | None]] = []
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
         results = enumerate(outcomes or [0] * len(ids), first_index)
@@ -55,6 +60,7 @@ class _BatchSink:
     def flush(self) -> None:
         responses, self._responses = self._responses, []
         for position, error, result in responses:
-            transport, call_id = self._callers[position]
+            transport, call_id, page = self._callers[position]
             if not transport.is_closing():
-                transport.write(rpc.pack_small((rpc.RESPONSE, call_id, error, result)))
+                stamped = page.stamped(*result) if page and result else result
+                transport.write(rpc.pack_small((rpc.RESPONSE, call_id, error, stamped)))

@@ -9,12 +9,14 @@ import random
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 from neumann.errors import NeumannError, OutcomeUnknown
 
 KEYS = "abc"
 _BURST, _REST_S = 5, 0.01
 _KINDS, _WEIGHTS = ("get", "put", "delete"), (96, 3, 1)
+_RACING_WRITES = 3
 
 
 class Load:
@@ -33,14 +35,26 @@ class Load:
     def _count_hits(self):
         from neumann.client.row_cache import MISS, RowCache
 
-        find = RowCache.find
+        find, expect = RowCache.find, RowCache.expect
+        requested = set()
 
         def counting(*arguments):
             if (version := find(*arguments)) is not MISS:
                 self._events.append("hits")
+                if version is not None and version[1] not in requested:
+                    self._events.append("own_hits")  # Only a write can have cached this revision.
             return version
 
-        RowCache.find = counting
+        def noting(*arguments):
+            keep = expect(*arguments)
+
+            def note(version):
+                requested.add(version and version[1])
+                return keep(version)
+
+            return note
+
+        RowCache.find, RowCache.expect = counting, noting
 
     def counts(self):
         return Counter(self._events.copy())
@@ -85,6 +99,38 @@ class Load:
                 return
             time.sleep(_REST_S)
 
+    def race(self, key):
+        """Write one row several times at once, so that the writes share a frame. Each is then read back."""
+
+        def from_thread():
+            for kind in ("put", "get"):
+                with self._recorded(kind, key) as (arguments, results):
+                    results.append(getattr(self._db, kind)(*arguments))
+
+        async def from_task():
+            for kind in ("put", "get"):
+                with self._recorded(kind, key) as (arguments, results):
+                    results.append(await getattr(self._async_store, kind)(*arguments))
+
+        async def from_tasks():
+            await asyncio.gather(*(from_task() for _ in range(_RACING_WRITES)))
+
+        if self._async_store is not None:
+            asyncio.run_coroutine_threadsafe(from_tasks(), self._loop).result()
+            return
+        with ThreadPoolExecutor(_RACING_WRITES) as threads:
+            for done in [threads.submit(from_thread) for _ in range(_RACING_WRITES)]:
+                done.result()
+
+    def put_if_absent(self, key):
+        """Try to create a row that exists. The refused value must never be read."""
+        with self._recorded("put", key) as (arguments, results):
+            if self._async_store is None:
+                results.append(self._db.put(*arguments, if_absent=True))
+            else:
+                put = self._async_store.put(*arguments, if_absent=True)
+                results.append(asyncio.run_coroutine_threadsafe(put, self._loop).result())
+
     def _run_thread(self):
         while self._is_running:
             for kind, key in self._burst():
@@ -93,6 +139,7 @@ class Load:
             time.sleep(_REST_S)
 
     async def _run_tasks(self):
+        self._loop = asyncio.get_running_loop()
         async with self._async_store:
             await asyncio.gather(*(self._run_task() for _ in range(self._loops)))
 
@@ -110,7 +157,8 @@ class Load:
                 continue
             self._writing.append(kind)
             if self._may_write:  # again, because `end_writes` may not have seen it
-                yield kind, random.choice(KEYS)
+                yield kind, (key := random.choice(KEYS))
+                yield "get", key  # The write has just replaced the cached row.
             self._writing.pop()
 
     @contextlib.contextmanager

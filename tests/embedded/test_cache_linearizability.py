@@ -144,6 +144,20 @@ def expiry(workers):
     workers.work()
 
 
+def own_writes(workers, writers=("threads", "tasks")):
+    """Each writer is alone for a while, so its cache serves the rows of its own writes."""
+    workers.rest()
+    for name in writers:
+        workers.write([name])
+        workers.advance([name], own_hits=1)
+        workers.rest()
+        for key in KEYS:
+            workers.running[name](f"load.race({key!r})")
+            workers.running[name](f"load.put_if_absent({key!r})")
+        workers.rest()
+    workers.work()
+
+
 def takeover(workers):
     """The later `open` wins, and the node process of release 0.3.0 has no page."""
     (workers.root / "old").mkdir()
@@ -212,6 +226,10 @@ def test_kills_expiry_and_a_takeover_by_an_earlier_release(tmp_path):
     run_faults(tmp_path, kills, expiry, takeover)
 
 
+def test_a_writers_own_rows(tmp_path):
+    run_faults(tmp_path, own_writes, kills, own_writes)
+
+
 def test_a_restore(tmp_path):
     (tmp_path / "repository").mkdir()
     with Workers(tmp_path, protect=tmp_path / "repository") as workers:
@@ -229,16 +247,40 @@ def test_many_kills(tmp_path):
     run_faults(tmp_path, lambda workers: kills(workers, 10))
 
 
+def run_own_writes(writer):
+    return lambda root, source: run_faults(root, lambda one: own_writes(one, [writer]), source=source)
+
+
 _PLANTED = {
-    "no slot update": ("replica/applier.py", "page.note(commands or ())", "pass", run_faults),
+    "no slot update": (
+        "node/replica/applier.py",
+        "page.note(commands or (), index, header.time_ns)",
+        "pass",
+        run_faults,
+    ),
     "no connection poll": (
         "client/row_cache.py",
         " or not page.is_connected():",
         ":",
         lambda root, source: run_faults(root, kills, source=source),
     ),
+    **{
+        f"stamp of a refused write, {writer}": (
+            "format/change_page.py",
+            "if outcome or not 0 <=",
+            "if not 0 <=",
+            run_own_writes(writer),
+        )
+        for writer in ("threads", "tasks")
+    },
+    "one stamp for a whole frame": (
+        "format/change_page.py",
+        "return index, outcome, first_stamp + index - first_index, time_ns",
+        "return index, outcome, first_stamp + count - 1, time_ns",
+        run_own_writes("tasks"),
+    ),
     "odd after growth": (
-        "replica/replica.py",
+        "node/replica/replica.py",
         "self.reads_alone and not self.config.node.others",
         "self.reads_alone or self.page._words[0] % 2 == 1",
         run_growth,
@@ -254,5 +296,5 @@ def test_a_planted_bug_is_found(tmp_path, bug):
     path = tmp_path / "source/neumann" / name
     assert path.read_text().count(correct) == 1
     path.write_text(path.read_text().replace(correct, planted))
-    with pytest.raises(Illegal, match="no place for"):
+    with pytest.raises(Illegal, match=r"no place for|phantom"):
         scenario(tmp_path, source=tmp_path / "source")

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from contextlib import AsyncExitStack
 
 import pytest
 
 import neumann
 import neumann.sync
 from neumann.client.row_cache import MISS
-from neumann.errors import BadInput, ConfigError, Unavailable
+from neumann.errors import BadInput, ConditionFailed, ConfigError, Unavailable
 from tests.embedded.driving import is_cached, suspended
+from tests.procedures.releases import check_out
 from tests.support.apps import App, node_pid, until
 
 
@@ -37,6 +39,60 @@ def test_the_write_of_another_process_is_seen_by_the_next_read(tmp_path):
             other(f"db.{write}")
             assert getattr(db.get("t", "a"), "value", None) == value
         other("db.close()")
+
+
+def change_after_a_scan(tx):
+    tx.put("t", "a", len(list(tx.scan("t"))))
+
+
+def test_a_writer_keeps_its_own_rows(tmp_path):
+    with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
+        until(lambda: is_cached(db, "a"), "the row is cached")
+        for write in (
+            lambda: db.put("t", "a", 5, expires_in=3600),
+            lambda: db.increment("t", "a"),
+            lambda: db.transact(change_after_a_scan),
+            lambda: db.batch([neumann.Put("t", "a", 7), neumann.Put("t", "a", 8)]),
+            lambda: db.delete("t", "a"),
+        ):
+            write()
+            assert db.transport.peek("t", "a", False) is not MISS
+            assert db.get("t", "a") == next(db.scan("t"), None)  # A scan is never cached.
+        with pytest.raises(ConditionFailed):
+            db.put("t", "a", 9, if_revision=1)
+        assert db.get("t", "a") is None
+
+
+@pytest.mark.parametrize("idle_connections", [0, 16])
+async def test_tasks_that_share_a_frame_keep_their_own_rows(tmp_path, idle_connections):
+    """With many connections, the node collects single writes on another path."""
+    async with neumann.open(tmp_path, shared=True, timeout_s=60) as db, AsyncExitStack() as others:
+        for _ in range(idle_connections):
+            await others.enter_async_context(neumann.Client([f"unix:{tmp_path}"], 60))
+        while any(db.transport.peek("t", key, False) is MISS for key in "abc"):
+            await db.get_many("t", list("abc"))
+        for keys in ("a", "abc", "abcab"):
+            await asyncio.gather(*(db.put("t", key, number) for number, key in enumerate(keys)))
+            assert all(db.transport.peek("t", key, False) is not MISS for key in "abc")
+            rows = await db.get_many("t", list("abc"))
+            assert [row for row in rows if row] == [row async for row in db.scan("t")]
+
+
+def test_a_writer_works_beside_release_0_5_0_in_both_roles(tmp_path):
+    """The later `open` runs the node process, and that release neither sends nor expects stamps."""
+    (tmp_path / "old").mkdir()
+    before = f"import sys; sys.path.insert(0, {str(check_out(tmp_path / 'old', '0.5.0').directory)!r})"
+    data = tmp_path / "data"
+    with App(data, before=before, shared=True, timeout_s=60) as old:
+        old.opened()
+        for settings, has_stamps in ({}, False), ({"shared": True}, True):  # A script never takes over.
+            with neumann.sync.open(data, timeout_s=60, **settings) as db:
+                until(lambda db=db: is_cached(db, "a"), "the row is cached")
+                count = old("db.increment('t', 'a')")
+                assert db.increment("t", "a") == count + 1
+                assert (db.transport.peek("t", "a", False) is not MISS) == has_stamps
+                assert old("db.increment('t', 'a')") == db.get("t", "a").value == count + 2
+        old("db.close()")
 
 
 def test_a_stale_read_does_not_keep_the_rows_of_a_dead_node(tmp_path):

@@ -34,7 +34,7 @@ class UrgentContact(Contact):
             nonlocal link, deadline
             link = await self.link()
             deadline = self.loop.time() + _ATTEMPT_S
-            index, outcome = await link.call("write", (raw,))
+            index, outcome, *_ = await link.call("write", (raw,))
             return index, outcome
 
         sending = self.loop.create_task(send())

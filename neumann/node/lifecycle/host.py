@@ -69,7 +69,7 @@ class Host:
         self.waiters = Waiters()
         self.replica: Replica | None = None
         self.protector: Protector | None = None
-        self._page: ChangePage | None = None
+        self.page: ChangePage | None = None
         self.decision = Decision(Action.WAIT, "starting")
         """While no replica runs, this has the reason."""
         self.on_disk = DiskState()
@@ -139,7 +139,7 @@ class Host:
             self.metrics.count_corruption(kind, outcome)
         replica = Replica(self.env, self.config, self.paths, opened, self.metrics, self)
         self.replica = replica
-        replica.page = self._page
+        replica.page = self.page
         replica.peers.unreachable = self.formation.unreachable
         self.env.net.bind(replica.peers)
         try:
@@ -182,7 +182,7 @@ class Host:
 
     def use_page(self, page: ChangePage) -> None:
         """Have this replica and all later ones keep the page up to date."""
-        self._page = page
+        self.page = page
         if self.replica is not None:
             self.replica.page = page
             self.replica.update_page()

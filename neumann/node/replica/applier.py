@@ -241,7 +241,7 @@ class Applier:
             self._forget(frame)
         self.lag.note(header, self._clock.monotonic_ns())
         if (page := self._context.page) is not None:
-            page.note(commands or ())
+            page.note(commands or (), index, header.time_ns)
         memtable = self._store.active
         written = memtable.rows if rows or memtable.is_read else None
         result = apply_data(self._state, header, commands, written, rows.get)

@@ -15,6 +15,7 @@ from typing import Any
 
 from neumann.client.row_cache import MISS, RowCache
 from neumann.errors import NeumannError
+from neumann.format import command
 from neumann.format.change_page import PAGE_BYTES, ChangePage
 from neumann.format.command import split_row_key
 from neumann.node.direct import DirectWrites, read_now
@@ -30,6 +31,7 @@ SHORT_PATHS = (
     "direct reads",
     "RPC reads at once",
     "cached reads",
+    "stamped writes",
 )
 """What is counted. "At once" means that the response came before the event loop turned."""
 _SWITCH_SHARE = 0.2
@@ -66,6 +68,16 @@ class Callers:
 
     async def write(self, raw: bytes) -> Any:
         """(index, outcome)"""
+        if self._cache is None or (page := self._node.host.page) is None:
+            return await self._write_to_node(raw)
+        keep = self._cache.expect_write()
+        index, outcome, *stamp = page.stamped(*await self._write_to_node(raw))
+        if stamp:
+            self._counts["stamped writes"] += 1
+            keep(command.decode(raw), index, *stamp)
+        return index, outcome
+
+    async def _write_to_node(self, raw: bytes) -> Any:
         node, replica = self._node, self._node.replica
         if self._random.random() < _SWITCH_SHARE:
             self._way = self._random.choice(("own", "shared", "task", "thread"))

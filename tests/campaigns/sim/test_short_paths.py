@@ -75,6 +75,6 @@ def test_a_restarted_store_that_is_ahead_of_its_faulty_clock(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_a_cached_row_that_no_write_invalidates(monkeypatch):
-    monkeypatch.setattr(ChangePage, "note", lambda self, commands: None)
+    monkeypatch.setattr(ChangePage, "note", lambda self, *frame: None)
     with pytest.raises(Violation, match=r"read revision|never so"):
         run_all("crash")
