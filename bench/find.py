@@ -24,6 +24,8 @@ _SMALL_ROWS = 10_000
 _TEAMS = 1000
 _CALLS = 1000
 _WRITTEN_ROWS = 40_000
+_POLL_SHARE = 0.04
+"""Of the time so far. Frequent polls would add to the CPU time of a slow build."""
 _MEANINGS = {
     "lookup_growth": "time of a lookup in the large table over that in the small one",
     "count_growth": "the same for a count",
@@ -49,12 +51,9 @@ async def _ours(stage: Stage, rows: int) -> dict[str, float]:
         await _fill(node.db, "small", _SMALL_ROWS)
         await _fill(node.db, "large", rows)
         figures["write_without_index_cpu_us"] = await _write_cpu_us(node, "large")
+        await node.restart()
         resident = _metric(node, "process_resident_memory_bytes")
-        cpu_s = _metric(node, "process_cpu_seconds_total")
-        begun_s = time.perf_counter()
-        await _lookup(node.db, "large", 0)
-        figures["build_s"] = time.perf_counter() - begun_s
-        figures["build_cpu_s"] = _metric(node, "process_cpu_seconds_total") - cpu_s
+        figures |= await _cold_times(node)
         figures["index_bytes_per_row"] = _metric(node, "neumann_index_bytes") / rows
         figures["resident_bytes_per_row"] = (_metric(node, "process_resident_memory_bytes") - resident) / rows
         figures["write_with_index_cpu_us"] = await _write_cpu_us(node, "large")
@@ -63,6 +62,20 @@ async def _ours(stage: Stage, rows: int) -> dict[str, float]:
     figures["lookup_growth"] = figures["lookup_large_us"] / figures["lookup_small_us"]
     figures["count_growth"] = figures["count_large_us"] / figures["count_small_us"]
     figures["lookup_in_gets"] = figures["lookup_large_us"] / figures["get_large_us"]
+    return figures
+
+
+async def _cold_times(node: Single) -> dict[str, float]:
+    """Both times begin with the first lookup after a start, so that of the build includes the lookup."""
+    cpu_s = _metric(node, "process_cpu_seconds_total")
+    begun_s = time.perf_counter()
+    await _lookup(node.db, "large", 0)
+    figures = {"first_lookup_s": time.perf_counter() - begun_s}
+    figures["first_lookup_cpu_s"] = _metric(node, "process_cpu_seconds_total") - cpu_s
+    while _metric(node, 'neumann_indexes{state="building"}'):
+        await asyncio.sleep((time.perf_counter() - begun_s) * _POLL_SHARE)
+    figures["build_s"] = time.perf_counter() - begun_s
+    figures["build_cpu_s"] = _metric(node, "process_cpu_seconds_total") - cpu_s
     return figures
 
 

@@ -34,6 +34,13 @@ class Single:
             part = numbers[start : start + BATCH_ROWS]
             await self.db.batch([Put(table, key(n), {"n": n, "text": os.urandom(30).hex()}) for n in part])
 
+    async def restart(self) -> None:
+        """Stop the server, start it again, and wait until it serves and is idle."""
+        self.member.stop()
+        self.member.start()
+        await self.db.ready(_TIMEOUT_S)
+        await self.settle()
+
     async def settle(self) -> None:
         """Wait until the server and its helpers are idle, so that no flush or merge is running."""
         while True:
