@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from neumann.client.queues.job import Job
     from neumann.client.queues.queue import Queue
     from neumann.client.queues.worker import StopEvent
+    from neumann.client.results import FoundRows, Rows, SyncRows
     from neumann.client.rows import Operation
     from neumann.client.transactions.transaction import Transaction, TransactionQueue, TransactionTable
     from neumann.client.typed.models import TypedRow
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
     from neumann.storage.query.statement import Params, QueryResult
     from neumann.storage.wal.segment_file import RestorePoint
     from neumann.sync.queue import SyncQueue
+    from neumann.sync.results import SyncFoundRows
     from neumann.sync.tables import SyncTable
     from neumann.sync.transaction import SyncTransaction, SyncTransactionTable
     from neumann.sync.watch import SyncWatch
@@ -73,14 +75,14 @@ old_names.install()
 
 __all__ = [
     "BackupInfo", "BackupResult", "Bound", "Change", "Check", "Client", "CopyInfo", "CopyResult",
-    "CopyStatus", "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "Held",
-    "Job", "JobCounts", "JobState", "Listing", "MemberStatus", "NeumannError", "Operation", "Params",
+    "CopyStatus", "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "FoundRows",
+    "Held", "Job", "JobCounts", "JobState", "Listing", "MemberStatus", "NeumannError", "Operation", "Params",
     "PastState", "PathLike", "Pin", "Problem", "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue",
     "Repository", "RestorableWindow", "RestorePoint", "RestoreResult", "RevertResult", "Row", "RowChange",
-    "RowChanges", "SharedStore", "SqlValue", "Status", "StepResult", "StopEvent", "Store", "SyncQueue",
-    "SyncTable", "SyncTransaction", "SyncTransactionTable", "SyncWatch", "Table", "TimelineInfo",
-    "Transaction", "TransactionQueue", "TransactionTable", "TypedRow", "Verdict", "Verification", "Window",
-    "__version__", "connect", "key", "open", "split_key",
+    "RowChanges", "Rows", "SharedStore", "SqlValue", "Status", "StepResult", "StopEvent", "Store",
+    "SyncFoundRows", "SyncQueue", "SyncRows", "SyncTable", "SyncTransaction", "SyncTransactionTable",
+    "SyncWatch", "Table", "TimelineInfo", "Transaction", "TransactionQueue", "TransactionTable", "TypedRow",
+    "Verdict", "Verification", "Window", "__version__", "connect", "key", "open", "split_key",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -99,6 +101,7 @@ _EXPORTS = {
     "client.typed.models": "TypedRow",
     "client.undo.revert": "RevertResult",
     "client.undo.row_change": "RowChange",
+    "client.results": "FoundRows Rows SyncRows",
     "client.rows": "Operation",
     "client.typed.tables": "Table",
     "client.transactions.transaction": "Transaction TransactionQueue TransactionTable",
@@ -119,6 +122,7 @@ _EXPORTS = {
     "offline.repository": "Repository RestoreResult",
     "backup.restore.path": "Window",
     "sync.queue": "SyncQueue",
+    "sync.results": "SyncFoundRows",
     "sync.tables": "SyncTable",
     "sync.transaction": "SyncTransaction SyncTransactionTable",
     "sync.watch": "SyncWatch",

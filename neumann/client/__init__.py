@@ -11,6 +11,7 @@ arguments.py   argument checks
 rows.py        rows and batch operations
 reads.py       gets and scans
 find.py        `find` and `count`
+results.py     the iterators that `scan` and `find` return
 writes.py      batches, updates and `delete_all`; turn.py lets their tasks take turns
 watch.py       watches
 backup.py      backups that a client takes; protection.py waits for the automatic ones

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from neumann.client import arguments
 from neumann.client.arguments import text
 from neumann.client.reads import PAGE_ROWS
+from neumann.client.results import FoundPage
 from neumann.client.rows import Row
-from neumann.client.transport import Transport, is_from_old_node
+from neumann.client.transport import Transport, is_from_old_node, is_from_release_0_5
 from neumann.errors import BadInput, RefusedByState, Unauthorized
-from neumann.format.command import unpack_value
-from neumann.format.find import Field, Query, make_query, not_ready, plain_field
+from neumann.format.command import pack_value, unpack_value
+from neumann.format.find import Field, Query, not_ready, plain_field
+from neumann.format.mistakes import Suspicion
+from neumann.format.search import Search, make_search
 
 _POLL_S = 1.0
 
+StoredRow = tuple[str, bytes, int, int]
+"""The key, packed value, revision and time_ns of a row."""
 
-def build_query(
+
+def build_search(
     table: str,
     where: Mapping[str, Any] | None = None,
     *,
@@ -25,41 +31,42 @@ def build_query(
     start: Any = None,
     stop: Any = None,
     reverse: bool = False,
-    after: Row | None = None,
+    after: Row | str | None = None,
     field_of: Callable[[str], Field] = plain_field,
-) -> Query:
-    """Check the arguments of `find`, and return its request. All values are in their stored form."""
+) -> Search:
+    """Check the arguments of `find`. All values are in their stored form."""
     if not isinstance(where, Mapping | None):
         raise BadInput(f"where must map field names to values, but it is a {type(where).__name__}")
-    if not isinstance(after, Row | None):
-        raise BadInput(f"after must be a row that find has returned, not a {type(after).__name__}")
-    return make_query(
+    if not isinstance(after, Row | str | None):
+        raise BadInput(
+            f"after must be a row or a cursor that find has returned, not a {type(after).__name__}"
+        )
+    search = make_search(
         text("table", table),
         {text("a field name", name): value for name, value in (where or {}).items()},
         order_by=None if order_by is None else text("order_by", order_by),
         start=start,
         stop=stop,
         reverse=bool(reverse),
-        after=None if after is None else (text("the key of after", after.key), after.value),
         field_of=field_of,
     )
+    if isinstance(after, Row):
+        return search._replace(after=(text("the key of after", after.key), pack_value(after.value)))
+    return search.resume(after or "")
 
 
-async def read_page(
-    transport: Transport, query: Query, limit: int = PAGE_ROWS, stale: bool = False
-) -> tuple[list[tuple[str, bytes, int, int]], bytes]:
-    """Read up to `limit` rows from one consistent view, each as (key, packed value, revision, time_ns).
-
-    Also return the cursor for `Query.after`, which is empty at the end."""
-    rows, cursor = await _poll(transport, "find", query, limit, stale)
-    return list(rows), cursor
-
-
-async def count(transport: Transport, query: Query, stale: bool = False) -> int:
-    return int(await _poll(transport, "count", query, bool(stale)))
+async def count(transport: Transport, search: Search, stale: bool = False) -> int:
+    try:
+        return int(await _poll(transport, "count", search.query, search.suspicions, bool(stale)))
+    except BadInput as error:
+        if not is_from_release_0_5(error):
+            raise
+    return int(await _poll(transport, "count", search.without_coercion().query, (), bool(stale)))
 
 
-async def _poll(transport: Transport, method: str, query: Query, *params: object) -> Any:
+async def _poll(
+    transport: Transport, method: str, query: Query, suspicions: Sequence[Suspicion], *params: object
+) -> Any:
     """Repeat a request until its index is ready.
 
     The node reports progress as a result. After an error the transport would try the next node, which would
@@ -71,7 +78,7 @@ async def _poll(transport: Transport, method: str, query: Query, *params: object
     wait_s = 0.0  # The first request is not a long poll, so it takes the transport's short path.
     while True:
         try:
-            result = await transport.request(method, (query, *params, since, wait_s), wait_s)
+            result = await transport.request(method, (query, *params, since, wait_s, *suspicions), wait_s)
         except (BadInput, Unauthorized) as error:
             if not is_from_old_node(error):
                 raise
@@ -88,31 +95,75 @@ async def _poll(transport: Transport, method: str, query: Query, *params: object
 
 
 class Find:
-    """The pages of one `find`. It does not continue after `close`."""
+    """The pages of one `find` outside a transaction."""
 
-    def __init__(self, transport: Transport, query: Query, limit: int | None, stale: bool = False) -> None:
-        self._transport = transport
-        self._query = query
+    def __init__(self, transport: Transport, search: Search, limit: int | None, stale: bool = False) -> None:
         self._remaining = arguments.count("limit", limit)
-        self._stale = bool(stale)
-        self._lifetime = transport.lifetime()
+        self._reader = PageReader(transport, search, self._remaining, bool(stale))
         self.is_done = self._remaining is not None and self._remaining <= 0
 
-    async def __aiter__(self) -> AsyncIterator[Row]:
-        while not self.is_done:
-            for row in await self.next_page():
-                yield row
+    @property
+    def search(self) -> Search:
+        return self._reader.search
 
-    async def next_page(self) -> Iterator[Row]:
-        self._lifetime.check()
-        limit = min(self._remaining or PAGE_ROWS, PAGE_ROWS)
-        rows, cursor = await read_page(self._transport, self._query, limit, self._stale)
-        if cursor:
-            self._query = self._query.after(cursor)
+    async def next_page(self) -> FoundPage:
+        rows, part = await self._reader.read()
         if self._remaining is not None:
+            rows = rows[: self._remaining]
             self._remaining -= len(rows)
-        self.is_done = not cursor or self._remaining == 0
+        self.is_done = self._reader.is_at_end or self._remaining == 0
         return (
-            Row(self._query.table, key, unpack_value(packed), revision, time_ns)
+            (Row(part.table, key, unpack_value(packed), revision, time_ns), packed)
             for key, packed, revision, time_ns in rows
         )
+
+
+class PageReader:
+    """Reads the stored rows of a search, each at most once. It does not continue after `close`.
+
+    `unread` is the rest of the query, and `page_rows` the size of the next page."""
+
+    def __init__(self, transport: Transport, search: Search, limit: int | None, stale: bool = False) -> None:
+        self.search = search
+        self.unread = search.query
+        self.page_rows = min(limit or PAGE_ROWS, PAGE_ROWS)
+        self.is_at_end = False
+        self._transport = transport
+        self._stale = stale
+        self._lifetime = transport.lifetime()
+        self._seen: set[str] = set()
+
+    async def read(self) -> tuple[list[StoredRow], Query]:
+        """Read the next rows from one consistent view. Also return the part of the query that they cover."""
+        self._lifetime.check()
+        try:
+            rows, cursor = await self._request()
+        except BadInput as error:
+            if not is_from_release_0_5(error):
+                raise
+            self._stop_coercing()
+            rows, cursor = await self._request()
+        return self.advance(rows, cursor)
+
+    def advance(self, rows: Sequence[StoredRow], cursor: bytes) -> tuple[list[StoredRow], Query]:
+        """Take the node's response for the next page, and return what `read` does."""
+        part = self.unread
+        new = [row for row in rows if row[0] not in self._seen]
+        self.is_at_end = not cursor
+        if not cursor:
+            return new, part
+        self.unread = part.after(cursor)
+        self.page_rows = min(4 * self.page_rows, PAGE_ROWS)  # Repeats or own writes may hide many rows.
+        self.search = self.search._replace(suspicions=())  # The loop itself may rewrite all the rows.
+        if self.search.order:  # A write can move a row ahead of the cursor.
+            self._seen.update(row[0] for row in new)
+        return new, part.through(cursor)
+
+    async def _request(self) -> Any:
+        suspicions = self.search.suspicions
+        return await _poll(self._transport, "find", self.unread, suspicions, self.page_rows, self._stale)
+
+    def _stop_coercing(self) -> None:
+        is_first_page = self.unread == self.search.query
+        self.search = self.search.without_coercion()
+        self.unread = self.search.query if is_first_page else self.unread.without_coercion()

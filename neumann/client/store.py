@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from neumann.client import arguments, find, protection, reads, watch, writes
@@ -14,6 +15,7 @@ from neumann.client.locks.held import Held
 from neumann.client.locks.lock import hold
 from neumann.client.queues.job import V
 from neumann.client.queues.queue import Queue
+from neumann.client.results import FoundRows, Rows, scanned, untyped
 from neumann.client.rows import Operation, Put, Row, condition, row_of
 from neumann.client.transactions import transaction
 from neumann.client.transactions.transaction import Transaction
@@ -118,7 +120,7 @@ class Store:
         """
         return await reads.get_many(self.transport, table, keys, bool(stale))
 
-    async def scan(
+    def scan(
         self,
         table: str,
         *,
@@ -129,7 +131,7 @@ class Store:
         limit: int | None = None,
         reverse: bool = False,
         stale: bool = False,
-    ) -> AsyncIterator[Row]:
+    ) -> Rows[Row]:
         """Iterate over rows in key order. Each page of up to 1,000 rows is a consistent view.
 
         Args:
@@ -142,8 +144,8 @@ class Store:
             reverse: Go from the highest key to the lowest.
             stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
 
-        Yields:
-            The rows in the range.
+        Returns:
+            An iterator of the rows in the range.
 
         Raises:
             Unavailable: The store is closed, or did not respond in time.
@@ -154,23 +156,24 @@ class Store:
                 print(row.key, row.value)
             ```
         """
-        scan = reads.Scan(
-            self.transport,
-            table,
-            start=start,
-            stop=stop,
-            prefix=prefix,
-            after=after,
-            limit=limit,
-            reverse=reverse,
-            stale=stale,
-            lifetime=self.transport.lifetime(),
-        )
-        while not scan.is_done:
-            for row in await scan.next_page():
-                yield row
 
-    async def find(
+        def begin() -> reads.Scan:
+            return reads.Scan(
+                self.transport,
+                table,
+                start=start,
+                stop=stop,
+                prefix=prefix,
+                after=after,
+                limit=limit,
+                reverse=reverse,
+                stale=stale,
+                lifetime=self.transport.lifetime(),
+            )
+
+        return Rows(scanned(begin))
+
+    def find(
         self,
         table: str,
         where: Mapping[str, Any] | None = None,
@@ -178,11 +181,11 @@ class Store:
         order_by: str | None = None,
         start: Any = None,
         stop: Any = None,
-        after: Row | None = None,
+        after: Row | str | None = None,
         limit: int | None = None,
         reverse: bool = False,
         stale: bool = False,
-    ) -> AsyncIterator[Row]:
+    ) -> FoundRows[Row]:
         """Iterate over the rows whose fields have the given values.
 
         The first call with these fields builds an index in the node's memory. Each page of up to 1,000 rows
@@ -194,16 +197,16 @@ class Store:
             order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
             start: The lowest value of the `order_by` field, inclusive.
             stop: The end of the range of the `order_by` field, exclusive.
-            after: Resume after this row of an earlier result, in either direction.
+            after: Resume after this row, or at the `cursor` of an earlier result, in either direction.
             limit: The maximum number of rows.
             reverse: Reverse the whole order, including that of ties.
             stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
 
-        Yields:
-            The matching rows.
+        Returns:
+            An iterator that yields each matching row at most once. Its `cursor` follows the last one.
 
         Raises:
-            BadInput: A value can't be compared, such as a list.
+            BadInput: A value can't be compared, a name such as `-age` is a mistake, or the cursor is invalid.
             TooLarge: The index does not fit in `index_bytes_max`.
             RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
@@ -214,13 +217,17 @@ class Store:
                 print(row.key, row.value)
             ```
         """
-        query = find.build_query(
-            table, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        prepare = partial(
+            find.build_search,
+            table,
+            where,
+            order_by=order_by,
+            start=start,
+            stop=stop,
+            reverse=reverse,
+            after=after,
         )
-        pages = find.Find(self.transport, query, limit, stale)
-        while not pages.is_done:
-            for row in await pages.next_page():
-                yield row
+        return FoundRows(prepare, lambda search: find.Find(self.transport, search, limit, stale), untyped)
 
     async def count(self, table: str, where: Mapping[str, Any] | None = None, *, stale: bool = False) -> int:
         """Count the rows whose fields have the given values, with the same index as `find`.
@@ -234,7 +241,7 @@ class Store:
             The number of matching rows.
 
         Raises:
-            BadInput: A value can't be compared, such as a list.
+            BadInput: A value can't be compared, or a name such as `age__gt` is a mistake.
             TooLarge: The index does not fit in `index_bytes_max`.
             RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
@@ -244,7 +251,7 @@ class Store:
             waiting = await db.count("orders", {"status": "new"})
             ```
         """
-        return await find.count(self.transport, find.build_query(table, where), stale)
+        return await find.count(self.transport, find.build_search(table, where), stale)
 
     async def tables(self, *, stale: bool = False) -> list[str]:
         """List the tables that hold at least one row.

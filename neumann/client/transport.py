@@ -26,6 +26,11 @@ _REFUSALS_OF_OLD_NODES = (
     "an unknown method",
     "a range is an array of three strings",
 )
+_REFUSALS_OF_RELEASE_0_5 = (
+    "unsupported kind",
+    "the last params of find and count are stale, since and wait_s",
+    "invalid params of view.find",
+)
 Range = tuple[str, str, str] | Query
 """The query of a `find`, or (table, start, stop). An empty `stop` is the end of the table."""
 
@@ -85,3 +90,8 @@ class Transport(Protocol):
 def is_from_old_node(error: NeumannError) -> bool:
     """Return whether an earlier release did not understand a request. Only its wording tells."""
     return any(wording in error.message for wording in _REFUSALS_OF_OLD_NODES)
+
+
+def is_from_release_0_5(error: NeumannError) -> bool:
+    """Return whether a node has `find`, but without coercion, suspicions or indexed views."""
+    return error.message.startswith(_REFUSALS_OF_RELEASE_0_5)

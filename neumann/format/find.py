@@ -8,15 +8,27 @@ one range of positions, and an index is the sorted positions of a table's rows.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import repeat, takewhile
 from typing import Any, NamedTuple
 
 from neumann.errors import BadInput, Unavailable
 from neumann.format.command import SEPARATOR, pack_value, unpack_value
-from neumann.format.sort_keys import INCOMPARABLE, KINDS, MISSING, PLAIN, sort_key
+from neumann.format.sort_keys import (
+    COERCING,
+    INCOMPARABLE,
+    KINDS,
+    MISSING,
+    PLAIN,
+    sort_key,
+    sort_keys,
+    split_first,
+    text_of,
+)
 
 FIELDS_MAX = 32
 _DEFAULT_BYTES_MAX = 4096
 """An index copies a default for each row that lacks the field, and checks its memory only between steps."""
+_COMPARED_BYTES = 4096
 END = b"\xff"
 """It sorts after every position, because no sort key and no UTF-8 text begins with it."""
 
@@ -33,6 +45,9 @@ class Field(NamedTuple):
         """Return this field with a default, which is given in its stored form."""
         return self._replace(default=sort_key(self.kind, _as_stored(value)))
 
+    def without_coercion(self) -> Field:
+        return self._replace(kind=PLAIN) if self.kind in COERCING else self
+
     def sort_key_in(self, value: object) -> bytes:
         """Return the sort key of this field in the unpacked value of a row."""
         if not isinstance(value, dict):
@@ -41,6 +56,22 @@ class Field(NamedTuple):
             if name in value:
                 return sort_key(self.kind, value[name])
         return self.default
+
+    def sort_keys_in(self, values: Sequence[Any]) -> list[bytes]:
+        """Return `sort_key_in` of each value. That is fast if all are maps with the field's first name."""
+        try:
+            cells = list(map(dict.__getitem__, values, repeat(self.names[0])))
+        except (KeyError, TypeError):
+            return list(map(self.sort_key_in, values))
+        return sort_keys(self.kind, cells)
+
+
+class Equality(NamedTuple):
+    """The first `field_count` fields have the sort keys `prefix`. Any such row contains the bytes `text`."""
+
+    field_count: int
+    prefix: bytes
+    text: bytes
 
 
 class Query(NamedTuple):
@@ -62,6 +93,28 @@ class Query(NamedTuple):
         """Return whether it selects this row of its table. None is a deleted row."""
         return packed is not None and self.low <= self.position(key, packed) < self.high
 
+    def text_equality(self) -> Equality | None:
+        """Return what all selected rows have in common, if that includes a stored text."""
+        shared = takewhile(
+            lambda pair: pair[0] == pair[1], zip(self.low[:_COMPARED_BYTES], self.high, strict=False)
+        )
+        rest = bytes(byte for byte, _ in shared)
+        keys: list[bytes] = []
+        texts = [b""]
+        for field in self.fields:
+            if (split := split_first(field.kind, rest)) is None:
+                break
+            key, rest = split
+            keys.append(key)
+            if key != field.default:
+                texts.append(text_of(key))
+        text = max(texts, key=len)
+        return Equality(len(keys), b"".join(keys), text) if text else None
+
+    def without_coercion(self) -> Query:
+        """Return the query that compares booleans and numbers as they are stored, as release 0.5.0 does."""
+        return self._replace(fields=tuple(field.without_coercion() for field in self.fields))
+
     def after(self, position: bytes) -> Query:
         """Return the part that follows this position, in the direction of the query."""
         if self.reverse:
@@ -76,12 +129,23 @@ class Query(NamedTuple):
 
 
 def position_of(fields: Sequence[Field], key: str, packed: bytes) -> bytes:
-    """Return the position of a row. A value that can't be unpacked has no fields."""
-    try:
-        value = unpack_value(packed)
-    except (ValueError, TypeError, OverflowError, RecursionError):
-        value = None
+    """Return the position of a row."""
+    value = value_of(packed)
     return b"".join([field.sort_key_in(value) for field in fields]) + b"\0" + key.encode()
+
+
+def value_of(packed: bytes) -> object:
+    """Unpack the value of a row. One that can't be unpacked has no fields."""
+    try:
+        return unpack_value(packed)
+    except (ValueError, TypeError, OverflowError, RecursionError):
+        return None
+
+
+def values_of(packed: Sequence[bytes]) -> list[Any]:
+    """Return `value_of` for each row. As one array they take a single call."""
+    values = value_of(b"\xdd" + len(packed).to_bytes(4, "big") + b"".join(packed))
+    return values if isinstance(values, list) else list(map(value_of, packed))
 
 
 def key_at(position: bytes) -> str:
@@ -101,24 +165,27 @@ def make_query(
     start: Any = None,
     stop: Any = None,
     reverse: bool = False,
-    after: tuple[str, Any] | None = None,
     field_of: Callable[[str], Field] = plain_field,
 ) -> Query:
-    """Build a request from values in their stored form. `after` is the key and the value of a row."""
-    fields = []
-    prefix = b""
-    for name in sorted(where):
-        fields.append(field_of(name))
-        prefix += _operand(fields[-1], where[name])
+    """Build a request from values in their stored form."""
+    check_field_count(len(where))
+    fields = [field_of(name) for name in sorted(where)]
+    prefix = prefix_of(where, field_of)
     order = None if order_by is None else field_of(order_by)
     if order is not None:
         fields.append(order)
     low, high = _bounds(order, start, stop)
-    query = parse_query((table, fields, prefix + low, prefix + high, reverse))
-    if after is None:
-        return query
-    key, value = after
-    return query.after(prefix + position_of([order] if order else [], key, pack_value(value)))
+    return parse_query((table, fields, prefix + low, prefix + high, reverse))
+
+
+def prefix_of(where: Mapping[str, Any], field_of: Callable[[str], Field]) -> bytes:
+    """Return how the positions of the rows that meet these conditions begin."""
+    return b"".join(_operand(field_of(name), where[name]) for name in sorted(where))
+
+
+def check_field_count(count: int) -> None:
+    if count > FIELDS_MAX:
+        raise BadInput(f"find and count take at most {FIELDS_MAX} fields, not {count}")
 
 
 def parse_query(plain: object) -> Query:
@@ -127,8 +194,7 @@ def parse_query(plain: object) -> Query:
         case (str() as table, [*fields], bytes() as low, bytes() as high, bool() as reverse):
             if not table or SEPARATOR in table:
                 raise BadInput(f"invalid table name {table!r:.80}")
-            if len(fields) > FIELDS_MAX:
-                raise BadInput(f"find and count take at most {FIELDS_MAX} fields, not {len(fields)}")
+            check_field_count(len(fields))
             return Query(table, tuple(map(parse_field, fields)), low, high, reverse)
     raise BadInput("a query is an array of table, fields, low, high and reverse")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
@@ -19,6 +19,10 @@ PLAIN = "plain"
 DECIMAL = "decimal"
 DATETIME = "datetime"
 UUID_KIND = "uuid"
+BOOLEAN = "boolean"
+NUMBER = "number"
+COERCING = (BOOLEAN, NUMBER)
+"""These kinds also read other types, as pydantic does. Values of their own type have plain sort keys."""
 
 MISSING = b"\x01"
 _NONE = b"\x02"
@@ -27,11 +31,16 @@ _NUMBER = b"\x04"
 _NAN = b"\x05"
 _TEXT = b"\x06"
 _BYTES = b"\x07"
-_NAIVE = b"\x08"
-_INSTANT = b"\x09"
+NAIVE = b"\x08"
+INSTANT = b"\x09"
 INCOMPARABLE = b"\x0a"
 """A list, a map, an extension type, or a value that does not parse as its kind."""
 
+_BOOLEANS: dict[object, bool] = {
+    **dict.fromkeys((0, "0", "off", "f", "false", "n", "no"), False),
+    **dict.fromkeys((1, "1", "on", "t", "true", "y", "yes"), True),
+}
+_INTEGER_DIGITS_MAX = 20
 _INVERTED = bytes(reversed(range(256)))
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
@@ -46,6 +55,36 @@ def sort_key(kind: str, value: Any) -> bytes:
         return KINDS[kind](value)
     except (ValueError, ArithmeticError):
         return INCOMPARABLE
+
+
+def sort_keys(kind: str, values: Iterable[Any]) -> list[bytes]:
+    """HOT PATH. `sort_key` for many values, without a call for each ordinary text."""
+    is_plain = kind == PLAIN
+    return [
+        _TEXT + value.encode() + b"\0\0"
+        if is_plain and type(value) is str and "\0" not in value
+        else sort_key(kind, value)
+        for value in values
+    ]
+
+
+def split_first(kind: str, data: bytes) -> tuple[bytes, bytes] | None:
+    """Return the sort key that `data` begins with, and the rest. None if it is cut short, or a decimal."""
+    mark = data[:1]
+    if not mark or kind == DECIMAL:
+        return None
+    if kind == UUID_KIND and mark == _BYTES:
+        size = 17
+    elif mark in (_TEXT, _BYTES):
+        size = data.find(b"\0\0") + 2 if b"\0\0" in data else len(data) + 1
+    else:
+        size = {_BOOL: 2, _NUMBER: 12, NAIVE: 9, INSTANT: 9}.get(mark, 1)
+    return (data[:size], data[size:]) if size <= len(data) else None
+
+
+def text_of(key: bytes) -> bytes:
+    """Return the UTF-8 bytes of a text from its sort key. For any other type they are empty."""
+    return key[1:-2].replace(b"\0\xff", b"\0") if key.startswith(_TEXT) else b""
 
 
 def _plain(value: Any) -> bytes:
@@ -101,12 +140,31 @@ def _datetime(value: Any) -> bytes:
         return INCOMPARABLE
     moment = datetime.fromisoformat(value.upper())
     if moment.tzinfo is None:
-        return _NAIVE + _signed((moment.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND, 8)
-    return _INSTANT + _signed((moment - _EPOCH) // _MICROSECOND, 8)
+        return NAIVE + _signed((moment.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND, 8)
+    return INSTANT + _signed((moment - _EPOCH) // _MICROSECOND, 8)
 
 
 def _uuid(value: Any) -> bytes:
     return _BYTES + UUID(value).bytes if type(value) is str else INCOMPARABLE
+
+
+def _boolean(value: Any) -> bytes:
+    value = value.decode() if type(value) is bytes else value
+    value = value.lower() if type(value) is str else value
+    if type(value) in (bool, int, float, str) and value in _BOOLEANS:
+        return _plain(_BOOLEANS[value])
+    return INCOMPARABLE
+
+
+def _coerced_number(value: Any) -> bytes:
+    if type(value) in (bool, int, float):
+        return _number(value)
+    text = value.decode() if type(value) is bytes else value
+    if type(text) is not str or not text.strip().isascii():
+        return INCOMPARABLE
+    exact = Decimal(text)
+    is_integer = exact.is_finite() and exact.adjusted() < _INTEGER_DIGITS_MAX and exact == int(exact)
+    return _number(int(exact) if is_integer else float(exact))
 
 
 KINDS: dict[str, Callable[[Any], bytes]] = {
@@ -114,4 +172,6 @@ KINDS: dict[str, Callable[[Any], bytes]] = {
     DECIMAL: _decimal,
     DATETIME: _datetime,
     UUID_KIND: _uuid,
+    BOOLEAN: _boolean,
+    NUMBER: _coerced_number,
 }

@@ -10,6 +10,7 @@ from neumann.backup.restore.adopt import read_identity
 from neumann.backup.restore.execute import replay_into
 from neumann.backup.restore.plan import Plan
 from neumann.client.arguments import text
+from neumann.client.results import SyncRows
 from neumann.client.rows import Row
 from neumann.config import LimitsConfig, StoreConfig
 from neumann.env.interfaces import Disk, Env
@@ -77,8 +78,8 @@ class PastState:
         prefix: str = "",
         limit: int | None = None,
         reverse: bool = False,
-    ) -> Iterator[Row]:
-        """Yield the rows of a table in key order.
+    ) -> SyncRows[Row]:
+        """Iterate over the rows of a table in key order.
 
         Args:
             table: The name of the table.
@@ -88,6 +89,11 @@ class PastState:
             limit: The largest number of rows to yield.
             reverse: Begin with the highest key.
         """
+        return SyncRows(self._scan(table, start, stop, prefix, limit, reverse))
+
+    def _scan(
+        self, table: str, start: str, stop: str, prefix: str, limit: int | None, reverse: bool
+    ) -> Iterator[Row]:
         bounds = text("start", start), text("stop", stop), text("prefix", prefix)
         count = 0
         with _reading():

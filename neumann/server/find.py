@@ -9,13 +9,15 @@ For the next page, repeat the request with its `cursor`, which is null at the en
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
 from neumann.errors import BadInput
 from neumann.format import values
 from neumann.format.command import unpack_untrusted
-from neumann.format.find import Field, Query, make_query, not_ready
+from neumann.format.find import Field, Query, check_field_count, not_ready
+from neumann.format.search import Search, make_search
 from neumann.format.sort_keys import KINDS, PLAIN
 from neumann.node.admin.inputs import Flag, Input, Inputs, Integer, Schema, Seconds, Text
 from neumann.node.node import Node
@@ -52,6 +54,15 @@ class _ByField(_Value):
         return checked
 
 
+class _Where(_ByField):
+    """The conditions. Too many are refused before any is converted."""
+
+    def check(self, value: object) -> Any:
+        if isinstance(value, dict):
+            check_field_count(len(value))
+        return super().check(value)
+
+
 class _Kinds(_ByField):
     """The kind of each field that is not compared as it is stored."""
 
@@ -73,7 +84,7 @@ class _Bound(_Value):
 
 
 _COMMON = (
-    _ByField("where"),
+    _Where("where"),
     _Kinds("kinds"),
     Flag("stale"),
     Seconds("timeout_s", default=10.0, most=WAIT_S_MAX),
@@ -102,37 +113,37 @@ class FindRoutes:
     )
     async def post_find(self, request: Request, inputs: Inputs) -> Response:
         """One page of the rows whose fields equal `where`. `kinds` compares a field as a `decimal`,
-        `datetime` or `uuid`."""
+        `datetime`, `uuid`, `number` or `boolean`."""
         order = {name: inputs[name] for name in ("start", "stop", "reverse")}
-        query = _query_of(inputs, order_by=inputs["order_by"] or None, **order)
-        if inputs["cursor"]:
-            query = query.after(_position_of(inputs["cursor"]))
-        page = partial(self._node.finding.page, query, inputs["limit"])
-        rows, cursor = await _when_ready(query, page, inputs)
-        return json_response({"rows": listed_rows(rows), "cursor": cursor.hex() or None})
+        search = _resumed(_search_of(inputs, order_by=inputs["order_by"] or None, **order), inputs["cursor"])
+        page = partial(self._node.finding.page, search.query, inputs["limit"], suspicions=search.suspicions)
+        rows, position = await _when_ready(search.query, page, inputs)
+        cursor = search.cursor_at(position.removeprefix(search.prefix)) if position else None
+        return json_response({"rows": listed_rows(rows), "cursor": cursor})
 
     @route("POST", "/count/{table:[^/]+}", "read", body=_COMMON)
     async def post_count(self, request: Request, inputs: Inputs) -> Response:
         """The number of rows whose fields equal `where`, or of all rows in the table."""
-        query = _query_of(inputs)
-        count = await _when_ready(query, partial(self._node.finding.count, query), inputs)
-        return json_response({"count": count})
+        search = _search_of(inputs)
+        count = partial(self._node.finding.count, search.query, suspicions=search.suspicions)
+        return json_response({"count": await _when_ready(search.query, count, inputs)})
 
 
-def _query_of(inputs: Inputs, **order: Any) -> Query:
+def _search_of(inputs: Inputs, **order: Any) -> Search:
     kinds = inputs["kinds"] or {}
 
     def field_of(name: str) -> Field:
         return Field((name,), kinds.get(name, PLAIN))
 
-    return make_query(inputs["table"], inputs["where"] or {}, field_of=field_of, **order)
+    return make_search(inputs["table"], inputs["where"] or {}, field_of=field_of, **order)
 
 
-def _position_of(cursor: str) -> bytes:
-    try:
-        return bytes.fromhex(cursor)
-    except ValueError:
-        raise BadInput("invalid cursor", remedy="pass the cursor of the previous page") from None
+def _resumed(search: Search, cursor: str | None) -> Search:
+    """A node of release 0.5.0 may have served the previous page. Its cursor is a position in hexadecimal."""
+    with suppress(ValueError):
+        if (position := bytes.fromhex(cursor or "")) and position.startswith(search.prefix):
+            return search._replace(after=position.removeprefix(search.prefix))
+    return search.resume(cursor or "")
 
 
 async def _when_ready(query: Query, read: Callable[[Freshness], Awaitable[T]], inputs: Inputs) -> T:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Generic
 
 from neumann.client.find import Find, count
+from neumann.client.results import SyncRows
 from neumann.client.typed.models import Codec, M, TypedRow
+from neumann.sync.results import SyncFoundRows
 from neumann.sync.transport import finish
 
 
@@ -135,7 +138,7 @@ class SyncTable(Generic[M]):
         limit: int | None = None,
         reverse: bool = False,
         stale: bool = False,
-    ) -> Iterator[TypedRow[M]]:
+    ) -> SyncRows[TypedRow[M]]:
         """Iterate over rows in key order. Each page of up to 1,000 rows is a consistent view.
 
         Args:
@@ -147,8 +150,8 @@ class SyncTable(Generic[M]):
             reverse: Go from the highest key to the lowest.
             stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
 
-        Yields:
-            The rows in the range.
+        Returns:
+            An iterator of the rows in the range.
 
         Raises:
             ModelMismatch: A value does not fit the model.
@@ -164,7 +167,7 @@ class SyncTable(Generic[M]):
             reverse=reverse,
             stale=stale,
         )
-        return map(self._codec.row, rows)
+        return SyncRows(map(self._codec.row, rows))
 
     def find(
         self,
@@ -173,11 +176,11 @@ class SyncTable(Generic[M]):
         order_by: str | None = None,
         start: Any = None,
         stop: Any = None,
-        after: TypedRow[M] | None = None,
+        after: TypedRow[M] | str | None = None,
         limit: int | None = None,
         reverse: bool = False,
         stale: bool = False,
-    ) -> Iterator[TypedRow[M]]:
+    ) -> SyncFoundRows[TypedRow[M]]:
         """Iterate over the rows whose fields have these values. Each page is a consistent view.
 
         Fields compare by the model's types: a `Decimal` by value, a `datetime` by instant, and a missing
@@ -188,13 +191,13 @@ class SyncTable(Generic[M]):
             order_by: The field to sort by. Ties, and results without it, come in key order.
             start: The lowest value of the `order_by` field, inclusive.
             stop: The end of the range of the `order_by` field, exclusive.
-            after: Resume after this row, in either direction.
+            after: Resume after this row, or at the `cursor` of an earlier result, in either direction.
             limit: The maximum number of rows.
             reverse: Go from the last row to the first.
             stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
 
-        Yields:
-            The matching rows.
+        Returns:
+            An iterator that yields each matching row at most once. Its `cursor` follows the last one.
 
         Raises:
             ModelMismatch: A matching row does not fit the model.
@@ -203,12 +206,12 @@ class SyncTable(Generic[M]):
             RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
-        query = self._codec.query(
-            where, order_by=order_by, start=start, stop=stop, after=after, reverse=reverse
+        prepare = partial(
+            self._codec.search, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
         )
-        pages = Find(self._store.transport, query, limit, stale)
-        while not pages.is_done:
-            yield from map(self._codec.found_row, finish(pages.next_page()))
+        return SyncFoundRows(
+            prepare, lambda search: Find(self._store.transport, search, limit, stale), self._codec.found_row
+        )
 
     def count(self, where: Mapping[str, Any] | None = None, *, stale: bool = False) -> int:
         """Count the rows that `find` selects, without checking that they fit the model.
@@ -226,4 +229,4 @@ class SyncTable(Generic[M]):
             RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
-        return finish(count(self._store.transport, self._codec.query(where), stale))
+        return finish(count(self._store.transport, self._codec.search(where), stale))

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar, Unpack
 
 from neumann.client import arguments
-from neumann.client.find import build_query
+from neumann.client.find import build_search
 from neumann.client.locks.held import Held
+from neumann.client.results import SyncRows, untyped
 from neumann.client.rows import Row
 from neumann.client.transactions.attempt_reads import Find, Scan
 from neumann.client.transactions.retries import Attempts
 from neumann.client.transactions.transaction import BaseTransaction, BaseTransactionTable, Bounds
 from neumann.client.typed.models import M, TypedRow
 from neumann.errors import OutcomeUnknown
+from neumann.sync.results import SyncFoundRows, scanned
 from neumann.sync.transport import BlockingTransport, finish
 
 T = TypeVar("T")
@@ -96,7 +99,7 @@ class SyncTransaction(BaseTransaction):
         after: str = "",
         limit: int | None = None,
         reverse: bool = False,
-    ) -> Iterator[Row]:
+    ) -> SyncRows[Row]:
         """Iterate over rows in key order.
 
         They include the writes that this transaction made before it took the first row. Only the part of the
@@ -111,16 +114,16 @@ class SyncTransaction(BaseTransaction):
             limit: The maximum number of rows.
             reverse: Go from the highest key to the lowest.
 
-        Yields:
-            The rows in the range.
+        Returns:
+            An iterator of the rows in the range.
 
         Raises:
             RefusedByState: The transaction has ended.
             Unavailable: The store is closed, or did not respond in time.
         """
-        scan = Scan(self._attempt, table, start, stop, prefix, after, limit, reverse)
-        while not scan.is_done:
-            yield from finish(scan.next_page())
+        return SyncRows(
+            scanned(lambda: Scan(self._attempt, table, start, stop, prefix, after, limit, reverse))
+        )
 
     def find(
         self,
@@ -130,10 +133,10 @@ class SyncTransaction(BaseTransaction):
         order_by: str | None = None,
         start: Any = None,
         stop: Any = None,
-        after: Row | None = None,
+        after: Row | str | None = None,
         limit: int | None = None,
         reverse: bool = False,
-    ) -> Iterator[Row]:
+    ) -> SyncFoundRows[Row]:
         """Iterate over the rows whose fields have the given values.
 
         They include the writes that this transaction made before it took the first row. Another write
@@ -145,25 +148,30 @@ class SyncTransaction(BaseTransaction):
             order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
             start: The lowest value of the `order_by` field, inclusive.
             stop: The end of the range of the `order_by` field, exclusive.
-            after: Resume after this row of an earlier result, in either direction.
+            after: Resume after this row, or at the `cursor` of an earlier result, in either direction.
             limit: The maximum number of rows.
             reverse: Reverse the whole order, including that of ties.
 
-        Yields:
-            The matching rows.
+        Returns:
+            An iterator that yields each matching row at most once. Its `cursor` follows the last one.
 
         Raises:
-            BadInput: A value can't be compared, such as a list.
+            BadInput: A value can't be compared, a name such as `-age` is a mistake, or the cursor is invalid.
             TooLarge: The index does not fit in `index_bytes_max`.
             RefusedByState: The transaction has ended, or the node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
-        query = build_query(
-            table, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        prepare = partial(
+            build_search,
+            table,
+            where,
+            order_by=order_by,
+            start=start,
+            stop=stop,
+            reverse=reverse,
+            after=after,
         )
-        pages = Find(self._attempt, query, limit)
-        while not pages.is_done:
-            yield from finish(pages.next_page())
+        return SyncFoundRows(prepare, lambda search: Find(self._attempt, search, limit), untyped)
 
 
 class SyncTransactionTable(BaseTransactionTable[M]):
@@ -187,7 +195,7 @@ class SyncTransactionTable(BaseTransactionTable[M]):
         """
         return self._codec.optional_row(self._tx.get(self.name, key))
 
-    def scan(self, **bounds: Unpack[Bounds]) -> Iterator[TypedRow[M]]:
+    def scan(self, **bounds: Unpack[Bounds]) -> SyncRows[TypedRow[M]]:
         """Iterate over rows in key order.
 
         They include the writes that this transaction made before it took the first row. Only the part of the
@@ -196,15 +204,15 @@ class SyncTransactionTable(BaseTransactionTable[M]):
         Args:
             **bounds: `start`, `stop`, `prefix`, `after`, `limit` and `reverse`, as in `tx.scan`.
 
-        Yields:
-            The rows in the range.
+        Returns:
+            An iterator of the rows in the range.
 
         Raises:
             ModelMismatch: A value does not fit the model.
             RefusedByState: The transaction has ended.
             Unavailable: The store is closed, or did not respond in time.
         """
-        return map(self._codec.row, self._tx.scan(self.name, **bounds))
+        return SyncRows(map(self._codec.row, self._tx.scan(self.name, **bounds)))
 
     def find(
         self,
@@ -213,10 +221,10 @@ class SyncTransactionTable(BaseTransactionTable[M]):
         order_by: str | None = None,
         start: Any = None,
         stop: Any = None,
-        after: TypedRow[M] | None = None,
+        after: TypedRow[M] | str | None = None,
         limit: int | None = None,
         reverse: bool = False,
-    ) -> Iterator[TypedRow[M]]:
+    ) -> SyncFoundRows[TypedRow[M]]:
         """Iterate over the rows whose fields have the given values, compared by the model's types.
 
         They include the writes that this transaction made before it took the first row. Another write
@@ -227,12 +235,12 @@ class SyncTransactionTable(BaseTransactionTable[M]):
             order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
             start: The lowest value of the `order_by` field, inclusive.
             stop: The end of the range of the `order_by` field, exclusive.
-            after: Resume after this row of an earlier result, in either direction.
+            after: Resume after this row, or at the `cursor` of an earlier result, in either direction.
             limit: The maximum number of rows.
             reverse: Reverse the whole order, including that of ties.
 
-        Yields:
-            The matching rows.
+        Returns:
+            An iterator that yields each matching row at most once. Its `cursor` follows the last one.
 
         Raises:
             BadInput: The model has no such field, or its type can't be compared.
@@ -241,9 +249,9 @@ class SyncTransactionTable(BaseTransactionTable[M]):
             RefusedByState: The transaction has ended, or the node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
-        query = self._codec.query(
-            where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        prepare = partial(
+            self._codec.search, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
         )
-        pages = Find(self._attempt, query, limit)
-        while not pages.is_done:
-            yield from map(self._codec.found_row, finish(pages.next_page()))
+        return SyncFoundRows(
+            prepare, lambda search: Find(self._attempt, search, limit), self._codec.found_row
+        )

@@ -125,5 +125,9 @@ class _Items(Iterator):
         except StopAsyncIteration:
             raise StopIteration from None
 
+    @property
+    def cursor(self):
+        return self._items.cursor
+
     def close(self):
         self._driver.call(self._items.aclose)

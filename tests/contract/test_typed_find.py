@@ -51,3 +51,28 @@ def test_what_cannot_be_compared_is_refused(db, name):
     for arguments in ({"order_by": "unknown"}, {"order_by": "tags"}, {"after": "a"}, {"start": NOON}):
         with pytest.raises(BadInput):
             list(orders.find(**arguments))
+
+
+@pytest.mark.parametrize("is_stored_naive", [False, True])
+def test_a_bound_is_refused_if_all_datetimes_are_of_the_other_sort(db, name, is_stored_naive):
+    naive = NOON.replace(tzinfo=None)
+    stored, other = (naive, NOON) if is_stored_naive else (NOON, naive)
+    orders = db.table(name, Order)
+    assert list(orders.find(order_by="at", stop=other)) == []
+    orders.put("a", Order(stored))
+    for bound in ("start", "stop"):
+        with pytest.raises(BadInput):
+            list(orders.find({"plan": Plan.FREE}, order_by="at", **{bound: other}))
+    orders.put("b", Order(other, plan=Plan.PAID))
+    assert list(orders.find({"plan": Plan.FREE}, order_by="at", start=other)) == []
+
+
+def test_a_typed_cursor_compares_by_the_type_of_the_field(db, name):
+    orders = db.table(name, Order)
+    for key, total in {"a": "10", "b": "9.5", "c": "9"}.items():
+        orders.put(key, Order(total=Decimal(total)))
+    page = orders.find(order_by="total", limit=1)
+    assert [row.key for row in page] == ["c"]
+    assert [row.key for row in orders.find(order_by="total", after=page.cursor)] == ["b", "a"]
+    with pytest.raises(BadInput):
+        list(db.find(name, order_by="total", after=page.cursor))

@@ -46,6 +46,7 @@ def test_the_service(tmp_path):
         first = app.request("GET", "/users?limit=2")
         rest = app.request("GET", f"/users?after={quote(first['after'])}")
         assert [[user["email"] for user in page["users"]] for page in (first, rest)] == [["c", "b"], ["a"]]
+        assert status(app, "GET", "/users?after=nonsense") == 400
         until(
             lambda: [u["credit"] for u in app.request("GET", "/users")["users"]] == [5] * 3, "jobs are done"
         )

@@ -2,9 +2,11 @@
 
 from datetime import timedelta, timezone
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from neumann.errors import BadInput
 from neumann.format.command import pack_value
 from neumann.format.find import Field, key_at, make_query, position_of
 from neumann.format.sort_keys import DATETIME, DECIMAL, KINDS, PLAIN, sort_key
@@ -48,3 +50,28 @@ def test_the_first_stored_name_wins_and_the_default_comes_last():
     query = make_query("t", {"price": "1.00"}, field_of=lambda _: field)
     values = [{}, {"cost": 1}, {"price": "2", "cost": 1}, {"price": "one"}, None]
     assert [query.matches("key", pack_value(value)) for value in values] == [True, True, False, False, False]
+
+
+SCALARS = st.none() | st.booleans() | NUMBERS | st.text("a\0\xff") | st.binary(max_size=3)
+
+
+@given(st.dictionaries(st.sampled_from("abc"), SCALARS), st.sampled_from([None, "d"]))
+def test_the_text_equality_of_a_query_holds_for_its_rows(where, order_by):
+    query = make_query("t", where, order_by=order_by)
+    equality = query.text_equality()
+    assert bool(equality) == any(value and isinstance(value, str) for value in where.values())
+    if equality:
+        assert equality.text in pack_value(where)
+        assert equality.prefix == b"".join(
+            field.sort_key_in(where) for field in query.fields[: equality.field_count]
+        )
+
+
+def test_a_default_is_not_searched_for_because_rows_need_not_contain_it():
+    field = Field(("status",)).with_default("new")
+    assert make_query("t", {"status": "new"}, field_of=lambda _: field).text_equality() is None
+
+
+def test_too_many_fields_are_refused_before_any_is_encoded():
+    with pytest.raises(BadInput):
+        make_query("t", dict.fromkeys(map(str, range(50_000))), field_of=pytest.fail)

@@ -11,8 +11,10 @@ import functools
 import shutil
 import sys
 import time
+from datetime import UTC, datetime
 from pathlib import Path
 
+import pydantic
 import pytest
 
 import neumann.sync
@@ -114,6 +116,46 @@ def test_an_older_node_refuses_find_and_still_runs_transactions(tmp_path, releas
             with pytest.raises(RefusedByState):
                 db.count("t")
             assert db.get("t", "a").value == {"n": 1}
+
+
+@pytest.mark.slow
+def test_find_works_beside_a_leader_of_release_0_5(tmp_path, release_of):
+    class User(pydantic.BaseModel):
+        team: int
+        joined: datetime = datetime(2026, 1, 2, tzinfo=UTC)
+
+    def find_and_put(db, runs, tx):
+        runs.append([tx.get("t", key) for key in "ab"])
+        users = tx.table("users", User)
+        found = [row.key for row in users.find({"team": 7})]
+        if len(runs) == 1:  # The next run is on a pinned view.
+            db.increment("t", "a")
+        else:
+            users.put("new", User(team=1))
+        return found
+
+    with Cluster(tmp_path) as cluster:
+        cluster.start("--bootstrap", launcher=release_of("0.5.0").launcher)
+        cluster.wait_voters(3)
+        leader = cluster.leader()
+        with neumann.sync.connect(leader.address, timeout_s=60) as db:
+            db.batch(
+                [
+                    neumann.Put("users", key, {"team": team})
+                    for key, team in zip("abc", (7, "7", 8), strict=True)
+                ]
+            )
+            users = db.table("users", User)
+            assert users.count({"team": 7}) == 1
+            assert list(users.find(order_by="joined", stop=datetime(2027, 1, 1))) == []
+            page = users.find(order_by="team")
+            rows = list(page)
+            assert [row.key for row in rows] == ["a", "c", "b"]
+            assert [
+                *users.find(order_by="team", after=page.cursor),
+                *users.find(order_by="team", after=rows[-1]),
+            ] == []
+            assert db.transact(functools.partial(find_and_put, db, [])) == ["a"]
 
 
 def upgrade(cluster: Cluster, old: Release, new: Release) -> None:

@@ -1,5 +1,7 @@
 """POST /find and POST /count, against a real node."""
 
+from neumann.format.command import pack_value
+from neumann.format.find import make_query
 from tests.server.conftest import Web
 
 
@@ -30,3 +32,27 @@ async def test_invalid_requests(web: Web) -> None:
     ]
     for body in bodies:
         assert (await web.request("POST", "/find/orders", body)).status == 400, body
+
+
+async def test_a_cursor_belongs_to_its_query(web: Web) -> None:
+    for key in "abc":
+        await web.request("PUT", f"/kv/orders/{key}", {"paid": True, "at": 1})
+    query = {"where": {"paid": True}, "order_by": "at", "limit": 1}
+    query["cursor"] = (await web.request("POST", "/find/orders", query)).body["cursor"]
+    assert (await web.request("POST", "/find/others", query)).status == 400
+    for change in ({"where": {"paid": False}}, {"order_by": "paid"}):
+        assert (await web.request("POST", "/find/orders", {**query, **change})).status == 400
+
+    released = make_query("orders", {"paid": True}, order_by="at").position(
+        "b", pack_value({"paid": True, "at": 1})
+    )
+    page = await web.request("POST", "/find/orders", {**query, "cursor": released.hex()})
+    assert [row["key"] for row in page.body["rows"]] == ["c"]
+
+
+async def test_mistakes_are_refused(web: Web) -> None:
+    await web.request("PUT", "/kv/orders/a", {"at": "2026-01-02T12:00:00Z"})
+    naive = {"order_by": "at", "stop": "2027-01-01T00:00:00", "kinds": {"at": "datetime"}}
+    for body in (naive, {"order_by": "-at"}, {"where": dict.fromkeys(map(str, range(50_000)), 1)}):
+        assert (await web.request("POST", "/find/orders", body)).status == 400
+    assert (await web.request("POST", "/count/orders", {"where": {"at__gt": 1}})).status == 400

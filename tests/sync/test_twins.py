@@ -8,12 +8,14 @@ import pytest
 import neumann
 import neumann.sync
 
+ITERATORS = ("SyncWatch", "SyncRows", "SyncFoundRows")
+"""Their twins follow the protocol of async generators."""
 TWINS = [
     (neumann.Store, neumann.sync.Store),
     *(
         (getattr(neumann, name.removeprefix("Sync")), getattr(neumann, name))
         for name in neumann.__all__
-        if name.startswith("Sync") and name != "SyncWatch"  # Its twin is an async generator.
+        if name.startswith("Sync") and name not in ITERATORS
     ),
 ]
 CLASSES = [

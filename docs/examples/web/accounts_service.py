@@ -74,7 +74,7 @@ async def sign_up(email: str, request: Request) -> User:
 
     async def create(tx: neumann.Transaction) -> None:
         table = tx.table("users", User)
-        if [row async for row in table.find({"email": email}, limit=1)]:
+        if [row async for row in table.find({"email": user.email}, limit=1)]:
             raise HTTPException(409, "this address is taken")
         table.put(str(user.id), user)
         tx.queue("welcome", Welcome).put(Welcome(user.id))
@@ -91,11 +91,10 @@ class Page:
 
 @app.get("/users")
 async def newest_users(after: str = "", limit: int = 20) -> Page:
-    last = await users.get(after) if after else None
-    if after and not last:
-        raise HTTPException(404, "there is no such user to continue after")
-    rows = [row async for row in users.find(order_by="joined", reverse=True, after=last, limit=limit)]
-    return Page([row.value for row in rows], rows[-1].key if rows else "")
+    """`after` is the cursor of the previous page. An invalid one raises BadInput, which is status 400."""
+    rows = users.find(order_by="joined", reverse=True, after=after, limit=limit)
+    page = [row.value async for row in rows]
+    return Page(page, rows.cursor if page else "")
 
 
 async def welcome(job: neumann.Job[Welcome]) -> None:

@@ -9,9 +9,10 @@ passed on, and now and then during a long run. Only a run on a pinned view (retr
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from neumann.client.arguments import text
@@ -22,7 +23,7 @@ from neumann.client.row_cache import MISS, Version
 from neumann.client.rows import Row, condition, revision_of, row_of
 from neumann.client.transactions.own_writes import TableWrites, Write
 from neumann.client.transactions.pinned import PinnedView, ViewLost
-from neumann.client.transport import Address, Range, Scanned, Transport, is_from_old_node
+from neumann.client.transport import Address, Range, Scanned, Transport, is_from_old_node, is_from_release_0_5
 from neumann.client.watch import newest_index
 from neumann.errors import (
     BadInput,
@@ -226,8 +227,9 @@ class Attempt:
         rows += self._fences
         if not self.spans and self._are_current(rows):
             return True
-        with _needing_transactions():
-            return bool(await self.transport.request("validate", (*self._scanned(), rows)))
+        return bool(
+            await self._send_ranges(lambda ranges: self.transport.request("validate", (*ranges, rows)))
+        )
 
     def _are_current(self, rows: Sequence[tuple[str, str, int]]) -> bool:
         """Return whether linearizable reads that need no request confirm every revision.
@@ -247,8 +249,7 @@ class Attempt:
         plain = command.batch(self._operations() + records)
         try:
             if self.spans:
-                with _needing_transactions():
-                    await self.transport.commit(plain, self._scanned())
+                await self._send_ranges(partial(self.transport.commit, plain))
             else:
                 await self.transport.commit(plain)
         except ConditionFailed:
@@ -276,6 +277,18 @@ class Attempt:
         for table, key, revision in self._fences:
             operations.append((command.CHECK, table, key, (command.REVISION, revision), None))
         return operations
+
+    async def _send_ranges(self, send: Callable[[Scanned], Awaitable[T]]) -> T:
+        """The leader that checks the ranges may be older than the node that served a `find`."""
+        scanned = self._scanned()
+        with _needing_transactions():
+            try:
+                return await send(scanned)
+            except BadInput as error:
+                if not is_from_release_0_5(error):
+                    raise
+            spans = [one.without_coercion() if isinstance(one, Query) else one for one in scanned.spans]
+            return await send(Scanned(scanned.since, spans))
 
     def _scanned(self) -> Scanned:
         """A table with many found rows becomes one range, because the node parses all ranges in one step."""

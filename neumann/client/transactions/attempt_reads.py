@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from operator import itemgetter
 
-from neumann.client import arguments, find
+from neumann.client import arguments
 from neumann.client.arguments import text
+from neumann.client.find import PageReader, StoredRow
 from neumann.client.reads import NEXT, PAGE_ROWS, read_page, scan_bounds
+from neumann.client.results import FoundPage
 from neumann.client.row_cache import Version
 from neumann.client.rows import Row, row_of
 from neumann.client.transactions.attempt import Attempt, Found, Span
 from neumann.client.transactions.pinned import PinnedView
 from neumann.format import command
 from neumann.format.find import Query
+from neumann.format.search import Search
 
 _Match = tuple[bytes, str, Version]
 """The position, key and version of a row."""
@@ -102,44 +105,58 @@ class Scan:
 class Find:
     """One `find` of an attempt. What can conflict grows with each row that the function takes."""
 
-    def __init__(self, attempt: Attempt, query: Query, limit: int | None) -> None:
+    def __init__(self, attempt: Attempt, search: Search, limit: int | None) -> None:
         attempt.check_open()
         self._attempt = attempt
-        self._query = query
-        self._unread = query
         self._found: Found | None = None
-        self._writes = attempt.writes_to(query.table)
+        self._writes = attempt.writes_to(search.whole.table)
         self._write_count = self._writes.count
-        self._own = self._writes.matching(query)
+        self._own = self._writes.matching(search.query)
         self._remaining = arguments.count("limit", limit)
-        self._page_rows = min(self._remaining or PAGE_ROWS, PAGE_ROWS)
+        suspicions = self._writes.unresolved(search.whole.fields, search.suspicions)
+        self._reader = PageReader(attempt.transport, search._replace(suspicions=suspicions), self._remaining)
+        self._query = search.query
         self.is_done = self._remaining is not None and self._remaining <= 0
 
-    async def __aiter__(self) -> AsyncIterator[Row]:
-        while not self.is_done:
-            for row in await self.next_page():
-                yield row
+    @property
+    def search(self) -> Search:
+        return self._reader.search
 
-    async def next_page(self) -> Iterator[Row]:
+    async def next_page(self) -> FoundPage:
         attempt = self._attempt
+        reader = self._reader
         await attempt.begin_page()
-        if attempt.view is not None:
+        if attempt.view is None:
+            rows, part = await attempt.fetch(reader.read())
+            self._follow_reader()
+        elif page := await attempt.fetch(
+            attempt.view.find_page(reader.unread, reader.page_rows, self.search.suspicions)
+        ):
+            rows, part = reader.advance(*page)
+        else:
             return self._rows(await attempt.fetch(self._filter(attempt.view)), is_last=True)
-        part = self._unread
-        rows, cursor = await attempt.fetch(find.read_page(attempt.transport, part, self._page_rows))
-        self._page_rows = min(4 * self._page_rows, PAGE_ROWS)  # Own writes may hide many rows.
-        if cursor:
-            self._unread = part.after(cursor)
-            part = part.through(cursor)
-        own = [match for match in self._own if part.low <= match[0] < part.high]
-        return self._rows(self._visible(rows) + own, is_last=not cursor)
+        return self._rows(self._visible(rows) + self._own_in(part), is_last=reader.is_at_end)
+
+    def _follow_reader(self) -> None:
+        """A node of release 0.5.0 has sorted the rows without coercion."""
+        if self.search.whole.fields != self._query.fields:
+            self._query = self.search.query
+            self._own = [
+                (self._query.position(key, version[0]), key, version)
+                for _, key, version in self._own
+                if version
+            ]
+
+    def _own_in(self, part: Query) -> list[_Match]:
+        return [match for match in self._own if part.low <= match[0] < part.high]
 
     async def _filter(self, view: PinnedView) -> list[_Match]:
-        """A view has no index, so one pass over the table collects the whole result."""
-        matches = list(self._own)
+        """Without an index, one pass over the table collects the rest of the result."""
+        unread = self._reader.unread
+        matches = self._own_in(unread)
         start = ""
         while True:
-            rows, start = await view.find(self._query, start)
+            rows, start = await view.find(unread, start)
             self._attempt.check_open()
             matches += self._visible(rows)
             if not start:
@@ -147,7 +164,7 @@ class Find:
             if self._remaining is not None:
                 matches = self._sorted(matches)[: self._remaining]
 
-    def _visible(self, rows: Iterable[tuple[str, bytes, int, int]]) -> list[_Match]:
+    def _visible(self, rows: Iterable[StoredRow]) -> list[_Match]:
         """Leave out the stored rows that the transaction had overwritten when this `find` began."""
         return [
             (self._query.position(key, packed), key, (packed, revision, time_ns))
@@ -158,12 +175,12 @@ class Find:
     def _sorted(self, matches: list[_Match]) -> list[_Match]:
         return sorted(matches, key=itemgetter(0), reverse=self._query.reverse)
 
-    def _rows(self, matches: list[_Match], is_last: bool) -> Iterator[Row]:
+    def _rows(self, matches: list[_Match], is_last: bool) -> FoundPage:
         for position, key, version in self._sorted(matches):
             row = row_of(self._query.table, key, version)
-            assert row is not None
+            assert row is not None and version is not None
             self._cover(self._query.through(position)).keys.append(key)
-            yield row
+            yield row, version[0]
             if self._remaining is not None:
                 self._remaining -= 1
                 if not self._remaining:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from neumann.client.row_cache import Version
 from neumann.format import command
-from neumann.format.find import Field, Query
+from neumann.format.find import Field, Query, value_of
+from neumann.format.mistakes import Suspicion, traits_in
 
 
 class Write(NamedTuple):
@@ -40,6 +42,7 @@ class TableWrites:
         self._newest: dict[str, Write] = {}
         self._first: dict[str, int] = {}
         self._keys: list[str] = []
+        self._traits: dict[Field, tuple[int, int]] = {}
         self._indexes: dict[tuple[Field, ...], _Index] = {}
 
     @property
@@ -76,3 +79,16 @@ class TableWrites:
         first = bisect_left(index.entries, (query.low, ""))
         end = bisect_left(index.entries, (query.high, ""))
         return [(position, key, self._newest[key].version) for position, key in index.entries[first:end]]
+
+    def unresolved(self, fields: Sequence[Field], suspicions: Sequence[Suspicion]) -> tuple[Suspicion, ...]:
+        """Return the suspicions that no put has dispelled. The node does not see these rows."""
+        return tuple(one for one in suspicions if not self._traits_of(fields[one.field]) & one.needed)
+
+    def _traits_of(self, compared: Field) -> int:
+        known, traits = self._traits.get(compared, (0, 0))
+        for _, write in self._log[known:]:
+            if write.packed is not None:
+                value = value_of(write.packed)
+                traits |= traits_in(compared, value, compared.sort_key_in(value))
+        self._traits[compared] = self.count, traits
+        return traits

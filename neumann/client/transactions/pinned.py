@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, cast
 
+from neumann.client.find import StoredRow
 from neumann.client.reads import Page
 from neumann.client.row_cache import Version
-from neumann.client.transport import Transport, is_from_old_node
+from neumann.client.transport import Transport, is_from_old_node, is_from_release_0_5
 from neumann.errors import BadInput, Forbidden
 from neumann.format.find import Query
+from neumann.format.mistakes import Suspicion
+
+_POLL_S = 1.0
 
 
 class ViewLost(Exception):
     """The view has expired, or the client now talks to another node."""
 
 
-async def pin(transport: Transport, name: bytes) -> int | None:
-    """Wait for a view of the current state, and return its index. Return None if the node is too old."""
-    wait_s = min(1.0, transport.context.poll_s)
+class NoViewYet(Exception):
+    """The node has all its views in use, or cannot confirm a read."""
+
+
+async def pin(transport: Transport, name: bytes, is_patient: bool) -> int | None:
+    """Wait for a view of the current state, and return its index. Return None if the node is too old.
+
+    Unless the caller `is_patient`, raise NoViewYet after one poll."""
+    wait_s = min(_POLL_S, transport.context.poll_s)
     while True:
         try:
             index = await transport.request("view.open", (name, wait_s), wait_s)
@@ -27,6 +38,8 @@ async def pin(transport: Transport, name: bytes) -> int | None:
             raise
         if index is not None:
             return int(index)
+        if not is_patient:
+            raise NoViewYet
 
 
 class PinnedView:
@@ -44,13 +57,37 @@ class PinnedView:
     async def scan(self, table: str, *, start: str, stop: str, limit: int, reverse: bool) -> Page:
         return Page(*await self._request("view.scan", table, start, stop, limit, reverse))
 
+    async def find_page(
+        self, query: Query, limit: int, suspicions: Sequence[Suspicion]
+    ) -> tuple[list[StoredRow], bytes] | None:
+        """Return the first rows of a query and its cursor, or None if no index can serve it in time."""
+        context = self._transport.context
+        deadline_s = context.monotonic_s() + context.timeout_s
+        wait_s = 0.0
+        while context.monotonic_s() < deadline_s:
+            try:
+                result = await self._request("view.find", query, limit, wait_s, *suspicions, wait_s=wait_s)
+            except BadInput as error:
+                if is_from_release_0_5(error):
+                    return None
+                raise
+            if not isinstance(result, dict):
+                return (list(result[0]), result[1]) if result else None
+            wait_s = min(_POLL_S, context.poll_s)
+        return None
+
     async def find(self, query: Query, start: str) -> Page:
         """Return the matches among the next rows of the table, in key order."""
-        return Page(*await self._request("view.find", query, start))
-
-    async def _request(self, method: str, *params: object) -> Any:
         try:
-            result = await self._transport.request(method, (self._name, self.index, *params))
+            return Page(*await self._request("view.find", query, start))
+        except BadInput as error:
+            if not is_from_release_0_5(error):
+                raise
+        return Page(*await self._request("view.find", query.without_coercion(), start))
+
+    async def _request(self, method: str, *params: object, wait_s: float = 0.0) -> Any:
+        try:
+            result = await self._transport.request(method, (self._name, self.index, *params), wait_s)
         except (BadInput, Forbidden) as error:
             if is_from_old_node(error):
                 raise ViewLost from error

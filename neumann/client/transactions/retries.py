@@ -16,7 +16,7 @@ from neumann.client.locks.held import Held
 from neumann.client.row_turns import Ticket
 from neumann.client.rows import revision_of
 from neumann.client.transactions.attempt import Attempt
-from neumann.client.transactions.pinned import PinnedView, pin
+from neumann.client.transactions.pinned import NoViewYet, PinnedView, pin
 from neumann.client.transport import Address, Transport
 from neumann.client.writes import longest_backoff_s
 from neumann.errors import BadInput, LockLost, Unavailable
@@ -55,6 +55,7 @@ class Attempts:
         self._view: PinnedView | None = None
         self._late_views = 0
         self._is_node_old = False
+        self._is_writer = False
 
     def begin(self) -> Attempt:
         """Return the next attempt. The caller runs the function, and then calls `Attempt.finish`."""
@@ -85,6 +86,7 @@ class Attempts:
     async def prepare_retry(self, failed: Attempt) -> None:
         """Wait until the next run may begin. Raise LockLost, or Unavailable if the time is up."""
         attempt_s = self._context.monotonic_s() - self._begun_s
+        self._is_writer |= bool(failed.writes)
         await self._release_view()
         self._lifetime.check()
         with self._inner.lifetime().waiting():
@@ -146,7 +148,9 @@ class Attempts:
         return await self._ticket.wait(self._left_s())
 
     async def _pin(self) -> bool:
-        """Pin a view for the next run. Return False if the node is too old for that."""
+        """Pin a view for the next run. Return False if the node is too old for that.
+
+        A reader waits for as long as it takes. A writer can do without, and must keep to its deadline."""
         if self._is_node_old:
             return False
         if self._left_s() <= 0:
@@ -159,7 +163,17 @@ class Attempts:
             )
         name = self._context.entropy.token(16)
         self._requested = name, self._inner.lifetime()
-        index = await pin(self._inner, name)
+        try:
+            index = await pin(self._inner, name, is_patient=not self._is_writer)
+        except NoViewYet:
+            await self._release_view()
+            if self._left_s() > 0:
+                return False
+            raise Unavailable(
+                f"the transaction got no pinned view within {self._timeout_s:g} s; nothing was written",
+                remedy="run fewer long transactions at once, or raise timeout_s",
+                detail={"reason": "no_view", "attempts": self._count},
+            ) from None
         if index is None:
             self._requested = None
             self._is_node_old = True

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any, Generic, TypedDict, TypeVar, Unpack
 
 from neumann.client import arguments
 from neumann.client.arguments import text
 from neumann.client.context import Context
-from neumann.client.find import build_query
+from neumann.client.find import build_search
 from neumann.client.locks.held import Held
 from neumann.client.queues.job import Job, V, job_codec, lease_lost, new_job, queue_name
+from neumann.client.results import FoundRows, Rows, scanned, untyped
 from neumann.client.rows import Row
 from neumann.client.transactions.attempt import Attempt
 from neumann.client.transactions.attempt_reads import Find, Scan
@@ -220,7 +222,7 @@ class TransactionTable(BaseTransactionTable[M]):
         """
         return self._codec.optional_row(await self._tx.get(self.name, key))
 
-    def scan(self, **bounds: Unpack[Bounds]) -> AsyncIterator[TypedRow[M]]:
+    def scan(self, **bounds: Unpack[Bounds]) -> Rows[TypedRow[M]]:
         """Iterate over rows in key order.
 
         They include the writes that this transaction made before it took the first row. Only the part of the
@@ -229,27 +231,27 @@ class TransactionTable(BaseTransactionTable[M]):
         Args:
             **bounds: `start`, `stop`, `prefix`, `after`, `limit` and `reverse`, as in `tx.scan`.
 
-        Yields:
-            The rows in the range.
+        Returns:
+            An iterator of the rows in the range.
 
         Raises:
             ModelMismatch: A value does not fit the model.
             RefusedByState: The transaction has ended.
             Unavailable: The store is closed, or did not respond in time.
         """
-        return (self._codec.row(row) async for row in self._tx.scan(self.name, **bounds))
+        return Rows(self._codec.row(row) async for row in self._tx.scan(self.name, **bounds))
 
-    async def find(
+    def find(
         self,
         where: Mapping[str, Any] | None = None,
         *,
         order_by: str | None = None,
         start: Any = None,
         stop: Any = None,
-        after: TypedRow[M] | None = None,
+        after: TypedRow[M] | str | None = None,
         limit: int | None = None,
         reverse: bool = False,
-    ) -> AsyncIterator[TypedRow[M]]:
+    ) -> FoundRows[TypedRow[M]]:
         """Iterate over the rows whose fields have the given values, compared by the model's types.
 
         They include the writes that this transaction made before it took the first row. Another write
@@ -260,12 +262,12 @@ class TransactionTable(BaseTransactionTable[M]):
             order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
             start: The lowest value of the `order_by` field, inclusive.
             stop: The end of the range of the `order_by` field, exclusive.
-            after: Resume after this row of an earlier result, in either direction.
+            after: Resume after this row, or at the `cursor` of an earlier result, in either direction.
             limit: The maximum number of rows.
             reverse: Reverse the whole order, including that of ties.
 
-        Yields:
-            The matching rows.
+        Returns:
+            An iterator that yields each matching row at most once. Its `cursor` follows the last one.
 
         Raises:
             BadInput: The model has no such field, or its type can't be compared.
@@ -274,11 +276,10 @@ class TransactionTable(BaseTransactionTable[M]):
             RefusedByState: The transaction has ended, or the node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
-        query = self._codec.query(
-            where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        prepare = partial(
+            self._codec.search, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
         )
-        async for row in Find(self._attempt, query, limit):
-            yield self._codec.found_row(row)
+        return FoundRows(prepare, lambda search: Find(self._attempt, search, limit), self._codec.found_row)
 
 
 class Transaction(BaseTransaction):
@@ -315,7 +316,7 @@ class Transaction(BaseTransaction):
         """
         return await self._attempt.get(table, key)
 
-    async def scan(
+    def scan(
         self,
         table: str,
         *,
@@ -325,7 +326,7 @@ class Transaction(BaseTransaction):
         after: str = "",
         limit: int | None = None,
         reverse: bool = False,
-    ) -> AsyncIterator[Row]:
+    ) -> Rows[Row]:
         """Iterate over rows in key order.
 
         They include the writes that this transaction made before it took the first row. Only the part of the
@@ -340,19 +341,16 @@ class Transaction(BaseTransaction):
             limit: The maximum number of rows.
             reverse: Go from the highest key to the lowest.
 
-        Yields:
-            The rows in the range.
+        Returns:
+            An iterator of the rows in the range.
 
         Raises:
             RefusedByState: The transaction has ended.
             Unavailable: The store is closed, or did not respond in time.
         """
-        scan = Scan(self._attempt, table, start, stop, prefix, after, limit, reverse)
-        while not scan.is_done:
-            for row in await scan.next_page():
-                yield row
+        return Rows(scanned(lambda: Scan(self._attempt, table, start, stop, prefix, after, limit, reverse)))
 
-    async def find(
+    def find(
         self,
         table: str,
         where: Mapping[str, Any] | None = None,
@@ -360,10 +358,10 @@ class Transaction(BaseTransaction):
         order_by: str | None = None,
         start: Any = None,
         stop: Any = None,
-        after: Row | None = None,
+        after: Row | str | None = None,
         limit: int | None = None,
         reverse: bool = False,
-    ) -> AsyncIterator[Row]:
+    ) -> FoundRows[Row]:
         """Iterate over the rows whose fields have the given values.
 
         They include the writes that this transaction made before it took the first row. Another write
@@ -375,21 +373,27 @@ class Transaction(BaseTransaction):
             order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
             start: The lowest value of the `order_by` field, inclusive.
             stop: The end of the range of the `order_by` field, exclusive.
-            after: Resume after this row of an earlier result, in either direction.
+            after: Resume after this row, or at the `cursor` of an earlier result, in either direction.
             limit: The maximum number of rows.
             reverse: Reverse the whole order, including that of ties.
 
-        Yields:
-            The matching rows.
+        Returns:
+            An iterator that yields each matching row at most once. Its `cursor` follows the last one.
 
         Raises:
-            BadInput: A value can't be compared, such as a list.
+            BadInput: A value can't be compared, a name such as `-age` is a mistake, or the cursor is invalid.
             TooLarge: The index does not fit in `index_bytes_max`.
             RefusedByState: The transaction has ended, or the node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
-        query = build_query(
-            table, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        prepare = partial(
+            build_search,
+            table,
+            where,
+            order_by=order_by,
+            start=start,
+            stop=stop,
+            reverse=reverse,
+            after=after,
         )
-        async for row in Find(self._attempt, query, limit):
-            yield row
+        return FoundRows(prepare, lambda search: Find(self._attempt, search, limit), untyped)

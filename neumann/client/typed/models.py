@@ -9,12 +9,12 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import msgpack
 
 from neumann.client.arguments import call_plain, text
-from neumann.client.find import build_query
+from neumann.client.find import build_search
 from neumann.client.rows import Row
 from neumann.client.typed import compare, convert, failures, schema, search, stored_values
 from neumann.errors import BadInput, ModelMismatch
 from neumann.format.command import unpack_value
-from neumann.format.find import Query
+from neumann.format.search import Search
 
 M = TypeVar("M")
 _KEEP_TYPE = (
@@ -89,23 +89,23 @@ class Codec(Generic[M]):
         found.stored = row
         return found
 
-    def query(
+    def search(
         self,
         where: Mapping[str, Any] | None,
         *,
         order_by: str | None = None,
         start: Any = None,
         stop: Any = None,
-        after: TypedRow[M] | None = None,
+        after: TypedRow[M] | str | None = None,
         reverse: bool = False,
-    ) -> Query:
-        """The request of a `find` or a `count` that compares by the model's types."""
+    ) -> Search:
+        """The arguments of a `find` or a `count`, checked and compared by the model's types."""
         if isinstance(where, Mapping):
-            where = {name: search.operand(self._model, name, value) for name, value in where.items()}
+            where = {name: search.equality(self._model, name, value) for name, value in where.items()}
         if isinstance(order_by, str):
             start = search.operand(self._model, order_by, start)
             stop = search.operand(self._model, order_by, stop)
-        return build_query(
+        return build_search(
             self.table,
             where,
             order_by=order_by,

@@ -11,13 +11,14 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import PurePath
 from types import NoneType
-from typing import Any, Literal, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 from uuid import UUID
 
 from neumann.client.typed import convert, schema
 from neumann.errors import BadInput
 from neumann.format.find import Field
-from neumann.format.sort_keys import DATETIME, DECIMAL, PLAIN, UUID_KIND
+from neumann.format.mistakes import remedy_for
+from neumann.format.sort_keys import BOOLEAN, DATETIME, DECIMAL, NUMBER, PLAIN, UUID_KIND
 
 _KINDS = {
     datetime: DATETIME,
@@ -37,11 +38,14 @@ def field_of(model: Any, name: str) -> Field:
     """The kind, the stored names and the constant default of a field, or BadInput."""
     stored = {one.name: one for one in schema.fields(model).values() if one.is_stored}
     if name not in stored:
+        remedy = isinstance(name, str) and remedy_for(name)
         raise BadInput(
-            f"{model.__name__} stores no field {name!r:.80}", remedy=f"use one of {', '.join(stored)}"
+            f"{model.__name__} stores no field {name!r:.80}",
+            remedy=remedy or f"use one of {', '.join(stored)}",
         )
     field = stored[name]
-    kinds = {_kind(cls) for cls in _classes(field.annotation) if cls is not NoneType}
+    classes = [cls for cls in _classes(field.annotation) if cls is not NoneType]
+    kinds = {_kind(cls) for cls in classes}
     kind = kinds.pop() if len(kinds) == 1 else None
     if kind is None or schema.is_root_model(model):
         raise _unsupported(model, name, "its type is not supported")
@@ -49,10 +53,50 @@ def field_of(model: Any, name: str) -> Field:
         raise _unsupported(model, name, "a serializer decides how it is stored")
     if any(len(path) > 1 for path in field.aliases):
         raise _unsupported(model, name, "one of its aliases is a nested path")
+    if schema.is_pydantic(model):
+        kind = _coercing_kind(classes) or kind
     described = Field((name, *(str(path[0]) for path in field.aliases)), kind)
     if field.default is dataclasses.MISSING:
         return described
     return described.with_default(convert.dump_part(field.default))
+
+
+def equality(model: Any, name: str, value: Any) -> Any:
+    """The stored form of a condition. A text is stripped and changes case as it would in the model."""
+    stored = operand(model, name, value)
+    if not isinstance(stored, str):
+        return stored
+    options = _text_options(model, name)
+    stored = stored.strip() if "strip_whitespace" in options else stored
+    if "to_lower" in options:
+        return stored.lower()
+    return stored.upper() if "to_upper" in options else stored
+
+
+@lru_cache(schema.CACHED_MAX)
+def _text_options(model: Any, name: str) -> set[str]:
+    """The options that change a text. Those of the field override those of the model's configuration."""
+    field = schema.fields(model)[name]
+    if not schema.is_pydantic(model) or str not in schema.alternatives(field.annotation):
+        return set()
+    options = set()
+    for option in ("strip_whitespace", "to_lower", "to_upper"):
+        settings = [schema.config(model).get(f"str_{option}")]
+        settings += [getattr(one, option, None) for one in (*_metadata(field.annotation), *field.metadata)]
+        if next((one for one in reversed(settings) if one is not None), False):
+            options.add(option)
+    return options
+
+
+def _metadata(annotation: Any) -> list[Any]:
+    """The arguments of `Annotated`, also inside unions and aliases, with the outermost last."""
+    if get_origin(annotation) is Annotated:
+        inner, *metadata = get_args(annotation)
+        return _metadata(inner) + metadata
+    aliased = [
+        getattr(annotation, name) for name in ("__supertype__", "__value__") if hasattr(annotation, name)
+    ]
+    return [one for member in aliased or get_args(annotation) for one in _metadata(member)]
 
 
 def operand(model: Any, name: str, value: Any) -> Any:
@@ -103,6 +147,13 @@ def _kind(cls: Any) -> str | None:
         if base.__module__.startswith("pydantic.") and base.__name__ in _PYDANTIC_KINDS:
             return _PYDANTIC_KINDS[base.__name__]
     return None
+
+
+def _coercing_kind(classes: list[Any]) -> str | None:
+    """Pydantic reads 1 as True, and "7" as 7, unless another member of a union takes them as they are."""
+    if set(classes) == {bool}:
+        return BOOLEAN
+    return NUMBER if set(classes) <= {int, float} else None
 
 
 def _has_serializer(model: Any, field: schema.Field) -> bool:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Generic
 
 from neumann.client.find import Find, count
+from neumann.client.results import FoundRows, Rows
 from neumann.client.typed.models import Codec, M, TypedRow
 
 
@@ -128,7 +130,7 @@ class Table(Generic[M]):
             key, await self._store.update(self.name, key, updater, keep_expiry=keep_expiry)
         )
 
-    async def scan(
+    def scan(
         self,
         *,
         start: str = "",
@@ -138,7 +140,7 @@ class Table(Generic[M]):
         limit: int | None = None,
         reverse: bool = False,
         stale: bool = False,
-    ) -> AsyncIterator[TypedRow[M]]:
+    ) -> Rows[TypedRow[M]]:
         """Iterate over rows in key order. Each page of up to 1,000 rows is a consistent view.
 
         Args:
@@ -150,14 +152,14 @@ class Table(Generic[M]):
             reverse: Go from the highest key to the lowest.
             stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
 
-        Yields:
-            The rows in the range.
+        Returns:
+            An iterator of the rows in the range.
 
         Raises:
             ModelMismatch: A value does not fit the model.
             Unavailable: The store is closed, or did not respond in time.
         """
-        async for row in self._store.scan(
+        rows = self._store.scan(
             self.name,
             start=start,
             stop=stop,
@@ -166,21 +168,21 @@ class Table(Generic[M]):
             limit=limit,
             reverse=reverse,
             stale=stale,
-        ):
-            yield self._codec.row(row)
+        )
+        return Rows(self._codec.row(row) async for row in rows)
 
-    async def find(
+    def find(
         self,
         where: Mapping[str, Any] | None = None,
         *,
         order_by: str | None = None,
         start: Any = None,
         stop: Any = None,
-        after: TypedRow[M] | None = None,
+        after: TypedRow[M] | str | None = None,
         limit: int | None = None,
         reverse: bool = False,
         stale: bool = False,
-    ) -> AsyncIterator[TypedRow[M]]:
+    ) -> FoundRows[TypedRow[M]]:
         """Iterate over the rows whose fields have these values. Each page is a consistent view.
 
         Fields compare by the model's types: a `Decimal` by value, a `datetime` by instant, and a missing
@@ -191,13 +193,13 @@ class Table(Generic[M]):
             order_by: The field to sort by. Ties, and results without it, come in key order.
             start: The lowest value of the `order_by` field, inclusive.
             stop: The end of the range of the `order_by` field, exclusive.
-            after: Resume after this row, in either direction.
+            after: Resume after this row, or at the `cursor` of an earlier result, in either direction.
             limit: The maximum number of rows.
             reverse: Go from the last row to the first.
             stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
 
-        Yields:
-            The matching rows.
+        Returns:
+            An iterator that yields each matching row at most once. Its `cursor` follows the last one.
 
         Raises:
             ModelMismatch: A matching row does not fit the model.
@@ -206,11 +208,12 @@ class Table(Generic[M]):
             RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
-        query = self._codec.query(
-            where, order_by=order_by, start=start, stop=stop, after=after, reverse=reverse
+        prepare = partial(
+            self._codec.search, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
         )
-        async for row in Find(self._store.transport, query, limit, stale):
-            yield self._codec.found_row(row)
+        return FoundRows(
+            prepare, lambda search: Find(self._store.transport, search, limit, stale), self._codec.found_row
+        )
 
     async def count(self, where: Mapping[str, Any] | None = None, *, stale: bool = False) -> int:
         """Count the rows that `find` selects, without checking that they fit the model.
@@ -228,4 +231,4 @@ class Table(Generic[M]):
             RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
-        return await count(self._store.transport, self._codec.query(where), stale)
+        return await count(self._store.transport, self._codec.search(where), stale)

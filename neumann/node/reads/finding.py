@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from neumann.errors import BadInput
+from neumann.errors import BadInput, TooLarge
+from neumann.format import mistakes
 from neumann.format.command import row_key
 from neumann.format.find import END, Query, key_at, parse_query
+from neumann.format.mistakes import Suspicion, parse_suspicions
+from neumann.node.reads.pinned import Pinned
 from neumann.node.reads.queries import LocalReads, Scans
 from neumann.node.replica.index import get_some
 from neumann.node.replica.replica import Replica
@@ -39,6 +42,9 @@ class NotReady(Exception):
         self.since = since
         self.rows = rows
 
+    def response(self) -> dict[str, int]:
+        return {"since": self.since, "rows": self.rows}
+
 
 class Finding:
     """A query without fields needs no index: it is a scan."""
@@ -51,45 +57,76 @@ class Finding:
         """The RPC methods. A map as the result means that the client has to repeat its request."""
         try:
             match method, params:
-                case "find", (query, int() as limit, *rest):
-                    return await self.page(parse_query(query), limit, _parse_freshness(rest))
-                case "count", (query, *rest):
-                    return await self.count(parse_query(query), _parse_freshness(rest))
+                case "find", (plain, int() as limit, *rest):
+                    query = parse_query(plain)
+                    return await self.page(query, limit, *_parse_options(query, rest))
+                case "count", (plain, *rest):
+                    query = parse_query(plain)
+                    return await self.count(query, *_parse_options(query, rest))
         except NotReady as progress:
-            return {"since": progress.since, "rows": progress.rows}
+            return progress.response()
         raise BadInput("the params of find begin with a query and a limit, and those of count with a query")
 
-    async def page(self, query: Query, limit: int, freshness: Freshness) -> tuple[list[Any], bytes]:
+    async def page(
+        self, query: Query, limit: int, freshness: Freshness, suspicions: Sequence[Suspicion] = ()
+    ) -> tuple[list[Any], bytes]:
         """Return rows as a scan does, and the position of the last one if more follow."""
-        if not 0 < limit <= LIMIT_MAX:
-            raise BadInput(f"limit {limit}", remedy=f"1 to {LIMIT_MAX}; use the cursor for more")
+        _check_limit(limit)
         if not query.fields:
             return await self._scan(query, limit, freshness.stale)
         replica, positions, view = await self._select(
-            query, lambda entries: entries.select(query, limit + 1), freshness
+            query, lambda entries: entries.select(query, limit + 1), freshness, suspicions
         )
-        keys = [key_at(position) for position in positions[:limit]]
-        addresses = [row_key(query.table, key) for key in keys]
-        if view is None:
-            versions = await _read_current(replica, addresses)
-        else:
-            versions = await replica.applier.indexes.read(partial(get_some, view, addresses, _PAGE_BYTES))
-        rows = []
-        for key, version in zip(keys, versions, strict=False):
-            assert version is not None, "the index and the rows are of the same state"
-            rows.append((key, *version))
-        return rows, positions[len(rows) - 1] if len(positions) > len(rows) else b""
+        return await _read_page(replica, view, query.table, positions, limit)
 
-    async def count(self, query: Query, freshness: Freshness) -> int:
+    async def count(self, query: Query, freshness: Freshness, suspicions: Sequence[Suspicion] = ()) -> int:
         if not query.fields:
             return await self._scans.count_table(query.table, freshness.stale)
-        _, count, _ = await self._select(query, lambda entries: entries.count(query), freshness)
+        _, count, _ = await self._select(query, lambda entries: entries.count(query), freshness, suspicions)
         return count
 
+    async def page_of_view(
+        self, pinned: Pinned, query: Query, limit: int, wait_s: float, suspicions: Sequence[Suspicion]
+    ) -> tuple[list[Any], bytes] | None:
+        """`page` for an older view, or None if only a scan can serve it.
+
+        A row that was not written since has the same position in the live index. So the page is among the
+        rows that the index selects and those that were written."""
+        _check_limit(limit)
+        if not query.fields:
+            return await self._scan(query, limit, stale=True, view=pinned.view)
+        freshness = Freshness(stale=True, since=pinned.applied_index, wait_s=wait_s)
+        try:
+            replica, positions, _ = await self._select(
+                query, lambda entries: entries.select(query, limit + 1), freshness, suspicions
+            )
+        except TooLarge:
+            return None
+        written = await pinned.written_rows(query.table) if replica is pinned.replica else None
+        if written is None:
+            return None
+        end = positions[limit - 1] if len(positions) > limit else b""
+        selected = [one for one in positions[:limit] if row_key(query.table, key_at(one)) not in written]
+        if written:
+            part = query.through(end) if end else query
+            selected += await replica.applier.indexes.read(partial(_positions_in, pinned.view, part, written))
+        selected.sort(reverse=query.reverse)
+        rows, cursor = await _read_page(replica, pinned.view, query.table, selected, limit)
+        return rows, cursor or end
+
     async def _select(
-        self, query: Query, select: Callable[[FieldIndex], T], freshness: Freshness
+        self,
+        query: Query,
+        select: Callable[[FieldIndex], T],
+        freshness: Freshness,
+        suspicions: Sequence[Suspicion],
     ) -> tuple[Replica, T, View | None]:
         """Call `select` on the index. Without a view, the result matches the store until the next await."""
+
+        def checked(entries: FieldIndex) -> T:
+            mistakes.check(query.table, query.fields, suspicions, entries.has_trait)
+            return select(entries)
+
         if freshness.stale:
             await asyncio.sleep(0)  # A caller in a loop must not starve the node.
         else:
@@ -97,27 +134,64 @@ class Finding:
         replica = self._reads.replica()
         index = replica.applier.indexes.use(query)
         if index.catch_up():
-            return replica, select(index.entries), None
+            return replica, checked(index.entries), None
         since = replica.applier.applied_index
         if freshness.since is not None:
             since = min(since, freshness.since)
+        # Only all rows of the table can confirm a suspicion.
+        equality = None if suspicions or index.is_built else query.text_equality()
         try:
-            result, view = await index.wait(select, since, min(freshness.wait_s, WAIT_S_MAX))
+            result, view = await index.wait(checked, since, min(freshness.wait_s, WAIT_S_MAX), equality)
         except TimeoutError:
             raise NotReady(since, index.entries.rows) from None
         return replica, result, view
 
-    async def _scan(self, query: Query, limit: int, stale: bool) -> tuple[list[Any], bytes]:
+    async def _scan(
+        self, query: Query, limit: int, stale: bool, view: View | None = None
+    ) -> tuple[list[Any], bytes]:
         try:
             start = key_at(query.low)
             stop = "" if query.high == END else key_at(query.high)
         except UnicodeDecodeError:
             raise BadInput("the cursor does not belong to this query") from None
-        rows, cursor = await self._scans.page(query.table, start, stop, "", limit, query.reverse, stale)
+        rows, cursor = await self._scans.page(query.table, start, stop, "", limit, query.reverse, stale, view)
         if not cursor:
             return rows, b""
         key, packed, _, _ = rows[-1]
         return rows, query.position(key, packed)
+
+
+def _check_limit(limit: int) -> None:
+    if not 0 < limit <= LIMIT_MAX:
+        raise BadInput(f"limit {limit}", remedy=f"1 to {LIMIT_MAX}; use the cursor for more")
+
+
+def _positions_in(view: View, query: Query, rows: Iterable[str]) -> list[bytes]:
+    """Return the positions of those rows that the query selects in this view."""
+    prefix = row_key(query.table, "")
+    positions = (
+        query.position(row.removeprefix(prefix), version[0])
+        for row in sorted(rows)
+        if (version := view.get(row)) and version[0] is not None
+    )
+    return [position for position in positions if query.low <= position < query.high]
+
+
+async def _read_page(
+    replica: Replica, view: View | None, table: str, positions: Sequence[bytes], limit: int
+) -> tuple[list[Any], bytes]:
+    """Read the rows at the first positions, from the view or else from the live store."""
+    keys = [key_at(position) for position in positions[:limit]]
+    addresses = [row_key(table, key) for key in keys]
+    if view is None:
+        versions = await _read_current(replica, addresses)
+    else:
+        versions = await replica.applier.indexes.read(partial(get_some, view, addresses, _PAGE_BYTES))
+    rows = []
+    for key, version in zip(keys, versions, strict=False):
+        assert version is not None, "the index and the rows are of the same state"
+        rows.append((key, *version))
+    return rows, positions[len(rows) - 1] if len(positions) > len(rows) else b""
 
 
 async def _read_current(replica: Replica, rows: Sequence[str]) -> list[Any]:
@@ -137,8 +211,8 @@ async def _read_current(replica: Replica, rows: Sequence[str]) -> list[Any]:
     return await replica.applier.indexes.read(read)
 
 
-def _parse_freshness(params: Sequence[Any]) -> Freshness:
+def _parse_options(query: Query, params: Sequence[Any]) -> tuple[Freshness, Sequence[Suspicion]]:
     match params:
-        case (bool() as stale, None | int() as since, int() | float() as wait_s) if wait_s >= 0:
-            return Freshness(stale, since, wait_s)
-    raise BadInput("the last params of find and count are stale, since and wait_s")
+        case (bool() as stale, None | int() as since, int() | float() as wait_s, *suspicions) if wait_s >= 0:
+            return Freshness(stale, since, wait_s), parse_suspicions(query.fields, suspicions)
+    raise BadInput("find and count end with the params stale, since, wait_s and any suspicions")

@@ -10,27 +10,28 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from neumann.errors import BadInput, NeumannError
 from neumann.format.command import row_key
 from neumann.format.find import parse_query
+from neumann.format.mistakes import parse_suspicions
+from neumann.node.reads.finding import Finding, NotReady
+from neumann.node.reads.pinned import Pinned
 from neumann.node.reads.queries import LocalReads, Scans
-from neumann.node.replica.replica import Replica
+from neumann.node.replica.ranges import Budget
 from neumann.node.replica.responses import as_version
-from neumann.storage.store.view import View
 
 VIEWS_MAX = 64
 """Each view holds a copy of the memtable's dictionary, and keeps replaced table files on the disk."""
+WAITERS_MAX = 1000
+"""Further callers get no place in the queue, and ask again."""
 IDLE_S = 60.0
+RECONNECT_S = 2.0
+"""For so long a view outlives its connection, because a living client may continue on another one."""
+_NAME_BYTES_MAX = 64
 _WAIT_S_MAX = 10.0
 _FILTERED_ROWS = 5000
-
-
-class _Pinned(NamedTuple):
-    view: View
-    applied_index: int
-    replica: Replica
 
 
 @dataclass
@@ -39,26 +40,30 @@ class _Entry:
 
     opening: asyncio.Task[NeumannError | None]
     expiry: asyncio.TimerHandle | None = None
-    pinned: _Pinned | None = None
+    pinned: Pinned | None = None
+    connection: object = None
+    """The one that has used it last. None is a caller in this process."""
 
 
 class Views:
     """The pinned views of one node."""
 
-    def __init__(self, reads: LocalReads, scans: Scans) -> None:
+    def __init__(self, reads: LocalReads, scans: Scans, finding: Finding) -> None:
         self._reads = reads
         self._scans = scans
+        self._finding = finding
+        self._budget = Budget()
         self._slots = asyncio.Semaphore(VIEWS_MAX)
         self._entries: dict[bytes, _Entry] = {}
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    async def respond(self, method: str, params: Sequence[Any]) -> Any:
+    async def respond(self, method: str, params: Sequence[Any], connection: object = None) -> Any:
         """Carry out a method. The result of a read is None if the view is lost."""
         match method, params:
             case "view.open", (bytes() as name, int() | float() as wait_s) if wait_s >= 0:
-                return await self._open(name, min(wait_s, _WAIT_S_MAX))
+                return await self._open(name, min(wait_s, _WAIT_S_MAX), connection)
             case "view.close", (bytes() as name,):
                 self._release(name)
                 return None
@@ -66,22 +71,33 @@ class Views:
                 pinned = self._entries[name].pinned if name in self._entries else None
                 if pinned is None or pinned.applied_index != index or pinned.replica.has_ended:
                     return None
-                self._keep(name)
-                return await self._read(pinned.view, method, request)
+                self._keep(name, connection)
+                return await self._read(pinned, method, request)
         raise BadInput(f"invalid params of {method}")
+
+    def connection_closed(self, connection: object) -> None:
+        """Release the views of a client that has gone, and its places in the queue."""
+        for name, entry in self._entries.items():
+            if entry.connection is connection:
+                self._keep(name, None, RECONNECT_S)
 
     def close(self) -> None:
         """Release all views, because the node stops."""
         for name in list(self._entries):
             self._release(name)
 
-    async def _open(self, name: bytes, wait_s: float) -> int | None:
+    async def _open(self, name: bytes, wait_s: float, connection: object) -> int | None:
         """Return the index of the view, or None if the caller must ask again. It then keeps its place."""
         self._reads.replica()  # A node that does not serve refuses here.
+        if len(name) > _NAME_BYTES_MAX:
+            raise BadInput(f"the name of a view has at most {_NAME_BYTES_MAX} bytes, not {len(name)}")
         if name not in self._entries:
+            if len(self._entries) >= VIEWS_MAX + WAITERS_MAX:
+                await asyncio.sleep(wait_s)
+                return None
             self._entries[name] = _Entry(asyncio.create_task(self._pin(name)))
         entry = self._entries[name]
-        self._keep(name)
+        self._keep(name, connection)
         await asyncio.wait([entry.opening], timeout=wait_s)
         if entry.opening.done() and not entry.opening.cancelled() and (error := entry.opening.result()):
             self._release(name)
@@ -94,8 +110,7 @@ class Views:
         await self._slots.acquire()
         try:
             await self._reads.barrier()
-            replica = self._reads.replica()
-            entry.pinned = _Pinned(replica.store.view(), replica.applier.applied_index, replica)
+            entry.pinned = Pinned(self._reads.replica(), self._budget)
         except NeumannError as error:
             return error
         finally:
@@ -103,11 +118,12 @@ class Views:
                 self._slots.release()
         return None
 
-    def _keep(self, name: bytes) -> None:
+    def _keep(self, name: bytes, connection: object, seconds: float = IDLE_S) -> None:
         entry = self._entries[name]
+        entry.connection = connection
         if entry.expiry is not None:
             entry.expiry.cancel()
-        entry.expiry = asyncio.get_running_loop().call_later(IDLE_S, self._release, name)
+        entry.expiry = asyncio.get_running_loop().call_later(seconds, self._release, name)
 
     def _release(self, name: bytes) -> None:
         entry = self._entries.pop(name, None)
@@ -120,13 +136,21 @@ class Views:
             entry.pinned = None
             self._slots.release()
 
-    async def _read(self, view: View, method: str, request: Sequence[Any]) -> list[Any]:
+    async def _read(self, pinned: Pinned, method: str, request: Sequence[Any]) -> Any:
+        view = pinned.view
         scans = self._scans
         match method, request:
             case "view.get", (str() as table, str() as key):
                 return [as_version(await scans.in_thread(partial(view.get, row_key(table, key))))]
             case "view.scan", (str() as table, str() as start, str() as stop, int() as limit, bool() as back):
                 return list(await scans.page(table, start, stop, "", limit, back, stale=True, view=view))
+            case "view.find", (plain, int() as limit, int() | float() as wait_s, *rest) if wait_s >= 0:
+                query = parse_query(plain)
+                suspicions = parse_suspicions(query.fields, rest)
+                try:
+                    return await self._finding.page_of_view(pinned, query, limit, wait_s, suspicions) or []
+                except NotReady as progress:
+                    return progress.response()
             case "view.find", (plain, str() as start):
                 query = parse_query(plain)
                 page = await scans.page(

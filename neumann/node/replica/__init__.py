@@ -13,6 +13,7 @@ expiry_note.py notes the rows that expire first, so that a start need not read a
 recent_changes.py  the changes for watches; watch_history.py keeps them across a restart
 ranges.py      whether a transaction's ranges were written to; written.py sorts a frame's writes for that
 indexes.py     the indexes of `find`; index.py builds one and keeps it current
+cold_lookups.py  serves lookups of a text from a scan while their index is being built
 archiving.py   the leader's side of the archive
 snapshots.py   takes and publishes snapshots, and drops old log segments
 scrub.py       reads all files to detect corruption; repair.py fetches intact copies from peers

@@ -4,21 +4,24 @@ A write only notes its row in `changed`. If few rows have changed, the next call
 Otherwise a task works in *rounds*. A round takes a view and the changed rows, brings the index to that view
 in short steps, and serves the waiting calls from it. The build is the first round. Later writes belong to the
 next round, so every round ends, however busy the table is.
+During the build, cold_lookups.py serves the lookups of a text.
 """
 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from neumann.env.wait import wait_until
 from neumann.errors import NeumannError
-from neumann.format.command import row_key, table_end
-from neumann.format.find import Field
+from neumann.format.command import row_key
+from neumann.format.find import Equality, Field
 from neumann.format.table import Version
+from neumann.node.replica.cold_lookups import ColdLookups, read_table_page
 from neumann.node.replica.context import Context
 from neumann.storage.store.field_index import FieldIndex
 from neumann.storage.store.view import View
@@ -28,12 +31,18 @@ T = TypeVar("T")
 _STEP_ROWS = 200
 _STEP_BYTES = 128 * 1024
 """The event loop indexes at most so much at a time, which takes a millisecond or two."""
-_SCAN_ROWS = 4000
+_LOAD_ROWS = 1000
+"""The same for a step of the build."""
 _READ_BYTES = 4 * 1024 * 1024
 _SORTED_ROWS = 20_000
 """Changed rows are read in sorted groups, so that neighbours share a block."""
 _CHANGED_ROW_BYTES = 120
 _EMPTY_BYTES = 2048
+# Approximate costs in microseconds. Only their ratios matter.
+_NOTE_COST = 1
+_UPDATE_COST = 15
+_LOAD_COST = 3
+_START_COST = 1000
 
 
 class Owner(Protocol):
@@ -51,6 +60,7 @@ class Owner(Protocol):
 class _Call(NamedTuple):
     since: int
     select: Callable[[FieldIndex], Any]
+    equality: Equality | None
 
 
 class Index:
@@ -62,6 +72,8 @@ class Index:
         self.entries = FieldIndex(fields)
         self.is_built = False
         self.used_s = asyncio.get_running_loop().time()
+        self._upkeep = 0
+        self._cold: ColdLookups | None = ColdLookups(table, fields)
         self._context = context
         self._owner = owner
         self._prefix = row_key(table, "")
@@ -76,9 +88,22 @@ class Index:
     def size_bytes(self) -> int:
         return self._empty_bytes + self.entries.size_bytes + len(self._changed) * _CHANGED_ROW_BYTES
 
+    @property
+    def is_wasteful(self) -> bool:
+        """Whether to follow the writes since its last use costs more than to build it again."""
+        return (
+            self.is_built and not self._calls and self._upkeep > _START_COST + self.entries.rows * _LOAD_COST
+        )
+
+    def mark_used(self) -> None:
+        self.used_s = asyncio.get_running_loop().time()
+        self._upkeep = 0
+
     def note(self, rows: dict[str, None]) -> None:
         """These rows of the table were written."""
+        known = len(self._changed)
         self._changed |= rows
+        self._upkeep += len(rows) * _NOTE_COST + (len(self._changed) - known) * _UPDATE_COST
         if len(self._changed) > _STEP_ROWS:
             self._start_rounds()
 
@@ -101,12 +126,21 @@ class Index:
             raise self._error
         return True
 
-    async def wait(self, select: Callable[[FieldIndex], T], since: int, wait_s: float) -> tuple[T, View]:
+    async def wait(
+        self, select: Callable[[FieldIndex], T], since: int, wait_s: float, equality: Equality | None = None
+    ) -> tuple[T, View]:
         """Call `select` after the first round whose view includes the log index `since`, and return the
-        result with that view. TimeoutError leaves the rounds running. Call `catch_up` first."""
+        result with that view. TimeoutError leaves the rounds running. Call `catch_up` first.
+
+        With an `equality`, `select` may get an index of only the rows that meet it."""
+        if equality is not None and self._cold is not None:
+            if found := self._cold.result(equality, since):
+                entries, view = found
+                return select(entries), view
+            self._cold.want(equality)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[tuple[T, View]] = loop.create_future()
-        self._calls[future] = _Call(since, select)
+        self._calls[future] = _Call(since, select, equality)
         try:
             return await wait_until(future, loop.time() + wait_s)
         finally:
@@ -155,19 +189,58 @@ class Index:
             await self._build(view)
         for future, call in list(self._calls.items()):
             if call.since <= applied:
-                del self._calls[future]
-                if not future.done():
-                    future.set_result((call.select(self.entries), view))
+                self._serve(future, self.entries, view)
+
+    def _serve(self, future: asyncio.Future[Any], entries: FieldIndex, view: View) -> None:
+        call = self._calls.pop(future)
+        if future.done():
+            return
+        try:
+            future.set_result((call.select(entries), view))
+        except NeumannError as refusal:
+            future.set_exception(refusal)
 
     async def _build(self, view: View) -> None:
-        scan = partial(view.scan, stop=table_end(self.table), limit=_SCAN_ROWS, bytes_enough=_READ_BYTES)
         start = self._prefix
-        while page := await self._owner.read(partial(scan, start)):
-            await self._take_in_steps(page)
-            last_row, _ = page[-1]
-            start = last_row + "\0"
+        while True:
+            await self._serve_cold_lookups()
+            page = await self._owner.read(partial(read_table_page, view, self.table, start))
+            if not page.rows:
+                break
+            await self._load_in_steps(page.rows, page.values)
+            start = page.next_start
+        for _ in self.entries.finish_load():
+            async with self._owner.turn:
+                await asyncio.sleep(0)
         self.is_built = True
-        self.used_s = asyncio.get_running_loop().time()
+        self._cold = None
+        self.mark_used()
+
+    async def _serve_cold_lookups(self) -> None:
+        cold = self._cold
+        if cold is None or not cold.is_due(self.entries.rows):
+            return
+        view = self._context.store.view()
+        await cold.scan(view, self._context.state.applied.index, self.entries.rows, self._owner.read)
+        for future, call in list(self._calls.items()):
+            if call.equality is None:
+                continue
+            if found := cold.result(call.equality, call.since):
+                self._serve(future, *found)
+            else:
+                cold.want(call.equality)
+
+    async def _load_in_steps(self, rows: list[str], values: list[bytes]) -> None:
+        key_start = len(self._prefix)
+        ends = list(accumulate(map(len, values), initial=0))
+        done = 0
+        while done < len(rows):
+            stop = min(done + _LOAD_ROWS, bisect_right(ends, ends[done] + _STEP_BYTES))
+            async with self._owner.turn:
+                self.entries.load([row[key_start:] for row in rows[done:stop]], values[done:stop])
+                self._owner.enforce_limit(self)
+                await asyncio.sleep(0)
+            done = stop
 
     async def _update(self, view: View, rows: list[str]) -> None:
         while rows:
@@ -190,12 +263,8 @@ class Index:
 
     def _take(self, row: str, version: Version | None) -> int:
         """Index the version of a row, and return the size of its value."""
-        key = row.removeprefix(self._prefix)
         packed = version[0] if version else None
-        if self.is_built or packed is None:
-            self.entries.replace(key, packed)
-        else:
-            self.entries.add(key, packed)
+        self.entries.replace(row.removeprefix(self._prefix), packed)
         return len(packed or b"")
 
 

@@ -24,7 +24,7 @@ T = TypeVar("T")
 IN_USE_S = 60.0
 """For so long after a call, an index is not evicted to make room for another."""
 IDLE_S = 3600.0
-"""After so long without a call, an index is dropped, so that writers stop paying for it."""
+"""After so long without a call, an index is dropped to free its memory."""
 RETRY_S = 60.0
 """For so long, a build that has failed is not repeated."""
 _FAILURES_MAX = 1000
@@ -59,7 +59,7 @@ class Indexes:
         if failure := self._failures.get(identity):
             raise failure.error.with_traceback(None)
         index = self._indexes[identity]
-        index.used_s = now_s
+        index.mark_used()
         return index
 
     def applied(self, frame: Frame, commands: Sequence[Any] | None, skipped: Sequence[int]) -> None:
@@ -75,8 +75,10 @@ class Indexes:
             if table in self.by_table:
                 changed[table][row] = None
         for table, rows in changed.items():
-            for index in self.by_table[table]:
+            for index in list(self.by_table[table]):
                 index.note(rows)
+                if index.is_wasteful:
+                    self._remove(index)
 
     def gauges(self) -> dict[str, Any]:
         built = sum(index.is_built for index in self._indexes.values())

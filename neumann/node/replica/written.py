@@ -40,13 +40,23 @@ class AppliedWrites:
 
     def touch(self, order: Order, bounds: Bounds) -> bool:
         """Return whether one of the writes is within the bounds."""
+        is_new = order not in self._sorted
+        if is_new and order is not None and not self.touch(None, address_range(order[0], "", "")):
+            return False
+        return _intersect(self._sorted_by(order), bounds)
+
+    def rows_of(self, table: str) -> list[str]:
+        """Return the addresses of the puts and deletes in a table."""
+        rows = self._sorted_by(None)
+        first, end = (bisect_left(rows, bound) for bound in address_range(table, "", ""))
+        return [rows[number].decode() for number in range(first, end)]
+
+    def _sorted_by(self, order: Order) -> _PackedList:
         if order not in self._sorted:
-            if order is not None and not self.touch(None, address_range(order[0], "", "")):
-                return False
             if len(self._sorted) >= _ORDERS_MAX:
                 self._sorted.popitem()
             self._sorted[order] = _PackedList(sorted(_positions(order, self._decode())))
-        return _intersect(self._sorted[order], bounds)
+        return self._sorted[order]
 
     def _decode(self) -> Iterable[tuple[str, bytes | None]]:
         rows: dict[str, Version] = {}

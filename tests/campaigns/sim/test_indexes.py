@@ -11,7 +11,7 @@ from neumann.errors import BadInput, TooLarge
 from neumann.format.command import PUT, encode_batch, pack_value
 from neumann.format.find import make_query
 from neumann.node.reads.finding import Freshness, NotReady
-from neumann.node.replica import indexes
+from neumann.node.replica import cold_lookups, indexes
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.settings import make_config
 from tests.campaigns.sim.world import World
@@ -67,12 +67,13 @@ def test_callers_share_a_build_and_see_whole_batches():
     async def scenario(node):
         with pytest.raises(NotReady):
             await count(node, Freshness(False, None, 0), a=0)
+        await asyncio.gather(*(read(node) for _ in range(16)))
+        assert node.gauges()["index_builds_total"] == 1
         async with asyncio.TaskGroup() as group:
             for value in range(1, 17):
                 group.create_task(read(node))
                 await write_all(node, value)
         assert await count(node, a=16) == ROWS
-        assert node.gauges()["index_builds_total"] == 1
 
     on_one_node(scenario)
 
@@ -145,6 +146,48 @@ def test_only_an_unused_index_makes_room():
         assert node.gauges()["indexes"] == {"ready": 1, "building": 0}
         await asyncio.sleep(indexes.IDLE_S + 2 * indexes.IN_USE_S)
         assert node.gauges()["index_bytes"] == 0
+
+    on_one_node(scenario)
+
+
+def test_an_index_is_dropped_once_its_upkeep_exceeds_a_build():
+    async def put(node, key):
+        await node.write(encode_batch([(PUT, "t", key, None, pack_value({"a": 1}))]))
+
+    async def scenario(node):
+        for number in range(300):
+            await put(node, f"{number:04}")
+            if number % 50 == 49:
+                assert await count(node, a=1) == number + 1
+        assert node.gauges()["index_builds_total"] == 1
+        await write_all(node, 2)
+        assert node.gauges()["index_bytes"] == 0
+        assert await count(node, a=2) == ROWS
+
+    on_one_node(scenario)
+
+
+@pytest.mark.parametrize("callers", [1, 40])
+def test_cold_lookups_of_a_text_share_a_scan_and_do_not_wait_for_the_build(monkeypatch, callers):
+    monkeypatch.setattr(cold_lookups, "_MATCHES_MAX", 10)
+    monkeypatch.setattr(cold_lookups, "_PAGE_ROWS", 1)
+    scans = []
+    scan = cold_lookups.ColdLookups.scan
+    monkeypatch.setattr(cold_lookups.ColdLookups, "scan", lambda *given: scans.append(1) or scan(*given))
+
+    async def look_up(node, number):
+        assert await count(node, Freshness(True, None, 20.0), a=f"u{number}") == 1
+        assert node.gauges()["indexes"] == {"ready": 0, "building": 1}
+
+    async def scenario(node):
+        values = [{"a": f"u{n}" if n < 100 else "common", "b": "u0"} for n in range(ROWS)]
+        await node.write(
+            encode_batch([(PUT, "t", f"{n:04}", None, pack_value(one)) for n, one in enumerate(values)])
+        )
+        await asyncio.gather(*(look_up(node, number) for number in range(callers)))
+        assert len(scans) == 1
+        await node.write(encode_batch([(PUT, "t", "new", None, pack_value({"a": "u0"}))]))
+        assert await asyncio.gather(count(node, a="u0"), count(node, a="common")) == [2, ROWS - 100]
 
     on_one_node(scenario)
 

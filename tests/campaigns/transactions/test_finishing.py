@@ -1,13 +1,16 @@
 """Pinned views, turns and range checks, on the clock of the simulation."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
+from itertools import repeat
 
 import pytest
 
-from neumann import Put
+from neumann import Delete, Put
 from neumann.errors import BadInput, LockLost, Unavailable
-from neumann.node.reads.views import IDLE_S, VIEWS_MAX
+from neumann.node.reads.views import IDLE_S, RECONNECT_S, VIEWS_MAX, WAITERS_MAX
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
 from tests.campaigns.transactions import scenario
@@ -127,10 +130,102 @@ async def test_a_reader_retries_until_its_timeout_on_a_node_without_views(world,
 
 @simulated
 async def test_invalid_requests_pin_nothing(world, db):
-    for method, params in [("view.open", ("name", 1)), ("view.open", (b"name", -1)), ("view.get", ())]:
+    opens = [("name", 1), (b"name", -1), (bytes(1000), 1)]
+    for method, params in [*(("view.open", params) for params in opens), ("view.get", ())]:
         with pytest.raises(BadInput):
             await db.transport.request(method, params)
     assert views(world) == 0
+
+
+async def on_views(machine, method, *params, connection=None):
+    process, node = machine.running
+    return await process.call(node.views.respond(method, params, connection))
+
+
+@simulated
+async def test_a_deposed_leader_pins_no_view_of_its_old_state(world, db):
+    await db.put("t", "a", 1)
+    old = world.leading()
+    world.network.isolate(old.name, [machine.name for machine in world.machines])
+    await world.until(lambda: world.leader() and world.leading() is not old, 30, "a new leader")
+    revision = await db.put("t", "a", 2)
+    with suppress(Unavailable):
+        assert await on_views(old, "view.open", b"name", 1) is None
+    world.network.heal()
+    while (index := await on_views(old, "view.open", b"name", 1)) is None:
+        pass
+    assert index >= revision
+
+
+@simulated
+async def test_the_queue_is_bounded_and_ends_with_its_connection(world, db):
+    machine = world.leading()
+    process, node = machine.running
+    index = await on_views(machine, "view.open", b"kept", 5, connection="first")
+    for number in range(VIEWS_MAX + WAITERS_MAX + 10):
+        await on_views(machine, "view.open", str(number).encode(), 0, connection="first")
+    assert views(world) == VIEWS_MAX + WAITERS_MAX
+
+    async def disconnect():
+        node.views.connection_closed("first")
+
+    await process.call(disconnect())
+    assert await on_views(machine, "view.get", b"kept", index, "t", "a", connection="second") == [None]
+    await asyncio.sleep(RECONNECT_S + 1)
+    assert views(world) == 1
+
+
+@simulated
+async def test_a_writer_waits_for_no_view_beyond_its_timeout(world, db):
+    for number in range(VIEWS_MAX):
+        await on_views(world.leading(), "view.open", str(number).encode(), 5)
+
+    async def write(conflicts, tx):
+        tx.put("t", "out", await tx.get("t", "a") is None)
+        await tx.get("t", "b")
+        if next(conflicts, False):
+            await db.put("t", "a", 1)
+            raise LookupError  # as after inconsistent reads, so that no commit is tried
+
+    await db.transact(partial(write, iter([True])), timeout_s=5)
+    begun_s = world.loop.time()
+    with pytest.raises(Unavailable):
+        await db.transact(partial(write, repeat(True)), timeout_s=5)
+    assert world.loop.time() - begun_s < 7
+    assert views(world) == VIEWS_MAX
+
+
+@simulated
+async def test_a_find_on_a_view_uses_the_index_and_ignores_later_writes(world, _):
+    class WithoutScans(SimClient):
+        async def send(self, address, method, params):
+            assert method != "view.find" or isinstance(params[3], int), "it reads the whole table"
+            return await super().send(address, method, params)
+
+    db = WithoutScans(world, "indexed", timeout_s=30)
+    random = world.random("writes")
+    await db.batch([Put("u", str(n), {"team": n % 3, "rank": random.randrange(9)}) for n in range(60)])
+    stored = sorted([row async for row in db.scan("u")], key=lambda row: (row.value["rank"], row.key))
+    runs = []
+
+    async def read(tx):
+        runs.append([await tx.get("t", key) for key in "ab"])
+        await db.put("t", "a", 1)
+        for number in range(40 if len(runs) > 1 else 0):
+            value = {"team": number % 3, "rank": random.randrange(9)}
+            await db.batch(
+                [Delete("u", str(random.randrange(35))), Put("u", str(random.randrange(35, 70)), value)]
+            )
+            team, limit, reverse = random.randrange(3), random.choice([None, 1, 4]), random.random() < 0.5
+            found = tx.find("u", {"team": team}, order_by="rank", limit=limit, reverse=reverse)
+            expected = [row for row in stored[:: -1 if reverse else 1] if row.value["team"] == team]
+            assert [row async for row in found] == expected[:limit]
+        if len(runs) > 1:
+            with pytest.raises(BadInput):
+                await anext(tx.find("u", order_by="-rank"))
+
+    await db.transact(read)
+    assert len(runs) == 2
 
 
 @simulated

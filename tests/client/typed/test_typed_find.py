@@ -112,3 +112,50 @@ def test_find_and_count_agree_with_a_scan(db, data, model, reverse):
 def test_a_field_that_the_node_would_compare_wrongly_is_refused(db, kind):
     with pytest.raises(BadInput):
         db.table("rows", pydantic.create_model("Model", part=kind)).count({"part": None})
+
+
+class Imported(pydantic.BaseModel):
+    is_banned: bool = False
+    team: int = 0
+    weight: float | None = None
+    either: int | str = 0
+
+
+def test_booleans_and_numbers_are_found_in_the_forms_that_pydantic_reads(db):
+    forms = {
+        "is_banned": [True, False, 1, 0, 1.0, "yes", "False", "0", b"on"],
+        "team": [7, "7", " 7 ", "7.0", "1_0", 10, True, 1, b"7", str(2**63 + 1), 2**63],
+        "weight": [2.5, "2.5", "25e-1", "inf", 1, True, None],
+        "either": [7, "7"],
+    }
+    for name, values in forms.items():
+        db.batch([neumann.Put(name, f"{n:02}", {name: value}) for n, value in enumerate(values)])
+        table = db.table(name, Imported)
+        rows = list(table.scan())
+        for value in (getattr(row.value, name) for row in rows):
+            expected = [row for row in rows if getattr(row.value, name) == value]
+            assert list(table.find({name: value})) == expected
+            assert table.count({name: value}) == len(expected)
+    teams = [row.value.team for row in db.table("team", Imported).find(order_by="team")]
+    assert teams == sorted(teams)
+
+
+Lowered = Annotated[str, pydantic.StringConstraints(to_lower=True, strip_whitespace=True, min_length=3)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "config"),
+    [
+        (Lowered, {}),
+        (Lowered | None, {}),
+        (Annotated[str, pydantic.StringConstraints(to_upper=True)], {}),
+        (str, {"str_to_lower": True, "str_strip_whitespace": True}),
+        (Annotated[str, pydantic.StringConstraints(to_lower=False)], {"str_to_lower": True}),
+    ],
+)
+def test_a_condition_is_normalized_as_its_field_is(db, kind, config):
+    model = pydantic.create_model("User", __config__=config, email=kind)
+    users = db.table("users", model)
+    users.put("ann", model(email=" Ann@Example.org "))
+    assert users.count({"email": " Ann@Example.org "}) == 1
+    assert users.count({"email": "a"}) == 0

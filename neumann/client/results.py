@@ -1,0 +1,131 @@
+"""What `scan` and `find` return. Each wraps a generator, so nothing happens before the first row is taken.
+
+A bare generator would be true even without rows, so that `if db.find(...)` would always pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from itertools import islice
+from typing import Protocol, TypeVar
+
+from neumann.client.rows import Row
+from neumann.format.search import Place, Search
+
+R = TypeVar("R")
+
+FoundPage = Iterable[tuple[Row, bytes]]
+"""Each row comes with its packed value, which the application cannot change."""
+
+
+class Pages(Protocol):
+    """The pages of one `find`, in a store or in a transaction."""
+
+    is_done: bool
+
+    @property
+    def search(self) -> Search: ...
+
+    async def next_page(self) -> FoundPage: ...
+
+
+class Bookmark:
+    """How far the application has read a `find`. `prepare` checks its arguments, and `begin` starts it."""
+
+    def __init__(self, prepare: Callable[[], Search], begin: Callable[[Search], Pages]) -> None:
+        self.place: Place | None = None
+        self._prepare = prepare
+        self._begin = begin
+        self._pages: Pages | None = None
+
+    def pages(self) -> Pages:
+        self._pages = self._begin(self._prepare())
+        return self._pages
+
+    def cursor_at(self, place: Place | None) -> str:
+        """Return the cursor that follows a row, or without one the cursor at which the `find` begins."""
+        search = self._pages.search if self._pages else self._prepare()
+        place = place or search.after
+        return "" if place is None else search.cursor_at(place)
+
+
+class Rows(AsyncIterator[R]):
+    """The rows of a `scan`, for `async for`. A truth test raises TypeError, because it cannot wait."""
+
+    def __init__(self, rows: AsyncGenerator[R, None]) -> None:
+        self._rows = rows
+
+    def __anext__(self) -> Awaitable[R]:
+        return self._rows.__anext__()
+
+    def __bool__(self) -> bool:
+        raise TypeError(
+            "the result of an async scan or find has no truth value; test `await anext(rows, None)` instead"
+        )
+
+    async def aclose(self) -> None:
+        """End the iteration."""
+        await self._rows.aclose()
+
+
+class SyncRows(Iterator[R]):
+    """The rows of a `scan`. It is true if there is a next row, which a test reads but does not consume."""
+
+    def __init__(self, rows: Iterator[R]) -> None:
+        self._rows = rows
+        self._peeked: list[R] = []
+
+    def __next__(self) -> R:
+        return self._peeked.pop() if self._peeked else next(self._rows)
+
+    def __bool__(self) -> bool:
+        if not self._peeked:
+            self._peeked += islice(self._rows, 1)
+        return bool(self._peeked)
+
+    def close(self) -> None:
+        """End the iteration."""
+        self._peeked.clear()
+        self._rows = iter(())
+
+
+class FoundRows(Rows[R]):
+    """The rows of a `find`, with a cursor for the next page."""
+
+    def __init__(
+        self, prepare: Callable[[], Search], begin: Callable[[Search], Pages], convert: Callable[[Row], R]
+    ) -> None:
+        self._bookmark = Bookmark(prepare, begin)
+        super().__init__(_find(self._bookmark, convert))
+
+    @property
+    def cursor(self) -> str:
+        """The text that `after` takes to resume after the last row yielded, or else where this call began."""
+        return self._bookmark.cursor_at(self._bookmark.place)
+
+
+async def _find(bookmark: Bookmark, convert: Callable[[Row], R]) -> AsyncGenerator[R, None]:
+    pages = bookmark.pages()
+    while not pages.is_done:
+        for row, packed in await pages.next_page():
+            converted = convert(row)
+            bookmark.place = row.key, packed
+            yield converted
+
+
+class ScanPages(Protocol):
+    is_done: bool
+
+    async def next_page(self) -> Iterator[Row]: ...
+
+
+async def scanned(begin: Callable[[], ScanPages]) -> AsyncGenerator[Row, None]:
+    """Yield the rows of a scan."""
+    pages = begin()
+    while not pages.is_done:
+        for row in await pages.next_page():
+            yield row
+
+
+def untyped(row: Row) -> Row:
+    return row

@@ -1,0 +1,92 @@
+"""A `find` as its caller sees it: the query, where it resumes, and its text cursor. PURE.
+
+A cursor is a row's position without the values of `where`, after a digest. The digest also covers the table,
+`where` and `order_by`, so that another query refuses the cursor. Bounds and direction may change.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from neumann.errors import BadInput
+from neumann.format.command import pack_value
+from neumann.format.find import Field, Query, make_query, plain_field, position_of, prefix_of
+from neumann.format.mistakes import Suspicion, suspicions_of
+
+CURSOR_MARK = "p"
+"""It tells a cursor from those of release 0.5.0, which are hexadecimal."""
+_DIGEST_BYTES = 8
+
+Place = tuple[str, bytes] | bytes
+"""The key and the packed value of a row, or its position without the prefix."""
+
+
+class Search(NamedTuple):
+    """`whole` selects the rows regardless of `after`. Their positions all begin with `prefix`."""
+
+    whole: Query
+    prefix: bytes
+    order: tuple[Field, ...]
+    """The `order_by` field, if there is one."""
+    suspicions: tuple[Suspicion, ...]
+    after: Place | None = None
+
+    @property
+    def query(self) -> Query:
+        """The request for the first page."""
+        return self.whole if self.after is None else self.whole.after(self.prefix + self._rest(self.after))
+
+    def without_coercion(self) -> Search:
+        """Return the search that a node of release 0.5.0 can serve."""
+        order = tuple(field.without_coercion() for field in self.order)
+        return self._replace(whole=self.whole.without_coercion(), order=order, suspicions=())
+
+    def cursor_at(self, place: Place) -> str:
+        """Return the cursor that follows a row. It needs no quoting in a URL."""
+        rest = self._rest(place)
+        return CURSOR_MARK + base64.urlsafe_b64encode(self._digest(rest) + rest).decode().rstrip("=")
+
+    def resume(self, cursor: str) -> Search:
+        """Return the search that continues at a cursor, or raise BadInput. An empty one is the beginning."""
+        if not cursor:
+            return self
+        with suppress(ValueError):
+            rest = base64.urlsafe_b64decode(cursor.removeprefix(CURSOR_MARK) + "==")[_DIGEST_BYTES:]
+            if self.cursor_at(rest) == cursor:
+                return self._replace(after=rest)
+        raise BadInput(
+            f"the cursor {cursor!r:.40} is invalid, or belongs to another table, where or order_by",
+            remedy="pass the cursor of the previous page of the same query",
+        )
+
+    def _rest(self, place: Place) -> bytes:
+        return place if isinstance(place, bytes) else position_of(self.order, *place)
+
+    def _digest(self, rest: bytes) -> bytes:
+        """It omits aliases, defaults and coercion, so a cursor outlives such changes of a model."""
+        fields = [(field.names[0], field.without_coercion().kind) for field in self.whole.fields]
+        identity = pack_value([self.whole.table, fields, len(self.order), self.prefix, rest])
+        return hashlib.blake2b(identity, digest_size=_DIGEST_BYTES).digest()
+
+
+def make_search(
+    table: str,
+    where: Mapping[str, Any],
+    *,
+    order_by: str | None = None,
+    start: Any = None,
+    stop: Any = None,
+    reverse: bool = False,
+    field_of: Callable[[str], Field] = plain_field,
+) -> Search:
+    """Build a search from values in their stored form."""
+    query = make_query(
+        table, where, order_by=order_by, start=start, stop=stop, reverse=reverse, field_of=field_of
+    )
+    prefix = query.low if order_by is None else prefix_of(where, field_of)
+    suspicions = suspicions_of(query.fields, bound=query.low[len(prefix) :])
+    return Search(query, prefix, query.fields[len(where) :], suspicions)

@@ -1,0 +1,83 @@
+"""The results of `scan` and `find`: truth tests, laziness and closing."""
+
+from contextlib import aclosing, closing
+from dataclasses import dataclass
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann import Put
+from neumann.errors import BadInput, ModelMismatch
+
+
+@dataclass
+class Session:
+    token: str
+
+
+def results(source, table):
+    typed = source.table(table, Session)
+    return [source.scan(table), source.find(table, {"token": "x"}), typed.scan(), typed.find({"token": "x"})]
+
+
+@pytest.fixture
+def db(tmp_path):
+    with neumann.sync.open(tmp_path, timeout_s=60) as store:
+        store.batch([Put("t", key, {"token": "x"}) for key in "ab"])
+        yield store
+
+
+def test_a_sync_result_is_true_while_it_has_a_row_and_keeps_that_row(db):
+    def check(source):
+        assert not any(results(source, "empty"))
+        for rows in results(source, "t"):
+            assert [bool(rows), bool(rows), next(rows).key] == [True, True, "a"]
+            assert [row.key for row in rows] == ["b"]
+            assert not rows
+        for rows in results(source, "t"):
+            with closing(rows):
+                assert rows
+            assert list(rows) == []
+
+    check(db)
+    db.transact(check)
+
+
+def test_a_truth_test_does_not_move_the_cursor(db):
+    rows = db.find("t")
+    assert rows and rows.cursor == ""
+    next(rows)
+    assert rows and [row.key for row in db.find("t", after=rows.cursor)] == ["b"]
+
+
+def test_nothing_happens_before_the_first_row_is_taken(db):
+    waiting = results(db, "later")
+    invalid = db.find("t", "no map")
+    db.put("later", "a", {"token": "x"})
+    assert all(waiting)
+    with pytest.raises(BadInput):
+        next(invalid)
+
+
+def test_a_sync_typed_scan_continues_after_a_row_that_does_not_fit(db):
+    db.put("t", "a", 1)
+    rows = db.table("t", Session).scan()
+    with pytest.raises(ModelMismatch):
+        next(rows)
+    assert next(rows).key == "b"
+
+
+async def test_an_async_result_refuses_a_truth_test(tmp_path):
+    async def check(source):
+        for rows in results(source, "t"):
+            with pytest.raises(TypeError):
+                bool(rows)
+            async with aclosing(rows):
+                assert (await anext(rows)).key == "a"
+            assert await anext(rows, None) is None
+
+    async with neumann.open(tmp_path, timeout_s=60) as db:
+        await db.batch([Put("t", key, {"token": "x"}) for key in "ab"])
+        await check(db)
+        await db.transact(check)
