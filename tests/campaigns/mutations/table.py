@@ -12,6 +12,7 @@ LEADING = "neumann.raft.replication"
 STATE = "neumann.raft.state"
 LOCKS = "neumann.client.locks.lock"
 LOCK_TESTS = "client/locks/test_locks_simulated.py::"
+OFFER_TESTS = "client/queues/test_offers.py::"
 
 MUTATIONS = (
     Mutation(
@@ -291,5 +292,13 @@ MUTATIONS = (
         "        try:\n",
         "        self._since = await newest_index(self._transport)\n        try:\n",
         tests=(LOCK_TESTS + "test_a_release_just_before_the_watch_wakes_the_waiter",),
+    ),
+    Mutation(
+        "a node reports that no job is due without a read barrier",
+        "neumann.node.reads.offers",
+        "Offers.offer",
+        "await self._reads.barrier()",
+        "pass",
+        tests=(OFFER_TESTS + "test_a_node_that_has_missed_a_job_does_not_report_an_empty_queue",),
     ),
 )

@@ -10,11 +10,12 @@ import pytest
 
 import neumann
 from neumann.client.queues.claiming import Claimer
-from neumann.errors import BackPressure, BadInput
+from neumann.errors import BackPressure, BadInput, Unavailable
 from neumann.format.job_rows import DUE, LEASES, TAKEN
 from neumann.node.reads import offers
 from tests.client.intercepting import intercept
 from tests.client.queues.draining import drain
+from tests.client.queues.simulating import simulate
 from tests.support import nodes
 
 
@@ -188,3 +189,24 @@ async def test_bad_requests_are_refused(node):
     for params in ((), ("q", 1, -1, 0), ("q", 1, float("nan"), 0), ("q" * 256, 1, 0, 0), ("q", "1", 0, 0)):
         with pytest.raises(BadInput):
             await node.call("offer", params)
+
+
+def test_a_node_that_has_missed_a_job_does_not_report_an_empty_queue():
+    """Without its read barrier, a deposed leader would make `take` and `until_empty` overlook a due job."""
+
+    async def script(db, queue):
+        world = db.world
+        deposed = world.leading()
+        process, node = deposed.running
+        assert await process.call(node.call("offer", ("q", 7, 0, db.transport.context.now_ns()))) is None
+        world.network.isolate(deposed.name, [db.name, *(machine.name for machine in world.machines)])
+        await world.until(lambda: world.leader() and world.leading() is not deposed, 20, "a new leader")
+        job_id = await queue.put(1)
+        params = ("q", 7, 0, db.transport.context.now_ns())
+        with pytest.raises(Unavailable):
+            await process.call(node.call("offer", params))
+        world.loop.call_later(0.1, world.network.heal)
+        row_key, _ = await process.call(node.call("offer", params))
+        assert job_id in row_key
+
+    simulate(script)

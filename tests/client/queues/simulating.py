@@ -1,0 +1,35 @@
+"""Runs a test of a queue on a simulated cluster, with a virtual clock."""
+
+from neumann.errors import OutcomeUnknown
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.world import World
+from tests.campaigns.transactions.client import SimClient
+from tests.campaigns.transactions.scenario import configure
+
+
+class Faulty(SimClient):
+    """Its requests can be refused, or take effect without a response."""
+
+    refusal = None
+    loses_responses = False
+
+    async def send(self, address, method, params):
+        if self.refusal:
+            raise self.refusal
+        response = await super().send(address, method, params)
+        if self.loses_responses:
+            raise OutcomeUnknown("the connection was lost")
+        return response
+
+
+def simulate(script):
+    world = World("work", configure=configure)
+
+    async def run():
+        await form(world)
+        world.calm()
+        db = Faulty(world, "client")
+        await script(db, db.queue("q"))
+
+    with world:
+        world.loop.run(run(), 120.0)
