@@ -25,6 +25,7 @@ from neumann.client.typed.models import Codec
 from neumann.errors import BadInput, ConditionFailed, ModelMismatch, NeumannError
 from neumann.format.command import EXPIRES_S_MAX, check_expiry
 from neumann.format.job_rows import DUE
+from neumann.format.tuple_keys import key
 
 log = logging.getLogger("neumann.client.queue")
 
@@ -85,14 +86,15 @@ class Delivery:
         else:
             await self._finish(job, claim)
 
-    async def put_back(self) -> None:
-        """Return the job to its position in the queue, without using an attempt."""
+    async def put_back(self, *, keep_position: bool) -> None:
+        """Return the job without using an attempt: to its position, or behind the waiting jobs."""
         job = self._job
         if job is None or (claim := _stop_renewing(job)) is None:
             return
         taken = self._claimer.taken
         value = {"value": taken["value"], "attempts": taken["attempts"] - 1, "error": taken["error"]}
-        await self._release(job, claim, Put(DUE, self._claimer.due_key, value), self._lease_s)
+        due_key = self._claimer.due_key if keep_position else key(job.queue, self._context.now_ns(), job.id)
+        await self._release(job, claim, Put(DUE, due_key, value), self._lease_s)
 
     async def _decode(self, job: Job) -> bool:
         """Convert the job's value. If it does not fit the model, fail this attempt and return False."""

@@ -111,8 +111,8 @@ class Queue(Generic[V]):
         attempt. The worker outlasts outages.
 
         To shut down, it takes no more jobs, and waits up to `grace_s` for the running ones.
-        Async handlers are then cancelled, and their jobs return without using an attempt. Plain handlers
-        continue, and keep their leases until they return or the store is closed.
+        Async handlers are then cancelled, and their jobs go behind the waiting ones without using an
+        attempt. Plain handlers continue, and keep their leases until they return or the store is closed.
 
         Args:
             handler: An async function, or a plain one, which then runs in a thread.

@@ -190,7 +190,7 @@ class Worker:
         job = await delivery.begin()
         if self._should_stop():
             self._slots[slot] = _Phase.ENDING
-            await delivery.put_back()
+            await delivery.put_back(keep_position=True)
             return
         self._slots[slot] = _Phase.HANDLING
         # In its own task, a handler cannot disturb the slot's context or its count of cancellations.
@@ -205,7 +205,8 @@ class Worker:
             message = "job %s of the queue %r failed in attempt %d"
             log.error(message, job.id, job.queue, job.attempts, exc_info=error)
         if slot.cancelling():  # A handler that suppresses its cancellation has not done its job either.
-            await delivery.put_back()
+            # A job that hangs would otherwise block the queue again after each restart.
+            await delivery.put_back(keep_position=False)
             return
         if error is None:
             await self._complete(delivery, job)

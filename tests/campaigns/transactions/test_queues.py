@@ -1,7 +1,6 @@
 """A few seeds of the simulation of queues, and the planted bugs that it must find."""
 
 from collections import Counter
-from functools import partialmethod
 
 import pytest
 
@@ -27,11 +26,11 @@ def never_withdraw(patch):
 
 
 def complete_at_shutdown(patch):
-    patch.setattr(Delivery, "put_back", partialmethod(Delivery.end, None))
+    patch.setattr(Delivery, "put_back", lambda self, keep_position: self.end(None))
 
 
 def use_an_attempt_at_shutdown(patch):
-    patch.setattr(Delivery, "put_back", partialmethod(Delivery.end, InterruptedError()))
+    patch.setattr(Delivery, "put_back", lambda self, keep_position: self.end(InterruptedError()))
 
 
 def overwrite_a_unique_key(patch):

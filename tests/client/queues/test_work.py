@@ -17,7 +17,7 @@ from tests.client.queues.simulating import simulate
 
 @pytest.mark.parametrize("ending", ["stop", "cancel", "cancel twice"])
 @pytest.mark.parametrize("suppressed", [(), (asyncio.CancelledError,)])
-def test_a_job_that_outlasts_the_grace_period_keeps_its_attempts_and_its_position(ending, suppressed):
+def test_a_job_that_outlasts_the_grace_period_keeps_its_attempts_and_goes_last(ending, suppressed):
     async def sleep(job):
         with suppress(*suppressed):
             await asyncio.sleep(job.value)
@@ -38,7 +38,7 @@ def test_a_job_that_outlasts_the_grace_period_keeps_its_attempts_and_its_positio
             worker.cancel()
         await asyncio.wait([worker])
         assert worker.result() is None if ending == "stop" else worker.cancelled()
-        for seconds in (600, 0):
+        for seconds in (0, 600):
             async with queue.take(wait_s=0) as job:
                 assert (job.value, job.attempts) == (seconds, 1)
         assert await db.tables() == []
