@@ -17,6 +17,9 @@ from neumann.format.tuple_keys import key, split_key
 log = logging.getLogger("neumann.client.queue")
 
 _BACKOFF_S_MAX = 3600.0
+_EXPIRED = "its lease expired"
+"""The error of a job whose worker has died. Every release stores this text, and `_retry_from_ns` reads it."""
+_SPREAD_LEASES = 5
 
 
 async def check_on(transport: Transport, timer: Row) -> None:
@@ -30,10 +33,20 @@ async def check_on(transport: Transport, timer: Row) -> None:
             operations.append(new_timer(transport.context, due.queue, due.job_id, lease_s / 4, lease_s))
         else:
             operations += [Check(LEASES, name, if_absent=True), Delete(TAKEN, name, taken.revision)]
-            operations.append(
-                returned_row(due.queue, due.job_id, taken.value, "its lease expired", due.time_ns)
-            )
+            from_ns = _retry_from_ns(transport.context, taken.value, due.time_ns, lease_s)
+            operations.append(returned_row(due.queue, due.job_id, taken.value, _EXPIRED, from_ns))
     await commit_return(transport, operations)
+
+
+def _retry_from_ns(context: Context, taken: dict[str, Any], expired_ns: int, lease_s: float) -> int:
+    """Return when the backoff of a job starts, after its lease has expired.
+
+    Jobs that die with one worker have the same backoff, so they would meet the job that crashes it in every
+    attempt. If it happens twice in a row, a random delay separates them. That delay counts from now, because
+    it could otherwise pass while the worker is down."""
+    if taken["error"] != _EXPIRED:
+        return expired_ns
+    return context.now_ns() + round(context.jitter_s(_SPREAD_LEASES * lease_s) * NS_PER_S)
 
 
 async def commit_return(transport: Transport, operations: Sequence[Operation]) -> None:
