@@ -25,6 +25,8 @@ TTL_S_MIN = 1.0
 CLEANUP_S = 0.5
 """How long a cancelled call waits for its cleanup, which then continues in the background."""
 _RENEW_RETRY_S = 0.1
+_BLOCKED_S = 0.1
+"""An event loop that runs notices the end of a lease within this time."""
 
 
 class Lease:
@@ -35,6 +37,7 @@ class Lease:
     Attributes:
         holder: The task to cancel if the lease is lost.
         lost: Why the lease was lost, or None.
+        was_blocked: Whether the event loop was not running when the lease ended.
     """
 
     def __init__(
@@ -45,6 +48,7 @@ class Lease:
         self.revision = revision
         self.holder: asyncio.Task[Any] | None = None
         self.lost: LockLost | None = None
+        self.was_blocked = False
         self._transport = transport
         self._ttl = ttl
         self._lifetime = transport.lifetime()
@@ -146,6 +150,7 @@ class Lease:
         self._expires_ns = now_ns + round((self._expires_s - self._loop.time()) * NS_PER_S)
 
     def _expired(self, cause: NeumannError | None) -> LockLost:
+        self.was_blocked = self._loop.time() > self._expires_s + _BLOCKED_S
         reason = cause.message if cause else "the event loop was blocked, or the cluster did not respond"
         return lock_lost(self.key, f"it was not renewed for {self._ttl:g} s: {reason}")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any
 
 from neumann.client.lifetime import Lifetime
@@ -42,14 +42,16 @@ class Claimer:
         self._policy = policy
         self._handle = handle
 
-    async def next_job(self, wait_s: float) -> Job:
-        """The deadline never interrupts a claim, because that would waste an attempt."""
+    async def next_job(self, wait_s: float, running: Container[int] = ()) -> Job:
+        """Wait for a job and claim it. `check_on` explains `running`.
+
+        The deadline never interrupts a claim, because that would waste an attempt."""
         rows = DueRows(self._transport, self._queue)
         deadline_s = asyncio.get_running_loop().time() + wait_s
         try:
             while row := await rows.next(deadline_s):
                 try:
-                    if job := await self._try(row, rows):
+                    if job := await self._try(row, rows, running):
                         return job
                 except BadInput as error:
                     log.error(
@@ -66,12 +68,12 @@ class Claimer:
         message = f"the queue {self._queue!r} had no due job within {wait_s:g} s"
         raise QueueTimeout(message, detail={"queue": self._queue})
 
-    async def _try(self, row: Row, rows: DueRows) -> Job | None:
+    async def _try(self, row: Row, rows: DueRows, running: Container[int]) -> Job | None:
         """Claim a job, or check on a timer. BadInput means that the row is malformed, or above a limit."""
         try:
             match split_key(row.key), row.value:
                 case (_, int(), str(), "timer"), {"lease_s": int() | float()}:
-                    await check_on(self._transport, row)
+                    await check_on(self._transport, row, running)
                     return None
                 case (_, int(), str() as job_id), {"value": _, "attempts": int(), "error": str(), **other}:
                     if other.keys() <= {"padding"}:

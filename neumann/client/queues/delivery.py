@@ -11,11 +11,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Container
 from typing import Any
 
 from neumann.client import arguments
 from neumann.client.lifetime import Lifetime, store_closed
-from neumann.client.locks.lease import CLEANUP_S, TTL_S_MIN
+from neumann.client.locks.lease import CLEANUP_S, TTL_S_MIN, Lease
 from neumann.client.queues.claiming import Claimer
 from neumann.client.queues.job import Claim, Job, lease_lost
 from neumann.client.queues.redelivery import commit_return, returned_row
@@ -58,16 +59,19 @@ class Delivery:
         policy = {"attempts_max": attempts_max, "backoff_s": backoff_s}
         self._claimer = Claimer(transport, queue, lease_s, policy, handle)
         self._job: Job | None = None
+        self._has_ended = False
 
-    async def begin(self) -> Job:
-        """Wait for a job that fits the model, claim it, and start renewing its lease."""
+    async def begin(self, running: Container[int] = ()) -> Job:
+        """Wait for a job that fits the model, claim it, and start renewing its lease.
+
+        `running` has the revisions of the caller's other deliveries, whose jobs this does not return."""
         loop = asyncio.get_running_loop()
         with self._transport.lifetime().waiting():
             check_expiry(await self._transport.feature_level())
             deadline_s = loop.time() + self._wait_s
-            job = await self._claimer.next_job(self._wait_s)
+            job = await self._claimer.next_job(self._wait_s, running)
             while not await self._decode(job):
-                job = await self._claimer.next_job(max(deadline_s - loop.time(), 0))
+                job = await self._claimer.next_job(max(deadline_s - loop.time(), 0), running)
             self._job = job
             return job
 
@@ -76,10 +80,13 @@ class Delivery:
         job = self._job
         if job is None or (claim := _stop_renewing(job)) is None:
             return
+        if not self._has_ended:  # A worker calls this again during an outage.
+            self._has_ended = True
+            self._log_expiry(job, claim.lease)
         if error is not None:
             await self._fail(job, claim, error)
         elif claim.lease.is_closed or claim.has_lapsed:
-            # The block may have left its work undone, because `is_lost` was true.
+            # The block may have left its work undone, because it has seen that the lease was lost.
             lost = store_closed() if claim.lease.is_closed else lease_lost(job)
             await self._fail(job, claim, lost)
             raise lost
@@ -108,6 +115,18 @@ class Delivery:
                 await self._fail(job, claim, error)
             return False
         return True
+
+    def _log_expiry(self, job: Job, lease: Lease) -> None:
+        if lease.was_blocked:
+            log.warning(
+                "job %s of the queue %r outlasted its lease of %g s, because the event loop was blocked "
+                "or the process was suspended; move blocking calls to a thread, or raise lease_s",
+                job.id,
+                job.queue,
+                self._lease_s,
+            )
+        elif lease.lost is not None and not lease.is_closed:
+            log.warning("job %s of the queue %r lost its lease while it ran", job.id, job.queue)
 
     async def _finish(self, job: Job, claim: Claim) -> None:
         try:  # Unlike `writes.batch`, this reads no rows to explain a conflict.

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any, Generic
 
 from neumann.client.arguments import seconds, text
 from neumann.client.context import Context
-from neumann.client.locks.lease import Lease
+from neumann.client.locks.lease import Lease, removal
 from neumann.client.rows import Delete, Put
 from neumann.client.typed.models import Codec
 from neumann.errors import BadInput, LockLost, ModelMismatch
 from neumann.format.command import EXPIRES_S_MAX, pack_value
-from neumann.format.job_rows import DUE, ERROR_BYTES_MAX, TAKEN
+from neumann.format.job_rows import DUE, ERROR_BYTES_MAX, LEASES, TAKEN
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key
 
@@ -59,8 +59,8 @@ class Job(Generic[V]):
 class Claim:
     """The rows by which one delivery holds its job. A transaction that finishes it sets `is_completed`.
 
-    `has_lapsed` means that the block has seen `is_lost`, and so may have given up on the job. Otherwise only
-    the row of the lease decides whether the job can be completed."""
+    `has_lapsed` means that the block has seen `is_lost` or LockLost, and so may have given up on the job.
+    Otherwise only the rows decide whether the job can be completed."""
 
     lease: Lease
     timer_key: str
@@ -74,8 +74,12 @@ class Claim:
         return not self.has_lapsed
 
     def removal(self) -> list[Delete]:
-        """Return the operations that end this delivery. They fail if it has lost its lease."""
-        return [*self.lease.removal(), Delete(TAKEN, self.lease.key), Delete(DUE, self.timer_key)]
+        """Return the operations that end this delivery. They fail if the job was returned or cancelled.
+
+        One batch wrote the lease and the taken row, so they have the same revision. As long as that row
+        exists, no other worker has had the job, even if the lease has expired."""
+        name = self.lease.key
+        return [Delete(TAKEN, name, self.lease.revision), *removal(LEASES, name), Delete(DUE, self.timer_key)]
 
 
 def job_codec(queue: str, model: type[V] | None) -> Codec[V] | None:

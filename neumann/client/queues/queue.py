@@ -63,7 +63,8 @@ class Queue(Generic[V]):
     ) -> AsyncIterator[Job[V]]:
         """Wait for a job, and renew its lease while the block runs.
 
-        The job is done when the block ends. After an exception or a lost lease, it is delivered again.
+        The job is done when the block ends. It is delivered again after an exception, or after a lost lease
+        that the block has seen or another worker has found.
         A job that does not fit the queue's model is logged and skipped, which uses one of its attempts.
 
         Args:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any
 
 from neumann.client import reads
@@ -22,14 +22,16 @@ _EXPIRED = "its lease expired"
 _SPREAD_LEASES = 5
 
 
-async def check_on(transport: Transport, timer: Row) -> None:
-    """Drop the timer of a finished delivery, postpone that of a running one, or return the job."""
+async def check_on(transport: Transport, timer: Row, running: Container[int]) -> None:
+    """Drop the timer of a finished delivery, postpone that of a running one, or return the job.
+
+    `running` has the revisions of the caller's own deliveries. It needs no lease to know that they run."""
     due = DueKey.parse(timer.key)
     name = key(due.queue, due.job_id)
     lease_s = timer.value["lease_s"]
     operations: list[Operation] = [Delete(DUE, timer.key, timer.revision)]
     if taken := await reads.get(transport, TAKEN, name):
-        if await reads.get(transport, LEASES, name):
+        if taken.revision in running or await reads.get(transport, LEASES, name):
             operations.append(new_timer(transport.context, due.queue, due.job_id, lease_s / 4, lease_s))
         else:
             operations += [Check(LEASES, name, if_absent=True), Delete(TAKEN, name, taken.revision)]

@@ -89,6 +89,7 @@ class Worker:
         self._stop = stop
         self._slots: dict[_Slot, _Phase] = {}
         self._calls: dict[_Slot, asyncio.Task[BaseException | None]] = {}
+        self._running: set[int] = set()  # The revisions of the deliveries that the slots have.
         self._stopping = asyncio.Event()
         self._ended = asyncio.Event()
         self._failure: BaseException | None = None
@@ -187,7 +188,17 @@ class Worker:
         self._slots[slot] = _Phase.WAITING
         self._handle.check()
         delivery = self._new_delivery()
-        job = await delivery.begin()
+        # After a blocked loop, an idle slot would otherwise return the jobs that the other slots still run.
+        job = await delivery.begin(self._running)
+        assert job.claim is not None
+        revision = job.claim.lease.revision
+        self._running.add(revision)
+        try:
+            await self._handle_job(slot, thread, delivery, job)
+        finally:
+            self._running.remove(revision)
+
+    async def _handle_job(self, slot: _Slot, thread: CallThread, delivery: Delivery, job: Job) -> None:
         if self._should_stop():
             self._slots[slot] = _Phase.ENDING
             await delivery.put_back(keep_position=True)

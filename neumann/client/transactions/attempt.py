@@ -202,6 +202,9 @@ class Attempt:
         """Raise LockLost if a lock or a lease was lost."""
         for (table, key, revision), lost in self._fences.items():
             if revision_of(await transport.read(table, key, False)) != revision:
+                for claim in self.completed:
+                    # A block that catches this error must not complete its job without these writes.
+                    claim.has_lapsed |= (claim.lease.table, claim.lease.key) == (table, key)
                 raise lost
 
     async def _stop_if_invalid(self) -> None:

@@ -1,11 +1,15 @@
 """A job that crashes its worker, blocks its event loop or hangs must not harm the other jobs."""
 
 import asyncio
+import time
 from contextlib import suppress
 
 import pytest
 
+import neumann
 from neumann.client.queues.delivery import Delivery
+from neumann.errors import LockLost
+from neumann.format.job_rows import LEASES
 from tests.client.queues.simulating import simulate
 
 
@@ -28,5 +32,61 @@ def test_jobs_that_die_together_twice_are_retried_at_different_times(downtime_s)
             await asyncio.wait_for(queue.work(note_time, concurrency=8), 6)
         assert len(delays_s) == 8
         assert max(delays_s) - min(delays_s) > 2
+
+    simulate(script)
+
+
+async def test_a_handler_that_blocks_its_loop_beyond_the_lease_runs_once_and_so_does_its_neighbour(
+    tmp_path, caplog
+):
+    calls = []
+    stop = asyncio.Event()
+    neighbour_runs = asyncio.Event()
+
+    async def handle(job):
+        calls.append(job.value)
+        if job.value == "blocking":
+            await neighbour_runs.wait()
+            time.sleep(1.5)
+        neighbour_runs.set()
+        while await db.count(LEASES):
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(0.5)  # The idle slot finds the timers of both jobs.
+        stop.set()
+
+    async with neumann.open(tmp_path) as db, asyncio.timeout(60):
+        queue = db.queue("q")
+        job_id = await queue.put("blocking")
+        await queue.put("neighbour")
+        await queue.work(handle, concurrency=3, stop=stop, lease_s=1, backoff_s=0)
+        assert sorted(calls) == ["blocking", "neighbour"]
+        assert not any(await queue.counts())
+    assert any(job_id in message and "blocked" in message for message in caplog.messages)
+
+
+@pytest.mark.parametrize("seen", ["nothing", "is_lost", "LockLost"])
+def test_a_job_without_its_lease_is_completed_unless_its_handler_has_seen_that(seen):
+    async def script(db, queue):
+        async def handle(job):
+            async def complete(tx):
+                tx.complete(job)
+
+            attempts.append(job.attempts)
+            if job.attempts > 1:
+                return
+            await db.delete(LEASES, neumann.key("q", job.id))
+            await asyncio.sleep(2)
+            if seen == "is_lost":
+                assert job.is_lost
+            elif seen == "LockLost":
+                with suppress(LockLost):
+                    await db.transact(complete)
+
+        attempts = []
+        await queue.put(1)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(queue.work(handle, concurrency=2, lease_s=1, backoff_s=0), 5)
+        assert attempts == ([1] if seen == "nothing" else [1, 2])
+        assert await db.tables() == []
 
     simulate(script)
