@@ -10,9 +10,10 @@ from typing import Generic
 from neumann.client import arguments
 from neumann.client.queues import backlog
 from neumann.client.queues.delivery import Delivery
+from neumann.client.queues.handler import check_handler, is_async
 from neumann.client.queues.job import Job, V, decode_listed, job_codec, queue_name
 from neumann.client.queues.queue import Queue
-from neumann.client.queues.worker import StopEvent, Worker, check_handler, is_async
+from neumann.client.queues.worker import StopEvent, Worker
 from neumann.errors import BadInput, Unavailable
 from neumann.format.job_states import JobCounts, JobState
 from neumann.sync.transport import BlockingTransport, finish
@@ -99,6 +100,7 @@ class SyncQueue(Generic[V]):
         lease_s: float = 30,
         attempts_max: int = 5,
         backoff_s: float = 1,
+        time_limit_s: float | None = None,
     ) -> None:
         """Call `handler(job)` for each job, until Ctrl-C is pressed or `stop` is set.
 
@@ -116,6 +118,8 @@ class SyncQueue(Generic[V]):
             lease_s: A job returns this many seconds after its worker has died. At least 1.
             attempts_max: After this many failed deliveries, a job moves to `failed`.
             backoff_s: The seconds before the second delivery. They double for each further one.
+            time_limit_s: Log a warning if a handler runs longer. It continues, because a thread cannot be
+                cancelled.
 
         Raises:
             BadInput: An argument is invalid. No job was taken.
@@ -135,7 +139,16 @@ class SyncQueue(Generic[V]):
         transport = self._transport()
         new_delivery = partial(self._delivery, transport, lease_s, None, attempts_max, backoff_s)
         call = partial(arguments.call_plain, handler)
-        worker = Worker(transport.inner, transport.lifetime(), new_delivery, call, concurrency, grace_s, stop)
+        worker = Worker(
+            transport.inner,
+            transport.lifetime(),
+            new_delivery,
+            call,
+            concurrency,
+            grace_s,
+            stop,
+            time_limit_s,
+        )
         transport.runner.start(needs_leader=False)  # The worker also outlasts an outage at its start.
         try:
             transport.wait(worker.run())

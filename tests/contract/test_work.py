@@ -151,6 +151,20 @@ def test_a_thread_keeps_its_job_after_the_grace_period(db, name):
     assert queue.counts().waiting == queue.counts().delayed == 0
 
 
+def test_a_thread_that_exceeds_its_time_limit_is_logged_and_completes_its_job(db, name, caplog):
+    queue = db.queue(name)
+    job_id = queue.put(1)
+    stop = threading.Event()
+
+    def linger(job):
+        stop.set()
+        until(lambda: logged(caplog, logging.WARNING, job_id), "the worker warns")
+
+    queue.work(linger, grace_s=math.inf, stop=stop, time_limit_s=0.01)
+    assert len(logged(caplog, logging.WARNING, job_id)) == 1
+    assert not any(queue.counts())
+
+
 def test_close_ends_work_without_a_grace_period(open_handle, name):
     handle = open_handle()
     handle.queue(name).put(1)
@@ -179,7 +193,7 @@ def test_work_with_bad_arguments_takes_no_job(db, variant, name):
     queue = db.queue(name)
     queue.put(1)
     mistakes = [{"concurrency": 0}, {"grace_s": -1}, {"stop": True}, {"lease_s": 0}]
-    mistakes += [{"handler": None}, {"handler": generator}]
+    mistakes += [{"handler": None}, {"handler": generator}, {"time_limit_s": 0}, {"time_limit_s": "1"}]
     if variant.api == "sync":
         mistakes.append({"handler": coroutine})
     for mistake in mistakes:

@@ -45,7 +45,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     """Closes the store here: uvicorn ends a worker by raising SIGTERM again, so atexit does not run."""
     async with db:
         tasks = [
-            asyncio.create_task(db.queue("welcome", Welcome).work(welcome, concurrency=4)),
+            asyncio.create_task(db.queue("welcome", Welcome).work(welcome, concurrency=4, time_limit_s=60)),
             asyncio.create_task(db.lead("census", count_users)),
         ]
         for task in tasks:

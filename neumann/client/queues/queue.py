@@ -105,6 +105,7 @@ class Queue(Generic[V]):
         lease_s: float = 30,
         attempts_max: int = 5,
         backoff_s: float = 1,
+        time_limit_s: float | None = None,
     ) -> None:
         """Call `handler(job)` for each job, until this call is cancelled or `stop` is set.
 
@@ -123,6 +124,8 @@ class Queue(Generic[V]):
             lease_s: A job returns this many seconds after its worker has died. At least 1.
             attempts_max: After this many failed deliveries, a job moves to `failed`.
             backoff_s: The seconds before the second delivery. They double for each further one.
+            time_limit_s: An async handler that runs longer is cancelled, which uses an attempt. Its job keeps
+                the lease until the handler has ended. For a plain handler, this only logs a warning.
 
         Raises:
             BadInput: An argument is invalid. No job was taken.
@@ -131,12 +134,15 @@ class Queue(Generic[V]):
 
         Example:
             ```python
-            await db.queue("mail", Mail).work(send, concurrency=8)
+            await db.queue("mail", Mail).work(send, concurrency=8, time_limit_s=60)
             ```
         """
         new_delivery = partial(self._delivery, lease_s, None, attempts_max, backoff_s)
         lifetime = self._transport.lifetime()
-        await Worker(self._transport, lifetime, new_delivery, handler, concurrency, grace_s, stop).run()
+        worker = Worker(
+            self._transport, lifetime, new_delivery, handler, concurrency, grace_s, stop, time_limit_s
+        )
+        await worker.run()
 
     async def counts(self) -> JobCounts:
         """Count the jobs in each state, at one point in time. The node reads all jobs of this queue.

@@ -16,6 +16,7 @@ from neumann.client import arguments
 from neumann.client.lifetime import Lifetime
 from neumann.client.locks.leading import AGAIN_S, is_transient
 from neumann.client.queues.delivery import Delivery
+from neumann.client.queues.handler import TimeLimit, check_handler, is_async
 from neumann.client.queues.job import Job
 from neumann.client.transport import Transport
 from neumann.env.threads import CallThread
@@ -47,17 +48,6 @@ class _Phase(Enum):
 _Slot = asyncio.Task[None]
 
 
-def is_async(handler: Callable[..., object]) -> bool:
-    """Return whether a function, or the call of an object, is defined with `async def`."""
-    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(type(handler).__call__)
-
-
-def check_handler(handler: Callable[..., object]) -> None:
-    arguments.check_callable("handler", handler)
-    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
-        raise BadInput("the handler must not be a generator", remedy="define it without yield")
-
-
 class Worker:
     """One call of `work`. It has `concurrency` slots: tasks that each handle one job after another.
 
@@ -72,6 +62,7 @@ class Worker:
         concurrency: int,
         grace_s: float,
         stop: StopEvent | None,
+        time_limit_s: float | None,
     ) -> None:
         check_handler(handler)
         if (arguments.count("concurrency", concurrency) or 0) < 1:
@@ -79,6 +70,7 @@ class Worker:
         if stop is not None and not callable(getattr(stop, "is_set", None)):
             raise BadInput(f"stop must be an event, not {stop!r:.80}")
         self._grace_s = arguments.seconds("grace_s", grace_s, may_be_zero=True)
+        self._limit_s = math.inf if time_limit_s is None else arguments.seconds("time_limit_s", time_limit_s)
         self._queue = new_delivery().queue  # This also checks the options of `take`.
         self._transport = transport
         self._handle = handle
@@ -239,15 +231,17 @@ class Worker:
 
     async def _call(self, slot: _Slot, thread: CallThread, job: Job) -> BaseException | None:
         """Call the handler, and return what it raised."""
+        limit = TimeLimit(job, self._limit_s)
         try:
             if self._is_async:
                 result = self._handler(job)
             else:
                 self._slots[slot] = _Phase.IN_THREAD
-                result = await thread.call(partial(self._handler, job))
+                call = thread.call(partial(self._handler, job))
+                result = await limit.watch(call, "its handler continues, because it runs in a thread")
                 self._slots[slot] = _Phase.HANDLING
             if inspect.isawaitable(result):  # A lambda may return a coroutine too.
-                await result
+                await limit.enforce(result)
         except BaseException as error:
             return error
         finally:

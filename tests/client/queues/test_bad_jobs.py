@@ -90,3 +90,31 @@ def test_a_job_without_its_lease_is_completed_unless_its_handler_has_seen_that(s
         assert await db.tables() == []
 
     simulate(script)
+
+
+@pytest.mark.parametrize("suppressed", [(), (asyncio.CancelledError,)])
+def test_a_job_that_exceeds_its_time_limit_uses_an_attempt_once_its_handler_has_ended(suppressed):
+    async def script(db, queue):
+        async def handle(job):
+            calls.append((job.value, job.attempts))
+            if job.value == "hanging":
+                try:
+                    with suppress(*suppressed):
+                        await asyncio.Event().wait()
+                finally:
+                    await asyncio.sleep(3)
+                    running.append((await queue.counts()).running)
+
+        calls = []
+        running = []
+        await queue.put("hanging")
+        await queue.put("healthy")
+        with suppress(TimeoutError):
+            await asyncio.wait_for(queue.work(handle, lease_s=1, attempts_max=2, time_limit_s=0.5), 10)
+        assert calls == [("hanging", 1), ("healthy", 1), ("hanging", 2)]
+        assert running == [1, 1]
+        (failed,) = [job async for job in queue.failed()]
+        assert failed.value == "hanging"
+        assert failed.error.startswith("TimeoutError")
+
+    simulate(script)
