@@ -101,6 +101,7 @@ class SyncQueue(Generic[V]):
         attempts_max: int = 5,
         backoff_s: float = 1,
         time_limit_s: float | None = None,
+        until_empty: bool = False,
     ) -> None:
         """Call `handler(job)` for each job, until Ctrl-C is pressed or `stop` is set.
 
@@ -120,6 +121,8 @@ class SyncQueue(Generic[V]):
             backoff_s: The seconds before the second delivery. They double for each further one.
             time_limit_s: Log a warning if a handler runs longer. It continues, because a thread cannot be
                 cancelled.
+            until_empty: Return once no handler runs and no job is due. This does not wait for delayed jobs,
+                for retries, or for the jobs of other workers.
 
         Raises:
             BadInput: An argument is invalid. No job was taken.
@@ -137,7 +140,9 @@ class SyncQueue(Generic[V]):
                 "the handler must not be async", remedy="define it with def, or use an async store"
             )
         transport = self._transport()
-        new_delivery = partial(self._delivery, transport, lease_s, None, attempts_max, backoff_s)
+        new_delivery = partial(
+            self._delivery, transport, lease_s, attempts_max=attempts_max, backoff_s=backoff_s
+        )
         call = partial(arguments.call_plain, handler)
         worker = Worker(
             transport.inner,
@@ -148,6 +153,7 @@ class SyncQueue(Generic[V]):
             grace_s,
             stop,
             time_limit_s,
+            until_empty,
         )
         transport.runner.start(needs_leader=False)  # The worker also outlasts an outage at its start.
         try:

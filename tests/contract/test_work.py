@@ -131,6 +131,25 @@ def test_work_logs_each_exception_and_the_permanent_failure(db, name, caplog, er
     assert len(logged(caplog, logging.WARNING, job_id)) == 1
 
 
+@pytest.mark.parametrize("concurrency", [1, 16])
+def test_until_empty_runs_the_jobs_that_handlers_add_but_waits_for_no_delay(db, name, concurrency):
+    queue = db.queue(name)
+    handled = []
+
+    def count_down(job):
+        handled.append(job.value)
+        if job.value == 0:
+            raise KeyError
+        queue.put(job.value - 1)
+
+    queue.work(count_down, concurrency, until_empty=True)
+    queue.put(9, delay_s=3600)
+    queue.put(3)
+    queue.work(count_down, concurrency, backoff_s=3600, until_empty=True)
+    assert handled == [3, 2, 1, 0]
+    assert queue.counts()[:4] == (0, 2, 0, 0)
+
+
 def test_a_thread_keeps_its_job_after_the_grace_period(db, name):
     queue = db.queue(name)
     queue.put(1)
@@ -192,7 +211,7 @@ def test_work_with_bad_arguments_takes_no_job(db, variant, name):
 
     queue = db.queue(name)
     queue.put(1)
-    mistakes = [{"concurrency": 0}, {"grace_s": -1}, {"stop": True}, {"lease_s": 0}]
+    mistakes = [{"concurrency": 0}, {"grace_s": -1}, {"stop": True}, {"until_empty": "no"}, {"lease_s": 0}]
     mistakes += [{"handler": None}, {"handler": generator}, {"time_limit_s": 0}, {"time_limit_s": "1"}]
     if variant.api == "sync":
         mistakes.append({"handler": coroutine})

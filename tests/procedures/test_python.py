@@ -65,7 +65,8 @@ async def test_a_watcher_and_a_reader_leave_a_leader_that_is_silent(cluster):
 def test_block(block: Block, cluster: Cluster, tmp_path: Path) -> None:
     program = block.text.replace(PRINTED, cluster.contact)
     assert "h1:" not in program
-    must(["env", "-C", tmp_path, sys.executable, "-W", "error", "-c", program])
+    for _ in range(2):  # A reader runs it again, on the data of the first run.
+        must(["env", "-C", tmp_path, sys.executable, "-W", "error", "-c", program])
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)
@@ -81,6 +82,7 @@ def test_example(path: Path, cluster: Cluster, tmp_path: Path) -> None:
         "exactly_once.py": "done now: True\ndone now: False\n[('ann', 60), ('bob', 40)]\n",
     }
     assert output.endswith(expected.get(path.name, "")) and output
+    assert must([sys.executable, "-W", "error", path, given])  # It also runs on the data of its first run.
 
 
 async def test_a_client_follows_the_leader(cluster: Cluster) -> None:

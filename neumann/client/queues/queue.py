@@ -106,6 +106,7 @@ class Queue(Generic[V]):
         attempts_max: int = 5,
         backoff_s: float = 1,
         time_limit_s: float | None = None,
+        until_empty: bool = False,
     ) -> None:
         """Call `handler(job)` for each job, until this call is cancelled or `stop` is set.
 
@@ -126,6 +127,8 @@ class Queue(Generic[V]):
             backoff_s: The seconds before the second delivery. They double for each further one.
             time_limit_s: An async handler that runs longer is cancelled, which uses an attempt. Its job keeps
                 the lease until the handler has ended. For a plain handler, this only logs a warning.
+            until_empty: Return once no handler runs and no job is due. This does not wait for delayed jobs,
+                for retries, or for the jobs of other workers.
 
         Raises:
             BadInput: An argument is invalid. No job was taken.
@@ -137,10 +140,18 @@ class Queue(Generic[V]):
             await db.queue("mail", Mail).work(send, concurrency=8, time_limit_s=60)
             ```
         """
-        new_delivery = partial(self._delivery, lease_s, None, attempts_max, backoff_s)
+        new_delivery = partial(self._delivery, lease_s, attempts_max=attempts_max, backoff_s=backoff_s)
         lifetime = self._transport.lifetime()
         worker = Worker(
-            self._transport, lifetime, new_delivery, handler, concurrency, grace_s, stop, time_limit_s
+            self._transport,
+            lifetime,
+            new_delivery,
+            handler,
+            concurrency,
+            grace_s,
+            stop,
+            time_limit_s,
+            until_empty,
         )
         await worker.run()
 

@@ -20,11 +20,13 @@ from neumann.client.queues.handler import TimeLimit, check_handler, is_async
 from neumann.client.queues.job import Job
 from neumann.client.transport import Transport
 from neumann.env.threads import CallThread
-from neumann.errors import BadInput, LockLost, NeumannError
+from neumann.errors import BadInput, LockLost, NeumannError, QueueTimeout
 
 log = logging.getLogger("neumann.client.queue")
 
 _STOP_POLL_S = 0.1
+_IDLE_POLL_S = 0.25
+"""With `until_empty`, how often an idle slot looks for a job while other slots are busy."""
 _CLEANUP_S = 5.0
 """How long `work` waits, after the grace period, for cancelled handlers and the return of their jobs."""
 
@@ -51,30 +53,34 @@ _Slot = asyncio.Task[None]
 class Worker:
     """One call of `work`. It has `concurrency` slots: tasks that each handle one job after another.
 
-    `handle` is the lifetime of the store, or of the sync handle, on which `work` was called."""
+    `handle` is the lifetime of the store, or of the sync handle, on which `work` was called. `new_delivery`
+    takes the `wait_s` of `take`."""
 
     def __init__(
         self,
         transport: Transport,
         handle: Lifetime,
-        new_delivery: Callable[[], Delivery],
+        new_delivery: Callable[[float | None], Delivery],
         handler: Callable[[Job], object],
         concurrency: int,
         grace_s: float,
         stop: StopEvent | None,
         time_limit_s: float | None,
+        until_empty: bool,
     ) -> None:
         check_handler(handler)
         if (arguments.count("concurrency", concurrency) or 0) < 1:
             raise BadInput(f"concurrency must be 1 or more, not {concurrency}")
         if stop is not None and not callable(getattr(stop, "is_set", None)):
             raise BadInput(f"stop must be an event, not {stop!r:.80}")
+        if not isinstance(until_empty, bool):
+            raise BadInput(f"until_empty must be True or False, not {until_empty!r:.80}")
         self._grace_s = arguments.seconds("grace_s", grace_s, may_be_zero=True)
         self._limit_s = math.inf if time_limit_s is None else arguments.seconds("time_limit_s", time_limit_s)
-        self._queue = new_delivery().queue  # This also checks the options of `take`.
+        self._queue = new_delivery(None).queue  # This also checks the options of `take`.
         self._transport = transport
         self._handle = handle
-        self._new_delivery = new_delivery
+        self._new_delivery = partial(new_delivery, 0 if until_empty else None)
         self._handler = handler
         self._is_async = is_async(handler)
         self._concurrency = concurrency
@@ -82,12 +88,13 @@ class Worker:
         self._slots: dict[_Slot, _Phase] = {}
         self._calls: dict[_Slot, asyncio.Task[BaseException | None]] = {}
         self._running: set[int] = set()  # The revisions of the deliveries that the slots have.
+        self._idle_slots = 0
         self._stopping = asyncio.Event()
         self._ended = asyncio.Event()
         self._failure: BaseException | None = None
 
     async def run(self) -> None:
-        """Work until `stop`, a cancellation, `close` or a permanent error, and then shut down."""
+        """Work until `stop`, an empty queue, a cancellation, `close` or a permanent error. Then shut down."""
         with self._transport.lifetime().waiting():
             for _ in range(self._concurrency):
                 self._slots[asyncio.create_task(self._run_slot())] = _Phase.WAITING
@@ -156,6 +163,8 @@ class Worker:
                 while not self._should_stop() and not slot.cancelling():
                     try:
                         await self._deliver(slot, thread)
+                    except QueueTimeout:
+                        await self._idle()
                     except NeumannError as error:
                         await self._outlast(slot, error)
         except (asyncio.CancelledError, GeneratorExit):
@@ -166,6 +175,20 @@ class Worker:
                 log.warning("a job of the queue %r was not completed: %r", self._queue, error)
         finally:
             self._stopping.set()
+
+    async def _idle(self) -> None:
+        """With `until_empty`, pause a slot that has found no due job, or stop if all slots have found none.
+
+        The slot of the last handler looks again before it pauses, so it finds the jobs that handlers added.
+        No slot resumes while none is busy, because they might otherwise never all pause at the same time."""
+        self._idle_slots += 1
+        if self._idle_slots == self._concurrency:
+            self._stopping.set()
+        while not self._stopping.is_set():
+            await asyncio.sleep(_IDLE_POLL_S)
+            if self._running:
+                break
+        self._idle_slots -= 1
 
     async def _outlast(self, slot: _Slot, error: NeumannError) -> None:
         """Log a transient error of the store and pause, or raise a permanent one."""

@@ -114,6 +114,25 @@ def test_a_job_whose_handler_returns_during_an_outage_is_completed_afterwards():
     simulate(script)
 
 
+def test_until_empty_keeps_its_concurrency_and_takes_no_outage_for_an_empty_queue():
+    async def script(db, queue):
+        async def handle(job):
+            if job.value == "parent":
+                await asyncio.sleep(1)  # The other slots have found the queue empty by then.
+                await queue.put("child")
+                await queue.put("child")
+            await together.wait()
+
+        together = asyncio.Barrier(3)
+        await queue.put("parent")
+        db.world.network.isolate(db.name, [machine.name for machine in db.world.machines])
+        db.world.loop.call_later(8, db.world.network.heal)
+        await queue.work(handle, concurrency=3, until_empty=True)
+        assert await db.tables() == []
+
+    simulate(script)
+
+
 def test_a_malformed_job_can_be_listed_and_cancelled():
     async def script(db, queue):
         await db.put("neumann_jobs_due", neumann.key("q", 1, "malformed"), 7)
