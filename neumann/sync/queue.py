@@ -40,7 +40,7 @@ class SyncQueue(Generic[V]):
         Args:
             value: An instance of the queue's model. Without a model: None, a boolean, a number, a string,
                 bytes, or a list or dict of these.
-            delay_s: The job is due this many seconds after this call.
+            delay_s: The job is due this many seconds after this call. A negative delay means 0.
             unique: Add nothing if this key is in use in this queue, even if its job is already done.
             unique_s: For how many seconds the key is in use, from the call that adds its job.
 

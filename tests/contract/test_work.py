@@ -83,6 +83,14 @@ def test_a_unique_key_adds_one_job_and_outlasts_it(db, name):
     assert_nothing_is_due(queue)
 
 
+def test_a_negative_delay_is_no_delay_and_overtakes_no_job(db, name):
+    queue = db.queue(name)
+    ids = [queue.put(1), queue.put(2, delay_s=-3600), db.transact(lambda tx: tx.queue(name).put(3, -1))]
+    with pytest.raises(BadInput):
+        queue.put(4, delay_s=math.nan)
+    assert [job.id for job in queue.jobs("waiting")] == ids
+
+
 def test_a_refused_job_does_not_use_its_key(db, name):
     queue = db.queue(name)
     for bad in ({"unique": ""}, {"unique": 1}, {"unique_s": 0}, {"unique_s": math.inf}):

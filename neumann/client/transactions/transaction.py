@@ -152,7 +152,7 @@ class TransactionQueue(Generic[V]):
         Args:
             value: An instance of the queue's model. Without a model: None, a boolean, a number, a string,
                 bytes, or a list or dict of these.
-            delay_s: The job is due this many seconds after this call.
+            delay_s: The job is due this many seconds after this call. A negative delay means 0.
 
         Returns:
             The id of the job.
