@@ -37,6 +37,7 @@ class Context:
         self.row_turns = RowTurns()
         self.starting_watches: list[Callable[[], Awaitable[int]]] = []
         self.no_offers_until_s = -math.inf  # Until then, the node counts as too old to offer jobs.
+        self.warned_queues: set[str] = set()  # Those whose `delay_s` has exceeded `unique_s`.
         self._last_ns = 0
         self._in_use: WeakValueDictionary[object, Any] = WeakValueDictionary()
 

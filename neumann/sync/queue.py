@@ -43,6 +43,7 @@ class SyncQueue(Generic[V]):
             delay_s: The job is due this many seconds after this call. A negative delay means 0.
             unique: Add nothing if this key is in use in this queue, even if its job is already done.
             unique_s: For how many seconds the key is in use, from the call that adds its job.
+                If `delay_s` is longer, a warning is logged once.
 
         Returns:
             The id of the job. If `unique` was in use, the id of the first job with that key.
@@ -197,7 +198,7 @@ class SyncQueue(Generic[V]):
                 yield decode_listed(job, self._codec)
 
     def cancel(self, job_id: str) -> bool:
-        """Remove a job that is waiting, delayed or failed. Its `unique` key stays in use.
+        """Remove a job that is waiting, delayed or failed. Its `unique` key stays in use; see `release`.
 
         This scans the queue up to that job, or all of it if there is no such job.
 
@@ -212,6 +213,22 @@ class SyncQueue(Generic[V]):
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
         return finish(self._queue.cancel(job_id))
+
+    def release(self, key: str, job_id: str) -> bool:
+        """Free a `unique` key, so that the next `put` with it adds a job. This does not cancel the job.
+
+        Args:
+            key: The `unique` argument of `put`.
+            job_id: The id that `put` returned. A key that names another job stays in use.
+
+        Returns:
+            True if this call freed the key. False if it was free, or names another job.
+
+        Raises:
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        return finish(self._queue.release(key, job_id))
 
     def failed(self) -> Iterator[Job]:
         """List the jobs that have used up their attempts.

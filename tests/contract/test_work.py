@@ -91,6 +91,32 @@ def test_a_negative_delay_is_no_delay_and_overtakes_no_job(db, name):
     assert [job.id for job in queue.jobs("waiting")] == ids
 
 
+@covers("Queue.release")
+def test_a_key_is_released_once_and_only_for_its_job(db, name):
+    queue = db.queue(name)
+    first = queue.put(1, unique="key")
+    assert queue.cancel(first)
+    assert queue.release("key", "another job") is queue.release("another key", first) is False
+    assert queue.put(2, unique="key") == first
+    with ThreadPoolExecutor(16) as pool:
+        assert sum(pool.map(lambda _: queue.release("key", first), range(16))) == 1
+    second = queue.put(3, unique="key")
+    assert not queue.release("key", first)
+    assert queue.put(4, unique="key") == second
+    assert queue.release("key", second)
+    assert [job.value for job in queue.jobs("waiting")] == [3]
+    with pytest.raises(BadInput):
+        queue.release("key", None)
+
+
+def test_a_key_that_expires_before_its_job_is_due_is_logged_once(db, name, caplog):
+    db.queue(name).put(1, delay_s=60, unique="lasts")
+    assert not logged(caplog, logging.WARNING, name)
+    for key in "ab":
+        db.queue(name).put(1, delay_s=7200, unique=key)
+    assert len(logged(caplog, logging.WARNING, name)) == 1
+
+
 def test_a_refused_job_does_not_use_its_key(db, name):
     queue = db.queue(name)
     for bad in ({"unique": ""}, {"unique": 1}, {"unique_s": 0}, {"unique_s": math.inf}):

@@ -11,7 +11,7 @@ from neumann.client import arguments, reads, writes
 from neumann.client.queues import backlog
 from neumann.client.queues.delivery import Delivery
 from neumann.client.queues.job import Job, V, decode_listed, job_codec, new_job, queue_name
-from neumann.client.queues.unique_jobs import put_unique
+from neumann.client.queues.unique_jobs import put_unique, release_unique
 from neumann.client.queues.worker import StopEvent, Worker
 from neumann.client.rows import Delete, Row
 from neumann.client.transport import Transport
@@ -41,6 +41,7 @@ class Queue(Generic[V]):
             delay_s: The job is due this many seconds after this call. A negative delay means 0.
             unique: Add nothing if this key is in use in this queue, even if its job is already done.
             unique_s: For how many seconds the key is in use, from the call that adds its job.
+                If `delay_s` is longer, a warning is logged once.
 
         Returns:
             The id of the job. If `unique` was in use, the id of the first job with that key.
@@ -53,7 +54,7 @@ class Queue(Generic[V]):
         """
         job_id, row = new_job(self._transport.context, self.name, value, delay_s, codec=self._codec)
         if unique is not None:
-            return await put_unique(self._transport, row, unique, unique_s)
+            return await put_unique(self._transport, row, unique, unique_s, delay_s)
         await self._transport.commit(command.put(row.table, row.key, command.pack_value(row.value)))
         return job_id
 
@@ -189,7 +190,7 @@ class Queue(Generic[V]):
                 yield decode_listed(job, self._codec)
 
     async def cancel(self, job_id: str) -> bool:
-        """Remove a job that is waiting, delayed or failed. Its `unique` key stays in use.
+        """Remove a job that is waiting, delayed or failed. Its `unique` key stays in use; see `release`.
 
         This scans the queue up to that job, or all of it if there is no such job.
 
@@ -204,6 +205,22 @@ class Queue(Generic[V]):
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
         return await backlog.cancel(self._transport, self.name, job_id)
+
+    async def release(self, key: str, job_id: str) -> bool:
+        """Free a `unique` key, so that the next `put` with it adds a job. This does not cancel the job.
+
+        Args:
+            key: The `unique` argument of `put`.
+            job_id: The id that `put` returned. A key that names another job stays in use.
+
+        Returns:
+            True if this call freed the key. False if it was free, or names another job.
+
+        Raises:
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        return await release_unique(self._transport, self.name, key, job_id)
 
     async def failed(self) -> AsyncIterator[Job]:
         """List the jobs that have used up their attempts.

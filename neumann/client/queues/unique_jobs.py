@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 
 from neumann.client import arguments, reads
+from neumann.client.context import Context
+from neumann.client.locks.lease import removal
 from neumann.client.rows import Put, batch_of
 from neumann.client.transport import Transport
 from neumann.errors import BadInput, ConditionFailed
@@ -12,8 +15,10 @@ from neumann.format.command import EXPIRES_S_MAX, check_expiry
 from neumann.format.job_rows import UNIQUE, DueKey
 from neumann.format.tuple_keys import key
 
+log = logging.getLogger("neumann.client.queue")
 
-async def put_unique(transport: Transport, job: Put, unique: str, unique_s: float) -> str:
+
+async def put_unique(transport: Transport, job: Put, unique: str, unique_s: float, delay_s: float) -> str:
     """Write the row of a job unless the key is in use. Return the id of the job that has the key."""
     unique = arguments.text("unique", unique)
     if not unique:
@@ -21,6 +26,8 @@ async def put_unique(transport: Transport, job: Put, unique: str, unique_s: floa
     if arguments.seconds("unique_s", unique_s) > EXPIRES_S_MAX:
         raise BadInput(f"unique_s must be at most {EXPIRES_S_MAX}, not {unique_s:g}")
     due = DueKey.parse(job.key)
+    if delay_s > unique_s:
+        _warn_of_early_expiry(transport.context, due.queue, unique_s, delay_s)
     name = key(due.queue, unique)
     batch = batch_of([Put(UNIQUE, name, due.job_id, if_absent=True, expires_in=unique_s), job])
     lifetime = transport.lifetime()
@@ -32,3 +39,29 @@ async def put_unique(transport: Transport, job: Put, unique: str, unique_s: floa
             await transport.commit(batch)
             return due.job_id
     return str(used.value)
+
+
+async def release_unique(transport: Transport, queue: str, unique: str, job_id: str) -> bool:
+    """Free a key if it names this job, and return whether this call has freed it."""
+    name = key(queue, arguments.text("key", unique))
+    job_id = arguments.text("job_id", job_id)
+    used = await reads.get(transport, UNIQUE, name)
+    if used is None or used.value != job_id:
+        return False
+    try:
+        await transport.commit(batch_of(removal(UNIQUE, name, used.revision)))
+    except ConditionFailed:  # It has expired, or another client has released it.
+        return False
+    return True
+
+
+def _warn_of_early_expiry(context: Context, queue: str, unique_s: float, delay_s: float) -> None:
+    if queue not in context.warned_queues:
+        context.warned_queues.add(queue)
+        log.warning(
+            "a job of the queue %r has delay_s=%g and unique_s=%g, so its key expires before it is due, "
+            "and a second job can be added; raise unique_s",
+            queue,
+            delay_s,
+            unique_s,
+        )
