@@ -1,10 +1,10 @@
-"""`jobs`: the counts of the queues, and listing, retrying and discarding failed jobs."""
+"""`jobs`: the counts of the queues, and listing, cancelling, retrying and discarding jobs."""
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
@@ -18,10 +18,9 @@ from neumann.client.queues.backlog import node_cannot_count
 from neumann.client.queues.job import queue_name
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, ConditionFailed, Unavailable
-from neumann.format.job_rows import FAILED
 from neumann.format.job_states import STATES
-from neumann.format.tuple_keys import key, split_key
-from neumann.offline.tools.export_sources import Row, ViewSource
+from neumann.offline.tools.export_sources import Source, ViewSource
+from neumann.offline.tools.list_jobs import ListedJob, list_jobs
 from neumann.offline.tools.stopped_store import StoppedStore, read_stopped
 from neumann.remedy import admin_command
 from neumann.storage.store.job_counts import count_jobs, counts_to_json
@@ -30,8 +29,12 @@ from neumann.sync.queue import SyncQueue
 
 @subcommand("jobs")
 @click.argument("queue", required=False)
-@click.option("--failed", is_flag=True, help="List failed jobs: queue, id, time, attempts, error, value.")
+@click.option("--waiting", is_flag=True, help="List the jobs that are due and have no worker.")
+@click.option("--delayed", is_flag=True, help="List the jobs that are not due yet.")
+@click.option("--running", is_flag=True, help="List the jobs that a worker has.")
+@click.option("--failed", is_flag=True, help="List the jobs that have used up their attempts.")
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="List at most N jobs. Default: all.")
+@click.option("--cancel", multiple=True, metavar="ID", help="Remove this job, unless it is running.")
 @click.option("--retry", multiple=True, metavar="ID", help="Run this failed job again. Repeatable.")
 @click.option("--retry-all", is_flag=True, help="Run all failed jobs of QUEUE again.")
 @click.option("--discard", multiple=True, metavar="ID", help="Delete this failed job. Repeatable.")
@@ -41,8 +44,12 @@ from neumann.sync.queue import SyncQueue
 def jobs(
     call: Call,
     queue: str | None,
+    waiting: bool,
+    delayed: bool,
+    running: bool,
     failed: bool,
     limit: int | None,
+    cancel: tuple[str, ...],
     retry: tuple[str, ...],
     retry_all: bool,
     discard: tuple[str, ...],
@@ -50,25 +57,37 @@ def jobs(
     yes: bool,
     addresses: str | None,
 ) -> None:
-    """Count the jobs of each queue, or list, retry or discard failed jobs.
+    """Count the jobs of each queue, list or cancel jobs, or retry or discard failed ones.
 
-    --data-dir also counts and lists the jobs of a stopped store without peers.
+    A list has the queue, id, time, attempts, last error and value of each job. The time is when the job is
+    due, was delivered, or has failed. --data-dir also counts and lists the jobs of a stopped store without
+    peers.
     """
     queue = "" if queue is None else queue_name(queue)
-    actions = sum(map(bool, (failed, retry, retry_all, discard, discard_all)))
+    flags = (waiting, delayed, running, failed)
+    states = [state for state, is_given in zip(STATES, flags, strict=True) if is_given]
+    actions = len(states) + len(cancel) + sum(map(bool, (retry, retry_all, discard, discard_all)))
     if actions > 1:
-        message = "--failed, --retry, --retry-all, --discard and --discard-all are mutually exclusive"
-        raise BadInput(message, remedy="give one")
-    if limit is not None and not failed:
-        raise BadInput("--limit applies only to --failed", remedy="omit it")
+        raise BadInput(
+            "--waiting, --delayed, --running, --failed, --cancel, --retry, --retry-all, --discard and "
+            "--discard-all are mutually exclusive, and --cancel takes one job",
+            remedy="give one",
+        )
+    if limit is not None and not states:
+        raise BadInput(
+            "--limit applies only to --waiting, --delayed, --running and --failed", remedy="omit it"
+        )
     if not actions:
         counts = _counts(call, queue)
         call.show(counts, lambda: _counts_text(counts["queues"]))
-    elif failed:
-        for row in islice(_failed_rows(call, queue), limit):
-            output.write(_failed_text(call, row))
+    elif states:
+        for job in islice(list_jobs(_source(call), queue, states[0], time.time_ns()), limit):
+            output.write(_job_text(call, job))
     elif not queue:
         raise BadInput("QUEUE is missing", remedy=f"{admin_command('jobs')} lists the queues")
+    elif cancel:
+        with connect(call, addresses) as store:
+            _cancel(call, store.queue(queue), cancel[0])
     else:
         with connect(call, addresses) as store:
             target = store.queue(queue)
@@ -116,20 +135,31 @@ def _counts_text(queues: Sequence[Mapping[str, Any]]) -> str:
     return output.table(["queue", *STATES, "oldest waiting"], rows)
 
 
-def _failed_rows(call: Call, queue: str) -> Iterable[Row]:
-    prefix = key(queue) if queue else ""
+def _source(call: Call) -> Source:
     if stopped := _stopped_store(call):
-        return ViewSource(stopped.view, stopped.manifest.history, time.time_ns()).rows(FAILED, prefix)
-    return NodeRows(call).rows(FAILED, prefix)
+        return ViewSource(stopped.view, stopped.manifest.history, time.time_ns())
+    return NodeRows(call)
 
 
-def _failed_text(call: Call, row: Row) -> str:
-    queue, job_id = split_key(row.key)
-    job = row.value
+def _job_text(call: Call, job: ListedJob) -> str:
     if call.as_json:
-        return json.dumps({"queue": queue, "id": job_id, "time": row.time, **job}, ensure_ascii=False)
-    value = json.dumps(job["value"], ensure_ascii=False)
-    return "\t".join(map(output.one_line, (queue, job_id, row.time, job["attempts"], job["error"], value)))
+        return json.dumps(job._asdict(), ensure_ascii=False)
+    value = json.dumps(job.value, ensure_ascii=False)
+    return "\t".join(map(output.one_line, (job.queue, job.id, job.time, job.attempts, job.error, value)))
+
+
+def _cancel(call: Call, queue: SyncQueue[Any], job_id: str) -> None:
+    if queue.cancel(job_id):
+        call.show({"cancelled": 1}, lambda: f"cancelled job {output.one_line(job_id)}")
+        return
+    if any(job.id == job_id for job in queue.jobs("running")):
+        problem = f"job {job_id!r} of the queue {queue.name!r} is running"
+        remedy = "stop its worker, and cancel the job once --waiting or --delayed lists it"
+    else:
+        problem = f"the queue {queue.name!r} has no waiting, delayed or failed job {job_id!r}"
+        remedy = "list the jobs with --waiting, --delayed or --failed"
+    detail: dict[str, object] = {"queue": queue.name, "job": job_id}
+    raise ConditionFailed(f"{problem}; nothing was changed", remedy=remedy, detail=detail)
 
 
 def _select(queue: SyncQueue[Any], given: Sequence[str]) -> list[str]:

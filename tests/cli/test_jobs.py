@@ -6,6 +6,8 @@ import pytest
 
 import neumann.sync
 from neumann.errors import BadInput, ConditionFailed, Unavailable
+from neumann.format.job_rows import LEASES
+from neumann.format.job_states import STATES
 from tests.support.cluster import Cluster
 
 
@@ -44,6 +46,38 @@ def test_an_embedded_store_while_it_runs_and_after_it_has_stopped(admin, tmp_pat
     assert [(counts["waiting"], counts["failed"]) for counts in queues] == [(1, 0), (0, 1)]
     assert jobs("--failed", "--format=json").json["id"] == other
     assert jobs("mail2", "--retry-all").code == Unavailable.exit_code
+
+
+def test_each_state_is_listed_and_only_a_running_job_cannot_be_cancelled(admin, tmp_path):
+    def jobs(*words):
+        return admin("jobs", *words, "--data-dir", tmp_path / "data")
+
+    def listed(state):
+        return [json.loads(line)["id"] for line in jobs(f"--{state}", "--format=json").out.splitlines()]
+
+    with neumann.sync.open(tmp_path / "data", shared=True) as db:
+        mail = db.queue("mail")
+        failed = add_failed(mail, 0)
+        abandoned, running, waiting, kept = (mail.put(value) for value in (1, 2, "large" * 1000, 4))
+        delayed = mail.put(5, delay_s=3600)
+        with mail.take(lease_s=600), mail.take(lease_s=600):
+            db.delete(LEASES, neumann.key("mail", abandoned))
+            assert [listed(state) for state in STATES] == [
+                [abandoned, waiting, kept],
+                [delayed],
+                [running],
+                [failed],
+            ]
+            assert jobs("mail", "--running").out.split("\t")[3:] == ["1", "", "2\n"]
+            assert jobs("other", "--waiting").out == ""
+            for refused in (["--cancel", waiting], ["mail", "--cancel", waiting, "--cancel", kept]):
+                assert jobs(*refused).code == BadInput.exit_code
+            for job_id in (waiting, delayed, failed):
+                assert jobs("mail", "--cancel", job_id, "--format=json").json == {"cancelled": 1}
+            for job_id in (running, waiting, ""):
+                assert jobs("mail", "--cancel", job_id).code == ConditionFailed.exit_code
+
+    assert [listed(state) for state in STATES] == [[kept], [], [], []]
 
 
 def test_a_server(tmp_path):

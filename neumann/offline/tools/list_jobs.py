@@ -1,0 +1,56 @@
+"""Lists the jobs in one state, from a running node or a stopped store. The states match `Queue.jobs`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from neumann.format.job_rows import DUE, FAILED, LEASES, TAKEN
+from neumann.format.job_states import JobState
+from neumann.format.times import time_text
+from neumann.format.tuple_keys import key, split_key
+from neumann.offline.tools.export_sources import Row, Source
+
+
+class ListedJob(NamedTuple):
+    """A job, with its value in JSON form. `time` is when it is due, was delivered, or has failed."""
+
+    queue: str
+    id: str
+    time: str
+    value: Any
+    attempts: int
+    error: str
+
+
+def list_jobs(source: Source, queue: str, state: JobState, now_ns: int) -> Iterator[ListedJob]:
+    """Yield the jobs of one queue, or of all if `queue` is empty. `now_ns` decides which jobs are due."""
+    prefix = key(queue) if queue else ""
+    if state == "failed":
+        yield from (_job_of(row, row.time) for row in source.rows(FAILED, prefix))
+    if state in ("waiting", "running"):
+        yield from (_job_of(row, row.time) for row in _taken_rows(source, prefix, state))
+    if state in ("waiting", "delayed"):
+        for row in source.rows(DUE, prefix):
+            match split_key(row.key):  # The key of a timer has a fourth part.
+                case _, int() as due_ns, _ if (due_ns <= now_ns) == (state == "waiting"):
+                    yield _job_of(row, time_text(due_ns))
+
+
+def _taken_rows(source: Source, prefix: str, state: JobState) -> list[Row]:
+    """A delivered job runs while it has a lease. After that, it waits for another worker."""
+    taken = list(source.rows(TAKEN, prefix))
+    leased = {row.key for row in source.rows(LEASES, prefix)}
+    if state == "running":
+        return [row for row in taken if row.key in leased]
+    # A job that has just finished has no lease either.
+    return [row for row in taken if row.key not in leased and source.get(TAKEN, row.key) == row]
+
+
+def _job_of(row: Row, time: str) -> ListedJob:
+    """A malformed row is listed too, so that it can be cancelled."""
+    queue, *_, job_id = split_key(row.key)
+    match row.value:
+        case {"value": value, "attempts": int() as attempts, "error": str() as error}:
+            return ListedJob(queue, job_id, time, value, attempts, error)
+    return ListedJob(queue, job_id, time, row.value, 0, "its row is malformed")
