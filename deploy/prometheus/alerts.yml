@@ -252,3 +252,18 @@ groups:
           description: >-
             The queue has no workers, or they cannot keep up. `neumann-admin jobs` shows how many jobs
             are running. Runbook: "Jobs wait or fail".
+      # Failed jobs are kept, so only a rise is news. The series of a queue that was empty can start above
+      # zero, which the second part finds.
+      - alert: NeumannJobsFailed
+        expr: >-
+          max by (queue) ((neumann_jobs{state="failed"} > min_over_time(neumann_jobs{state="failed"}[1h])
+          or (neumann_jobs{state="failed"} > 0
+          unless neumann_jobs{state="failed"} <= last_over_time(neumann_jobs{state="failed"}[1d] offset 1h)))
+          and on (instance) neumann_is_leader == 1)
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job in the queue {{ $labels.queue }} has failed permanently within the last hour"
+          description: >-
+            It has used up its attempts, and is kept. `neumann-admin jobs --failed` shows its error.
+            Runbook: "Jobs wait or fail".

@@ -188,3 +188,25 @@ tests:
         exp_samples:
           - {labels: '{alertname="NeumannQueueNotDrained",queue="mail"}', value: 1}
       - {expr: 'ALERTS{queue!=""}', eval_time: 40m, exp_samples: []}
+
+  - name: newly failed jobs alert for an hour, also in a new queue, unlike old ones after a gap in the scrapes
+    interval: 5m
+    input_series:
+      - {series: 'neumann_is_leader{instance="n1"}', values: 1x60}
+      - {series: 'neumann_is_leader{instance="n2"}', values: 0x60}
+      - {series: 'neumann_jobs{instance="n1",queue="more",state="failed"}', values: 3x29 4x30}
+      - {series: 'neumann_jobs{instance="n1",queue="new",state="failed"}', values: _x30 1x30}
+      - {series: 'neumann_jobs{instance="n1",queue="again",state="failed"}', values: 5x27 0 0 1x30}
+      - {series: 'neumann_jobs{instance="n1",queue="old",state="failed"}', values: 3x14 _x15 3x30}
+      - {series: 'neumann_jobs{instance="n1",queue="fewer",state="failed"}', values: 3x29 2x30}
+      - {series: 'neumann_jobs{instance="n1",queue="old",state="waiting"}', values: 0+1x60}
+      - {series: 'neumann_jobs{instance="n2",queue="old",state="failed"}', values: 0x29 3x30}
+    promql_expr_test:
+      - {expr: 'ALERTS{queue!=""}', eval_time: 2h, exp_samples: []}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing",queue!=""})
+        eval_time: 2h40m
+        exp_samples:
+          - {labels: '{alertname="NeumannJobsFailed",queue="more"}', value: 1}
+          - {labels: '{alertname="NeumannJobsFailed",queue="new"}', value: 1}
+          - {labels: '{alertname="NeumannJobsFailed",queue="again"}', value: 1}
+      - {expr: 'ALERTS{queue!=""}', eval_time: 4h, exp_samples: []}
