@@ -1,6 +1,7 @@
 """One run of a queue with several kinds of workers: first under leader changes, and then without faults.
 
 Workers are stopped, cancelled and abandoned throughout. One steady worker shows how long due rows wait.
+At the same time, bad_jobs.py runs hanging and crashing jobs in a second queue.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.scenario import Report
 from tests.campaigns.sim.world import World
+from tests.campaigns.transactions.bad_jobs import BadJobs
 from tests.campaigns.transactions.client import SimClient
 from tests.campaigns.transactions.scenario import FAULT_COUNT, LIMIT_S, change_leader, run_script
 from tests.campaigns.transactions.working import Working
@@ -25,6 +27,7 @@ from tests.campaigns.transactions.workload import Work
 
 EVENTS = (
     *("handled jobs", "interrupted handlers", "abandoned jobs", "duplicates", "removed jobs"),
+    *("hanging jobs", "crashing jobs"),
     *("offer", "withdraw", "cancelled", "broken connection", "crash", "partition", "transfer"),
 )
 _SOON_S = 0.4
@@ -49,6 +52,7 @@ async def _script(world: World) -> None:
     async with asyncio.TaskGroup() as group:
         group.create_task(working.work_steadily(stop))
         group.create_task(_check_delays(world, working, stop))
+        group.create_task(BadJobs(world).run())
         is_over = asyncio.Event()
         clients = group.create_task(_run_clients(world, working, "early", is_over))
         for _ in range(FAULT_COUNT):

@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 
 from neumann.client.queues.delivery import Delivery
+from neumann.client.queues.handler import TimeLimit
 from neumann.client.queues.offers import DueRows
 from neumann.client.rows import Put
 from tests.campaigns.sim.checkers.violation import Violation
@@ -40,6 +41,14 @@ def overwrite_a_unique_key(patch):
     patch.setattr("neumann.client.queues.unique_jobs.Put", unconditional)
 
 
+def retry_together(patch):
+    patch.setattr("neumann.client.queues.redelivery._SPREAD_LEASES", 0)
+
+
+def ignore_the_time_limit(patch):
+    patch.setattr(TimeLimit, "enforce", lambda self, call: call)
+
+
 @pytest.mark.parametrize(
     ("plant", "symptom"),
     [
@@ -47,6 +56,8 @@ def overwrite_a_unique_key(patch):
         (complete_at_shutdown, "was lost"),
         (use_an_attempt_at_shutdown, "is in attempt"),
         (overwrite_a_unique_key, "added twice"),
+        (retry_together, "failed beside a crash"),
+        (ignore_the_time_limit, "the end of"),
     ],
 )
 def test_a_planted_bug_is_found(monkeypatch, plant, symptom):

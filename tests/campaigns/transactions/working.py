@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from functools import partial
 
+import neumann
 from neumann import Job, Transaction
 from neumann.client.queues.delivery import Delivery
 from neumann.errors import LockLost, QueueTimeout
@@ -18,6 +19,7 @@ from tests.campaigns.sim.world import World
 from tests.campaigns.transactions.client import SimClient
 
 _QUEUE = "work"
+_PREFIX = neumann.key(_QUEUE)
 _EFFECTS = "effects"
 _OPTIONS = {"lease_s": 1.0, "attempts_max": 100, "backoff_s": 0.01}
 _STEADY_CONCURRENCY = 4
@@ -152,7 +154,7 @@ class Working:
         return {
             (key, versions[-1].revision)
             for (table, key), versions in rows
-            if table == DUE and versions[-1].value
+            if table == DUE and key.startswith(_PREFIX) and versions[-1].value
         }
 
     def _waiting_rows(self, job_id: str) -> set[tuple[str, int]]:
@@ -161,7 +163,7 @@ class Working:
         }
 
     def is_drained(self) -> bool:
-        tables = {table for table, _ in self._world.committed.model.rows()}
+        tables = {table for table, key in self._world.committed.model.rows() if key.startswith(_PREFIX)}
         return tables.isdisjoint((DUE, TAKEN, LEASES, FAILED))
 
     def check(self) -> None:
@@ -172,9 +174,10 @@ class Working:
         keys: dict[str, dict[str, int]] = {}
         for (table, key), versions in rows.items():
             first = versions[0]
-            if table == DUE and not is_timer(key):
+            is_own = key.startswith(_PREFIX)
+            if table == DUE and is_own and not is_timer(key):
                 added[unpack_value(first.value)["value"]].setdefault(DueKey.parse(key).job_id, first.revision)
-            elif table == UNIQUE:
+            elif table == UNIQUE and is_own:
                 keys[split_key(key)[1]] = {unpack_value(first.value): first.revision}
             elif table == LEASES:
                 require(not any(one.value for one in versions[1::2]), f"two workers had the lease {key!r}")
