@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from itertools import pairwise
 
 from neumann import Transaction
 from neumann.errors import LockLost, QueueTimeout
@@ -89,7 +90,8 @@ class Queueing:
                 require(job["value"] not in enqueued, f"{job['value']} was enqueued twice")
                 enqueued[job["value"]] = versions[0].revision
             elif table == LEASES:
-                require(not any(one.value for one in versions[1::2]), f"two workers had the lease {key!r}")
+                is_overwritten = any(old.value and new.value for old, new in pairwise(versions))
+                require(not is_overwritten, f"two workers had the lease {key!r}")
         for name in self.in_transactions:
             index = rows[COMMITS, name][0].revision if (COMMITS, name) in rows else None
             require(

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter, defaultdict
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 
 import neumann
 from neumann import Job, Transaction
@@ -180,7 +181,8 @@ class Working:
             elif table == UNIQUE and is_own:
                 keys[split_key(key)[1]] = {unpack_value(first.value): first.revision}
             elif table == LEASES:
-                require(not any(one.value for one in versions[1::2]), f"two workers had the lease {key!r}")
+                is_overwritten = any(old.value and new.value for old, new in pairwise(versions))
+                require(not is_overwritten, f"two workers had the lease {key!r}")
         for name, job_id in self._acknowledged:
             require(job_id in added[name], f"{name} was acknowledged with an id that no job has")
         for name, ids in added.items():
