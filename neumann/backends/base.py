@@ -136,10 +136,14 @@ class Backend(ABC):
 
     def open(self, key: str, entry: Entry | None = None) -> ReadableFile:
         """Open an object for reads at offsets. `entry`, from a listing, saves a request."""
+        return ReadAhead(self.open_exact(key, entry))
+
+    def open_exact(self, key: str, entry: Entry | None = None) -> ReadableFile:
+        """Like `open`, for a caller that chooses its own ranges: nothing is read ahead."""
         entry = entry or self.stat(key)
         if entry.kind != "file":
             raise no_file(self.path(key), entry.kind)
-        return ReadAhead(RemoteFile(self, key, entry.size))
+        return RemoteFile(self, key, entry.size)
 
     def read_link(self, key: str) -> str:
         raise OSError(errno.EINVAL, "not a symbolic link", self.path(key))

@@ -80,6 +80,9 @@ class EncryptedBackend(Backend):
     def open(self, key: str, entry: Entry | None = None) -> ReadableFile:
         return self._reader(key, self._storage.open(self._stored(key), entry))
 
+    def open_exact(self, key: str, entry: Entry | None = None) -> ReadableFile:
+        return self._reader(key, self._storage.open_exact(self._stored(key), entry))
+
     def cold_error(self, keys: Iterable[str]) -> ColdObject:
         return self._storage.cold_error(map(self._stored, keys))
 

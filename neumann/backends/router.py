@@ -127,6 +127,12 @@ class Backends:
         if any(backend.stat(key).is_cold for backend, key in (*routes[:1], *routes[1:][-1:])):
             raise routes[0][0].cold_error(key for backend, key in routes if backend is routes[0][0])
 
+    def open_exact(self, path: str) -> ReadableFile:
+        """See `Backend.open_exact`."""
+        backend, key = self._route(path)
+        entry = self._entry(backend, key)
+        return backend.open_exact(key, entry if entry is not None and entry.kind == "file" else None)
+
     # --- interfaces.Files -----------------------------------------------------------------------------
 
     def open(self, path: str) -> ReadableFile:
@@ -205,6 +211,11 @@ def key_file_of(files: Files, location: str) -> str:
 def is_plain_file(files: Files, path: str) -> bool:
     """Whether this is on a local disk and not encrypted, so that reading a part of a file is cheap."""
     return not isinstance(files, Backends) or files.is_on_disk(path)
+
+
+def open_exact(files: Files, path: str) -> ReadableFile:
+    """Open a file for reads at offsets, without reading ahead."""
+    return files.open_exact(path) if isinstance(files, Backends) else files.open(path)
 
 
 def is_cold(files: Files, path: str) -> bool:

@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Any
 
 from neumann.backup.archive import backups_only
-from neumann.backup.archive.catalog import restore_points
+from neumann.backup.archive.catalog import Catalog, restore_points
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.files.header_cache import known_files, open_log, remember_read
 from neumann.backup.files.repository import BACKUP, Backup, RepositoryFiles
@@ -50,7 +50,8 @@ def planned(
     requested = request.target
     request = _resolve_backup(repository, replace(request, running=request.running or cluster.timeline))
     if repository is not None:
-        request = replace(request, repo=repository.location, known=known_files(repository))
+        known = known_files(repository) if request.catalog is None else {}
+        request = replace(request, repo=repository.location, known=known)
     with plan_restore(env, request) as plan:
         if request.target != requested and plan.path.rejected:
             raise plan.path.rejected[0]  # the log has other rows at that backup's index
@@ -111,7 +112,7 @@ def _resolve_backup(repository: RepositoryFiles | None, request: Request) -> Req
         raise BadInput(f"{target.text} needs a repository", remedy="give --repo R")
     if target.kind not in (TargetKind.BACKUP, TargetKind.NAME) or repository is None:
         return request
-    if target.kind is TargetKind.NAME and not _means_backup(repository, target.name):
+    if target.kind is TargetKind.NAME and not _means_backup(repository, target.name, request.catalog):
         return request
     if target.exclusive:
         raise BadInput("--exclusive does not apply to a backup", remedy="use --until-index N --exclusive")
@@ -120,13 +121,13 @@ def _resolve_backup(repository: RepositoryFiles | None, request: Request) -> Req
     return replace(request, target=resolved, timeline=request.timeline or timeline)
 
 
-def _means_backup(repository: RepositoryFiles, name: str) -> bool:
+def _means_backup(repository: RepositoryFiles, name: str, catalog: Catalog | None) -> bool:
     """A restore point of the same name has precedence, as it had before backups were targets."""
     is_name = names.parse_snapshot(name) is None
     is_known = any(name in (backup.id, backup.name) for backup in repository.backups(with_records=is_name))
     if not name or not (is_known or (is_name and repository.records(BACKUP).unreadable)):
         return False
-    catalog = open_log(repository)
+    catalog = catalog or open_log(repository)
     return all(point != name for _, point, _, _ in restore_points(catalog, catalog.files))
 
 

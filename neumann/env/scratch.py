@@ -21,6 +21,11 @@ def scratch_directory() -> AbstractContextManager[str]:
         raise OSError(error.errno, text, _root()) from error
 
 
+def scratch_file() -> IO[bytes]:
+    """An unbuffered file without a name, so that it never outlives the process."""
+    return tempfile.TemporaryFile(buffering=0, dir=_root())
+
+
 def _root() -> str:
     """Not /tmp, which is often held in memory."""
     return os.environ.get("TMPDIR") or "/var/tmp"
@@ -63,7 +68,7 @@ class Spool:
             return
         try:
             if self._file is None:
-                self._file = tempfile.TemporaryFile(buffering=0, dir=_root())  # noqa: SIM115
+                self._file = scratch_file()
                 weakref.finalize(self, self._file.close)
             offset = self._file.tell()
             self._spills = offset + len(data) < shutil.disk_usage(_root()).free

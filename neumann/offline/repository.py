@@ -211,8 +211,8 @@ class Repository:
         """List the rows whose value or expiry differs between two states. `Store.revert` undoes them.
 
         The bounds may lie on either side of a restore. Locks, jobs and other internal tables are left out.
-        Only archived log counts, so call `wait_protected` on a running store first. Like `open_at`, this
-        needs disk space in TMPDIR. Its memory does not grow with the number of changes.
+        Only archived log counts, so call `wait_protected` on a running store first. Of the backup, this
+        reads only the blocks that it needs. The changes are kept in TMPDIR, so memory does not limit them.
 
         Args:
             since: The earlier state: an aware datetime, a time such as "15 minutes ago", an index, the name
@@ -221,7 +221,7 @@ class Repository:
             tables: Compare only these tables.
             prefix: Compare only the keys that begin with this.
             timeline: Find both bounds on this timeline or its ancestors.
-            progress: Called with the number of backup rows copied and log entries replayed, and their total.
+            progress: Called with the number of log entries replayed, and their total.
 
         Returns:
             An iterator of `RowChange`, in the order of table and key. Its `since` and `until` are the exact
@@ -267,7 +267,7 @@ class Repository:
                 restorable state whose log is kept.
             until: List the changes up to this state.
             timeline: Find both bounds on this timeline or its ancestors.
-            progress: Called with the number of backup rows copied and log entries replayed, and their total.
+            progress: Called with the number of log entries replayed, and their total.
 
         Returns:
             An iterator of `RowChange`, oldest first. Each has the `index` and `time_ns` of its log entry.

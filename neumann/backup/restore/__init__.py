@@ -11,6 +11,7 @@ plan.py           the request, and what a restore will do
 execute.py        executes a plan
 replay.py         replays the log into table files
 trace.py          a replay that reports what each entry writes
+in_place.py       reads a backup's rows where they are, for `diff`, `history` and past states
 merging.py        finishes a backup's compaction during an automatic restore
 adopt.py          makes a directory a member, on a new timeline
 swap.py           replaces the old state, which goes to aside/

@@ -245,7 +245,7 @@ def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> H
 def _path_on(
     catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, stretches: list[Stretch]
 ) -> RecoveryPath:
-    own = _on_lineage(snapshots, stretches)
+    own = on_lineage(snapshots, stretches)
     stop = _stop(catalog, stretches, target)
     usable = [snapshot for snapshot in own if _is_usable(snapshot, stop)]
     snapshot, rejected = _newest_uncontradicted(catalog, usable)
@@ -281,7 +281,7 @@ def _newest_uncontradicted(
     return None, rejected
 
 
-def _on_lineage(snapshots: Sequence[Snapshot], stretches: list[Stretch]) -> list[Snapshot]:
+def on_lineage(snapshots: Sequence[Snapshot], stretches: list[Stretch]) -> list[Snapshot]:
     """The snapshots on this lineage, each with its position."""
     own = []
     for snapshot in snapshots:
@@ -675,8 +675,20 @@ def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -
 def windows(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> list[Window]:
     """What can be restored along this lineage, oldest first."""
     stretches = timelines.stretches(history)
-    spans = _spans(catalog, stretches, _on_lineage(snapshots, stretches))
+    spans = _spans(catalog, stretches, on_lineage(snapshots, stretches))
     return [window for window in spans if window.last_index]
+
+
+def oldest_with_log(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> Snapshot | None:
+    """The start of the oldest of the `windows` that has more than one state. Reads only the start of it."""
+    stretches = timelines.stretches(history)
+    for snapshot in sorted(on_lineage(snapshots, stretches), key=lambda one: one.position):
+        number, index = snapshot.position
+        if contradiction(catalog, snapshot.manifest) is None:
+            reach = follow_log(catalog, stretches, snapshot, Stop((number, index + 1)), bodies=False)
+            if reach.cursor.index > index:
+                return snapshot
+    return None
 
 
 def all_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timeline, list[Window]]:
@@ -739,7 +751,7 @@ def _spans(catalog: Catalog, stretches: list[Stretch], bases: list[Snapshot]) ->
 def latest_refusal(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> NeumannError | None:
     """Why a restore to the end of this lineage would be refused, None if it would not. Reads headers only."""
     stretches = timelines.stretches(history)
-    newest, rejected = _newest_uncontradicted(catalog, _on_lineage(snapshots, stretches))
+    newest, rejected = _newest_uncontradicted(catalog, on_lineage(snapshots, stretches))
     if newest is None:
         return next(iter(rejected), None) or _outside(
             catalog, snapshots, stretches, f"there is no base snapshot for timeline {history.timeline}"

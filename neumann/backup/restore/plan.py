@@ -87,6 +87,12 @@ class Request:
     """Cached metadata of the archive's segments."""
     is_automatic: bool = False
     """Whether `restore_if_missing` asks for this restore of `latest`, and not an operator."""
+    in_place: bool = False
+    """The backup is read where it is (`in_place.py`), so its table files are neither verified nor copied."""
+    corrupt: Mapping[str, str] = field(default_factory=dict)
+    """The directories of the snapshots that have turned out to be corrupt, each with its error."""
+    catalog: Catalog | None = field(default=None, repr=False)
+    """The catalog of an earlier plan from the same source, with the log that it has downloaded."""
 
     def __post_init__(self) -> None:
         if self.to and not self.to.startswith("/"):
@@ -202,7 +208,9 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     first_start = claim.unused_history(files, request.repo) if request.is_automatic else None
     source = _source(files, request, may_be_empty=first_start is not None)
     tail = sources.tail(files, request.include_tail)
-    catalog = Catalog(files, source.wal_directory, tail, prefetcher, request.known, for_replay=True)
+    catalog = request.catalog or Catalog(
+        files, source.wal_directory, tail, prefetcher, request.known, for_replay=True
+    )
     if first_start is not None:
         catalog.add_history(first_start)
     path, notes, has_snapshots = _choose_path(env, request, catalog, source.snapshot_directory)
@@ -347,7 +355,9 @@ def _find_intact_path(
             raise corruption from refusal
         snapshot = path.snapshot
         try:
-            if snapshot.directory:
+            if snapshot.directory in request.corrupt:
+                raise Corrupt(request.corrupt[snapshot.directory])
+            if snapshot.directory and not request.in_place:
                 check_tables(files, snapshot.directory, snapshot.manifest)
             return path
         except (Corrupt, FileNotFoundError) as error:
@@ -392,7 +402,7 @@ def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[s
 
 def _copied_bytes(env: Env, request: Request, path: RecoveryPath) -> int:
     """The size of the tables that are copied. Linked ones need no disk space."""
-    if not path.snapshot.directory:
+    if not path.snapshot.directory or request.in_place:
         return 0
     refs, reuse = path.snapshot.manifest.tables, reused_directories(env.disk, request)
     return copied_bytes(env.disk, path.snapshot.directory, refs, request.root, env.backends, reuse)

@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from operator import ge
 from typing import Any, NamedTuple
 
@@ -52,6 +52,7 @@ from neumann.storage.store.memtable import sorted_runs
 from neumann.storage.store.merge import BLOCKS_PER_READ, merge, without_tombstones
 from neumann.storage.store.table_reader import Table
 from neumann.storage.store.table_writer import write_runs
+from neumann.storage.store.view import SortedRows, View
 
 FLUSH_ROWS = 100_000
 FLUSH_LOG_BYTES = 32 * 1024 * 1024
@@ -71,7 +72,11 @@ class ContentSummary(NamedTuple):
 
 
 class Replay:
-    """A state that advances from a snapshot to a cut. `directory` has the snapshot's tables."""
+    """A state that advances from a snapshot to a cut. `directory` has the snapshot's tables.
+
+    With `base`, the snapshot's rows are read from there instead. `directory` and the resulting manifest then
+    have only the table files of the log, and `view` has all rows.
+    """
 
     def __init__(
         self,
@@ -80,6 +85,7 @@ class Replay:
         snapshot: Manifest,
         stretches: Sequence[Stretch],
         cache: BlockCache | None = None,
+        base: Sequence[SortedRows] = (),
     ) -> None:
         self.entries = 0
         self._cache = cache
@@ -90,8 +96,9 @@ class Replay:
         self._state = MachineState.from_manifest(snapshot)
         self._snapshot = snapshot
         self._block_bytes = snapshot.block_bytes
-        self._refs = snapshot.tables
-        self._tables = [Table(disk, self._path(ref.digest), ref, cache) for ref in snapshot.tables]
+        self._base = base
+        self._refs = () if base else snapshot.tables
+        self._tables = [Table(disk, self._path(ref.digest), ref, cache) for ref in self._refs]
         self._helpers = helpers.Helpers(helpers.useful_count(disk))
         self._frames: list[tuple[bytes, Sequence[int]]] = []  # since the last flush, until there are `_rows`
         self._rows: Rows | None = None
@@ -118,6 +125,14 @@ class Replay:
             self._make_rows()  # this process has nothing else to do now
             self._flush()
         return self._state.manifest(self._snapshot, self._refs)._replace(history=history)
+
+    def view(self) -> View:
+        """The rows so far. The view outlives the directory."""
+        return View(dict(self._make_rows()), (), [*self._tables, *self._base])
+
+    @property
+    def _has_older_rows(self) -> bool:
+        return bool(self._refs or self._base)
 
     def _enter_timeline(self, number: int) -> None:
         """Go over to a later timeline, as its restore did: rows stay, pause and sessions end. It continues
@@ -183,7 +198,7 @@ class Replay:
 
     def _lookup(self, row: str) -> Version | None:
         mark = fingerprint_of(row)
-        for table in self._tables:
+        for table in chain(self._tables, self._base):
             version = table.get(row, mark)
             if version is not None:
                 return version
@@ -192,14 +207,14 @@ class Replay:
     def _flush(self) -> None:
         """Write the rows as a table. The oldest table needs no marks of deleted rows."""
         if (rows := self._rows) is not None:
-            runs = sorted_runs(rows) if self._refs else map(without_tombstones, sorted_runs(rows))
+            runs = sorted_runs(rows) if self._has_older_rows else map(without_tombstones, sorted_runs(rows))
             self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
         elif self._frames:
             params = {
                 "directory": self._directory,
                 "block_bytes": self._block_bytes,
                 "label": f"replay-{self._flushed}",
-                "drop_tombstones": not self._refs and not self._flushed,
+                "drop_tombstones": not self._has_older_rows and not self._flushed,
                 "frames": self._frames,
             }
             self._helpers.submit(FLUSH_FRAMES, params)
@@ -226,7 +241,7 @@ class Replay:
         merged, self._refs = self._refs[:count], self._refs[count:]
         sources = [table.chunks(blocks_per_read=BLOCKS_PER_READ) for table in self._tables[:count]]
         del self._tables[:count]
-        runs = merge(sources, drop_tombstones=not self._refs)
+        runs = merge(sources, drop_tombstones=not self._has_older_rows)
         self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
         kept = {ref.digest for ref in self._refs}
         for ref in merged:

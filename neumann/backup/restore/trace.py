@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from neumann.backup.archive.timelines import Stretch
@@ -14,9 +14,7 @@ from neumann.format.manifest import Manifest
 from neumann.format.table import Version
 from neumann.storage.machine.apply import Lookup, Rows, apply_data, derive_rows
 from neumann.storage.store.cache import BlockCache
-from neumann.storage.store.view import View
-
-_CACHE_BYTES = 64 * 1024 * 1024
+from neumann.storage.store.view import SortedRows, View
 
 
 class AppliedEntry(NamedTuple):
@@ -33,11 +31,16 @@ class AppliedEntry(NamedTuple):
         return self.written.get(row) or self.before(row)
 
 
-Observer = Callable[[AppliedEntry], None]
+class Observer(NamedTuple):
+    """`is_concerned` gets the rows that a frame writes. If it declines them, the frame need not be taken
+    apart for `observe`, which is most of the cost of its replay."""
+
+    is_concerned: Callable[[Rows], bool]
+    observe: Callable[[AppliedEntry], None]
 
 
 class TracedReplay(Replay):
-    """Calls `observe` for each entry after `start_index` that has an effect."""
+    """Shows an observer the entries after `start_index` that have an effect."""
 
     def __init__(
         self,
@@ -45,21 +48,20 @@ class TracedReplay(Replay):
         directory: str,
         snapshot: Manifest,
         stretches: Sequence[Stretch],
+        cache: BlockCache,
+        base: Sequence[SortedRows],
         start_index: int,
-        observe: Observer,
+        observer: Observer,
     ) -> None:
-        super().__init__(disk, directory, snapshot, stretches, BlockCache(_CACHE_BYTES))
+        super().__init__(disk, directory, snapshot, stretches, cache, base)
         self._start_index = start_index
-        self._observe = observe
+        self._observer = observer
         self._start: View | None = None
 
     def views(self) -> tuple[View, View]:
         """After `run`, return the rows at `start_index` and at the end. Both outlive the directory."""
-        end = self._view()
+        end = self.view()
         return self._start or end, end
-
-    def _view(self) -> View:
-        return View(dict(self._rows or {}), (), list(self._tables))
 
     def _apply(self, header: FrameHeader, commands: Sequence[object] | None, frame: bytes) -> None:
         if header.last_index <= self._start_index:
@@ -71,17 +73,26 @@ class TracedReplay(Replay):
         def lookup(row: str) -> Version | None:
             return rows.get(row) or self._lookup(row)
 
-        # The machine decides on a whole frame. Its rows are then derived again, one entry at a time.
-        skipped = set(apply_data(self._state, header, commands, {}, lookup).skipped)
-        for index, command in zip(
-            range(header.first_index, header.last_index + 1), commands or (), strict=False
-        ):
-            if index in skipped:
-                continue
+        written: Rows = {}
+        skipped = apply_data(self._state, header, commands, written, lookup).skipped
+        if self._start is not None and not self._observer.is_concerned(written):
+            rows.update(written)
+        else:
+            # The machine decides on a whole frame. Its rows are now derived again, one entry at a time.
+            for index, own in _entries_of(header, commands, set(skipped)):
+                if index > self._start_index:
+                    self._start = self._start or self.view()
+                    self._observer.observe(AppliedEntry(index, header.time_ns, history, own, lookup))
+                rows.update(own)
+        self._unflushed_rows = len(rows)
+
+
+def _entries_of(
+    header: FrameHeader, commands: Sequence[object] | None, skipped: set[int]
+) -> Iterator[tuple[int, Rows]]:
+    """The index and the rows of each entry that has an effect."""
+    for index, command in zip(range(header.first_index, header.last_index + 1), commands or (), strict=False):
+        if index not in skipped:
             written: Rows = {}
             derive_rows(header._replace(first_index=index, last_index=index), [command], (), written)
-            if index > self._start_index:
-                self._start = self._start or self._view()
-                self._observe(AppliedEntry(index, header.time_ns, history, written, lookup))
-            rows.update(written)
-        self._unflushed_rows = len(rows)
+            yield index, written

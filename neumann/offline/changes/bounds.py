@@ -6,15 +6,18 @@ import re
 from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import datetime
+from functools import cached_property
 
+from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import Target, TargetKind, datetime_text, is_time, parse_target
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.planning import planned_in_scratch
-from neumann.backup.restore.path import CutPoint, Window, empty_snapshots, snapshots_in, windows
+from neumann.backup.restore.path import CutPoint, Snapshot, empty_snapshots, oldest_with_log, snapshots_in
 from neumann.backup.restore.plan import Plan
 from neumann.env.interfaces import Env
 from neumann.errors import BadInput, BeyondArchive, WrongHistory
 from neumann.format.history import History
+from neumann.format.manifest import Manifest
 from neumann.format.times import time_text
 
 _EXACT = re.compile(r"([0-9]{1,20})@([0-9]+-[0-9a-f]*)")
@@ -42,7 +45,8 @@ def bound_of(cut: CutPoint) -> Bound:
 
 
 class Planner(ExitStack):
-    """Plans the restores of bounds. Their temporary directories last until the end of its `with` block."""
+    """Plans how to read the states at bounds in place. The plans share one catalog, and so each download of
+    the log. They last until the end of the `with` block."""
 
     def __init__(self, env: Env, files: RepositoryFiles, timeline: str, running: str) -> None:
         super().__init__()
@@ -51,6 +55,13 @@ class Planner(ExitStack):
         self._timeline = timeline
         self._running = running
         self._now_ns = env.clock.wall_ns()
+        self._catalog: Catalog | None = None
+
+    @cached_property
+    def backups(self) -> list[Snapshot]:
+        """The complete backups in the repository."""
+        backups, _ = snapshots_in(self._files.files, self._files.source.snapshot_directory)
+        return backups
 
     def between(self, since: BoundLike, until: BoundLike) -> tuple[Plan, Plan]:
         """Plan both bounds. Raises BadInput if they are swapped, and WrongHistory if they are unrelated."""
@@ -94,21 +105,18 @@ class Planner(ExitStack):
 
     def oldest(self, last: Plan) -> Plan:
         """Plan the oldest state before `last` that is followed by log. Older backups have outlived theirs."""
-        if window := self._oldest_window(last):
-            return self.at(last.path.cut.history, window.first_index)
+        if oldest := self._oldest_state(last):
+            return self.at(last.path.cut.history, oldest.point.index)
         raise BeyondArchive(
             f"{self._files.location} has no log that leads to {last.path.target.text}",
             remedy="neumann-admin backup-list shows the restorable windows",
         )
 
-    def _oldest_window(self, last: Plan) -> Window | None:
+    def _oldest_state(self, last: Plan) -> Manifest | None:
         cut = last.path.cut
-        snapshots, _ = snapshots_in(self._files.files, self._files.source.snapshot_directory)
-        snapshots += empty_snapshots(last.catalog, snapshots, last.request.block_bytes)
-        for window in windows(last.catalog, snapshots, cut.history):
-            if window.first_index < min(window.last_index, cut.index):
-                return window
-        return None
+        snapshots = self.backups + empty_snapshots(last.catalog, self.backups, last.request.block_bytes)
+        oldest = oldest_with_log(last.catalog, snapshots, cut.history)
+        return oldest.manifest if oldest and oldest.manifest.point.index < cut.index else None
 
     def _plan_start(self, since: BoundLike, last: Plan) -> Plan:
         """The refusal of a time that is too early has the earliest valid index in `detail["oldest"]`."""
@@ -117,21 +125,30 @@ class Planner(ExitStack):
         except BeyondArchive as refusal:
             if isinstance(since, Bound) or (target := self._target(since)).kind is not TargetKind.TIME:
                 raise
-            window = self._oldest_window(last)
+            oldest = self._oldest_state(last)
             created_ns = last.path.cut.history.records[0].time_ns
-            if window is None or target.time_ns >= (window.first_time_ns or created_ns):
+            if oldest is None or target.time_ns >= (oldest.time_ns or created_ns):
                 raise
-            event = "the oldest restorable log begins" if window.first_index else "the store was created"
+            event = "the oldest restorable log begins" if oldest.point.index else "the store was created"
             raise BeyondArchive(
-                f"{target.text} is before {event}, at {time_text(window.first_time_ns or created_ns)}",
-                remedy=f"to start there, pass since={window.first_index}",
-                detail={"oldest": window.first_index},
+                f"{target.text} is before {event}, at {time_text(oldest.time_ns or created_ns)}",
+                remedy=f"to start there, pass since={oldest.point.index}",
+                detail={"oldest": oldest.point.index},
             ) from refusal
 
     def _plan(self, target: Target, timeline: str) -> Plan:
-        return self.enter_context(
-            planned_in_scratch(self._env, target, self._files, timeline=timeline, running=self._running)
+        planning = planned_in_scratch(
+            self._env,
+            target,
+            self._files,
+            timeline=timeline,
+            running=self._running,
+            in_place=True,
+            catalog=self._catalog,
         )
+        plan = self.enter_context(planning)
+        self._catalog = plan.catalog
+        return plan
 
     def _target(self, bound: object) -> Target:
         match bound:

@@ -1,31 +1,33 @@
 """The diff of two states, and the history of one row.
 
-Both replay all the log that they need before they return. So a gap or corruption is an error before the first
+Both read all that they need before they return. So a gap or corruption is an error before the first
 change is yielded, and the result needs no connection to the repository.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple, Self
+from itertools import islice
+from typing import Self
 
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restore.in_place import InPlaceReader
 from neumann.backup.restore.path import CutPoint
-from neumann.backup.restore.trace import AppliedEntry
+from neumann.backup.restore.trace import AppliedEntry, Observer
 from neumann.client.arguments import text
-from neumann.client.rows import Row
 from neumann.client.undo.row_change import RowChange
 from neumann.env.interfaces import Env
 from neumann.errors import BadInput
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE, is_internal_table, row_key, split_row_key
-from neumann.format.history import History, HistoryRecord
-from neumann.format.times import NS_PER_S
+from neumann.format.history import HistoryRecord
 from neumann.offline.changes.bounds import Bound, BoundLike, Planner, bound_of, leads_to
+from neumann.offline.changes.skipping import spans_of_row
 from neumann.offline.changes.spans import Span, replay_spans
-from neumann.offline.changes.spool import ChangeList, TouchedRows, scratch_errors
+from neumann.offline.changes.spool import ChangeList, TouchedRows
+from neumann.offline.changes.states import RowState, read_state, record_address
 from neumann.progress import Progress
-from neumann.storage.machine.apply import Lookup
+from neumann.storage.machine.apply import Rows
 
 
 class RowChanges:
@@ -83,39 +85,36 @@ def diff(
             not is_internal_table(table) if wanted is None else table in wanted
         )
 
+    selected = ("",) if wanted is None else tuple(row_key(table, prefix) for table in wanted)
+    concerning = (*selected, row_key(EXPIRY_TABLE, ""))
+
+    def is_concerned(written: Rows) -> bool:
+        return any(address.startswith(concerning) for address in written)
+
     def observe(entry: AppliedEntry) -> None:
         if rows := [row for row in _written_rows(entry) if is_selected(*row)]:
             touched.add(rows, entry.index, entry.time_ns)
 
+    observer = Observer(is_concerned, observe)
     with Planner(env, files, text("timeline", timeline), running) as planner:
         first, last = planner.between(since, until)
         start = first.path.cut
         end = last.path.cut
+        reader = InPlaceReader(env, last)
         if leads_to(start, end):
-            [(old, new)] = replay_spans(env, [Span(first, last)], observe, progress)
+            [(old, new)] = replay_spans(reader, [Span.between(first, last)], observer, progress)
         else:
             fork = planner.at(end.history, min(end.index, start.history.shared_index(end.history)))
-            (_, old), (_, new) = replay_spans(env, [Span(fork, first), Span(fork, last)], observe, progress)
-    cluster_id = end.history.cluster_id.hex()
-
-    def changes() -> Iterator[RowChange]:
-        with scratch_errors():
-            for table, key, writes, index, time_ns in touched:
-                before = _read(old.get, start.history, table, key)
-                after = _read(new.get, end.history, table, key)
-                if before.content != after.content:
-                    yield RowChange(
-                        table,
-                        key,
-                        *_sides(before, after),
-                        cluster_id,
-                        writes,
-                        index,
-                        time_ns,
-                        before.postponed_ns,
-                    )
-
-    return RowChanges(changes(), bound_of(start), bound_of(end), cluster_id)
+            spans = [Span.between(fork, first), Span.between(fork, last)]
+            (_, old), (_, new) = replay_spans(reader, spans, observer, progress)
+        cluster_id = end.history.cluster_id.hex()
+        changes = ChangeList(cluster_id)
+        for table, key, writes, index, time_ns in touched:
+            before = read_state(old.get, start.history, table, key)
+            after = read_state(new.get, end.history, table, key)
+            if before.content != after.content:
+                changes.add(table, key, before, after, writes, index, time_ns)
+    return RowChanges(iter(changes), bound_of(start), bound_of(end), cluster_id)
 
 
 def history(
@@ -131,23 +130,22 @@ def history(
 ) -> RowChanges:
     """See `Repository.history`. `running` is the timeline of a running cluster."""
     address = row_key(_user_table(table), text("key", key))
-    record_address = _record_address(table, key)
-    changes = ChangeList()
+    record = record_address(table, key)
 
-    def add(before: _RowState, after: _RowState, index: int, time_ns: int) -> None:
+    def add(before: RowState, after: RowState, index: int, time_ns: int) -> None:
         if (before.content, before.revision) != (after.content, after.revision):
-            changes.add(
-                RowChange(
-                    table, key, *_sides(before, after), cluster_id, 1, index, time_ns, before.postponed_ns
-                )
-            )
+            changes.add(table, key, before, after, 1, index, time_ns)
+
+    def is_concerned(written: Rows) -> bool:
+        return address in written or record in written
 
     def observe(entry: AppliedEntry) -> None:
-        if address in entry.written or record_address in entry.written:
-            before = _read(entry.before, entry.history, table, key)
-            after = _read(entry.after, entry.history, table, key)
+        if is_concerned(entry.written):
+            before = read_state(entry.before, entry.history, table, key)
+            after = read_state(entry.after, entry.history, table, key)
             add(before, after, entry.index, entry.time_ns)
 
+    observer = Observer(is_concerned, observe)
     with Planner(env, files, text("timeline", timeline), running) as planner:
         if since is None:
             last = planner.plan(until)
@@ -157,16 +155,23 @@ def history(
         start = first.path.cut
         end = last.path.cut
         cluster_id = end.history.cluster_id.hex()
+        changes = ChangeList(cluster_id)
+        reader = InPlaceReader(env, last)
         if leads_to(start, end):
-            replay_spans(env, [Span(first, last)], observe, progress)
+            spans = spans_of_row(reader, planner.backups, first, last, table, key)
+            replays = replay_spans(reader, spans, observer, progress)
         else:
             restore = _restore_between(start, end)
             restored = planner.at(end.history, restore.base_index)
-            spans = [Span(first, first), Span(restored, last)]
-            (old, _), (new, _) = replay_spans(env, spans, observe, progress)
-            before = _read(old.get, start.history, table, key)
-            after = _read(new.get, restored.path.cut.history, table, key)
+            states = [Span.between(first, first), Span.between(restored, restored)]
+            spans = spans_of_row(reader, planner.backups, restored, last, table, key)
+            replays = replay_spans(reader, states + spans, observer, progress)
+            (old, _), (new, _) = islice(replays, len(states))
+            before = read_state(old.get, start.history, table, key)
+            after = read_state(new.get, restored.path.cut.history, table, key)
             add(before, after, restore.base_index, restore.time_ns)
+        for _ in replays:
+            pass  # The observer collects the changes.
     return RowChanges(iter(changes), bound_of(start), bound_of(end), cluster_id)
 
 
@@ -199,45 +204,6 @@ def _written_rows(entry: AppliedEntry) -> set[tuple[str, str]]:
         elif (removed := entry.before(address)) and (record := command.read_expiry_record(removed[0])):
             # The leader also removes the records of rows that were overwritten, which changes no row.
             row = record.table, record.key
-            if _read(entry.before, entry.history, *row).expires_ns is not None:
+            if read_state(entry.before, entry.history, *row).expires_ns is not None:
                 rows.add(row)
     return rows
-
-
-class _RowState(NamedTuple):
-    """A row in one state. `content` has its packed value, and its expiry time as it was written: a restore
-    postpones every expiry, which is no change of a row."""
-
-    row: Row | None = None
-    expires_ns: int | None = None
-    content: tuple[bytes, int | None] | None = None
-    postponed_ns: int = 0
-
-    @property
-    def revision(self) -> int:
-        return self.row.revision if self.row else 0
-
-
-def _read(lookup: Lookup, lineage: History, table: str, key: str) -> _RowState:
-    packed, revision, time_ns = lookup(row_key(table, key)) or (None, 0, 0)
-    if packed is None:
-        return _RowState()
-    row = Row(table, key, command.unpack_value(packed), revision, time_ns)
-    stored, record_revision, written_ns = lookup(_record_address(table, key)) or (None, 0, 0)
-    record = command.read_expiry_record(stored) if stored else None
-    if record is None or (record.revision or record_revision) != revision:
-        return _RowState(row, None, (packed, None))
-    if record.origin is not None:
-        _, written_ns = record.origin
-    due_ns = written_ns + round(record.seconds * NS_PER_S)
-    postponed_ns = lineage.undone_ns(written_ns)
-    return _RowState(row, due_ns + postponed_ns, (packed, due_ns), postponed_ns)
-
-
-def _record_address(table: str, key: str) -> str:
-    return row_key(EXPIRY_TABLE, command.expiry_key(table, key))
-
-
-def _sides(before: _RowState, after: _RowState) -> tuple[Row | None, Row | None, int | None, int | None]:
-    """Return the fields of a `RowChange` that describe its two states."""
-    return before.row, after.row, before.expires_ns, after.expires_ns

@@ -2,69 +2,82 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import Self
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import describe_gap
-from neumann.backup.restore.path import Stop, follow_log
+from neumann.backup.archive.timelines import Position
+from neumann.backup.restore.in_place import BackupRows, InPlaceReader
+from neumann.backup.restore.path import Snapshot, Stop, follow_log
 from neumann.backup.restore.plan import Plan
-from neumann.backup.restore.replay import copy_tables
 from neumann.backup.restore.trace import Observer, TracedReplay
-from neumann.env.interfaces import Env
+from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap
 from neumann.progress import Progress
 from neumann.storage.store.view import View
 
 
 class Span:
-    """The log from the state of one plan to that of another, which continues it.
+    """The log after `start_index` up to `end`, on the lineage of the plan `last`. Its replay begins at the
+    snapshot `base`, which is not after `start_index`.
 
-    Raises ArchiveGap or Corrupt unless all of it is intact, even if both states can be restored.
+    Raises ArchiveGap or Corrupt unless all of it is intact, even if the states at both ends can be restored.
     """
 
-    def __init__(self, first: Plan, last: Plan) -> None:
-        cut = last.path.cut
-        self._start = first.path
-        self._last = last
-        self._stretches = timelines.stretches(cut.history)
-        stop = Stop(position=(len(self._stretches) - 1, cut.index))
-        reach = follow_log(last.catalog, self._stretches, first.path.snapshot, stop, bodies=True)
+    def __init__(self, last: Plan, base: Snapshot, start_index: int, end: Position) -> None:
+        number, end_index = end
+        self._catalog = last.catalog
+        self._base = base
+        self._start_index = start_index
+        self._stretches = timelines.stretches(last.path.cut.history)
+        self._history = self._stretches[number].history
+        reach = follow_log(last.catalog, self._stretches, base, Stop(position=end), bodies=True)
         if not reach.complete:
             error = reach.error or ArchiveGap(
-                describe_gap(cut.history.timeline, reach.cursor.index + 1, cut.index)
+                describe_gap(self._history.timeline, reach.cursor.index + 1, end_index)
             )
             error.remedy = (
                 error.remedy or "restore the missing files, or choose both bounds on one side of them"
             )
             raise error
         self._parts = reach.parts
-        rows = sum(table.rows for table in first.path.snapshot.manifest.tables)
-        self.work = rows + sum(part.through_index - part.after_index for part in reach.parts)
+        self.entries = sum(part.through_index - part.after_index for part in reach.parts)
 
-    def replay(self, env: Env, observe: Observer, progress: Progress) -> tuple[View, View]:
-        """Replay in the directory of the later plan. Returns the rows at both ends."""
-        root = self._last.request.root
-        base = self._start.snapshot
-        env.disk.make_dirs(root)
-        copied = 0
-        for table in base.manifest.tables:
-            copy_tables(env.disk, base.directory, root, [table], root, env.backends)
-            copied += table.rows
-            progress(copied, self.work)
+    @classmethod
+    def between(cls, first: Plan, last: Plan) -> Self:
+        """The log from the state of one plan to that of another, which continues it."""
+        return cls(last, first.path.snapshot, first.path.cut.index, position_of(last))
 
-        def report(replayed: int, _: int) -> None:
-            progress(copied + replayed, self.work)
+    def replay(self, reader: InPlaceReader, observer: Observer, progress: Progress) -> tuple[View, View]:
+        """Return the rows at both ends. They read the repository."""
+        base = [BackupRows(reader, self._base)]
+        with scratch_directory() as directory:
+            replay = TracedReplay(
+                reader.env.disk,
+                directory,
+                self._base.manifest,
+                self._stretches,
+                reader.cache,
+                base,
+                self._start_index,
+                observer,
+            )
+            replay.run(self._catalog, self._parts, self._history, progress)
+            return replay.views()
 
-        replay = TracedReplay(env.disk, root, base.manifest, self._stretches, self._start.cut.index, observe)
-        replay.run(self._last.catalog, self._parts, self._last.path.cut.history, report)
-        return replay.views()
+
+def position_of(plan: Plan) -> Position:
+    """Return the position of a plan's cut on its lineage."""
+    cut = plan.path.cut
+    return len(cut.history.records) - 1, cut.index
 
 
 def replay_spans(
-    env: Env, spans: Sequence[Span], observe: Observer, progress: Progress | None
-) -> list[tuple[View, View]]:
-    """Replay each span, and report the progress of all as one count of copied rows and log entries."""
-    total = sum(span.work for span in spans)
+    reader: InPlaceReader, spans: Sequence[Span], observer: Observer, progress: Progress | None
+) -> Iterator[tuple[View, View]]:
+    """Replay one span at each step, and yield the rows at its ends. `progress` counts the entries of all."""
+    total = sum(span.entries for span in spans)
     finished = 0
 
     def report(done: int, _: int) -> None:
@@ -72,8 +85,6 @@ def replay_spans(
             progress(finished + done, total)
 
     report(0, total)
-    views = []
     for span in spans:
-        views.append(span.replay(env, observe, report))
-        finished += span.work
-    return views
+        yield span.replay(reader, observer, report)
+        finished += span.entries

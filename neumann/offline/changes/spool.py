@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 from neumann.client.undo.row_change import RowChange
 from neumann.errors import StorageFailed
+from neumann.offline.changes.states import RowState
 
 
 @contextmanager
@@ -52,21 +53,41 @@ class TouchedRows(_Spool):
 
     def __iter__(self) -> Iterator[tuple[str, str, int, int, int]]:
         """Yield table, key, number of writes, and the index and time of the last write, in key order."""
-        return self._db.execute("SELECT * FROM touched ORDER BY name, key")
+        with scratch_errors():
+            yield from self._db.execute("SELECT * FROM touched ORDER BY name, key")
 
 
 class ChangeList(_Spool):
-    """Changes, which are read back in the order of their indexes."""
+    """Changes, which are read back in the order in which they were added."""
 
-    def __init__(self) -> None:
-        super().__init__("CREATE TABLE changes (entry INTEGER PRIMARY KEY, change)")
+    def __init__(self, cluster_id: str) -> None:
+        super().__init__("CREATE TABLE changes (change)")
+        self._cluster_id = cluster_id
 
     @scratch_errors()
-    def add(self, change: RowChange) -> None:
-        """Add a change whose index is new."""
-        self._db.execute("INSERT INTO changes VALUES (?, ?)", (change.index, pickle.dumps(change)))
+    def add(
+        self, table: str, key: str, before: RowState, after: RowState, writes: int, index: int, time_ns: int
+    ) -> None:
+        """Add a change. `index` and `time_ns` are those of the last of its `writes`."""
+        fields = table, key, tuple(before), tuple(after), writes, index, time_ns
+        self._db.execute("INSERT INTO changes VALUES (?)", (pickle.dumps(fields),))
 
     def __iter__(self) -> Iterator[RowChange]:
         with scratch_errors():
-            for (pickled,) in self._db.execute("SELECT change FROM changes ORDER BY entry"):
-                yield pickle.loads(pickled)
+            for (pickled,) in self._db.execute("SELECT change FROM changes ORDER BY rowid"):
+                table, key, old, new, writes, index, time_ns = pickle.loads(pickled)
+                before = RowState(*old)
+                after = RowState(*new)
+                yield RowChange(
+                    table,
+                    key,
+                    before.row(table, key),
+                    after.row(table, key),
+                    before.expires_ns,
+                    after.expires_ns,
+                    self._cluster_id,
+                    writes,
+                    index,
+                    time_ns,
+                    before.postponed_ns,
+                )

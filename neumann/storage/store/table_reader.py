@@ -312,6 +312,32 @@ class Table:
         return self._file.pread(size, offset)
 
 
+class UnverifiedTable(Table):
+    """A table file whose digest has not been verified. A block's checksum does not cover its position, so
+    each block that is read is also compared with the index."""
+
+    def _find_stored(self, stored: bytes, number: int, position: int, key: str) -> Version | None:
+        content, rows = self._decode(stored, number)
+        self._cache.put_rows((self._digest, number), rows, len(content))
+        return _find(rows, key)
+
+    def _rows(self, content: bytes, number: int) -> Columns:
+        rows = super()._rows(content, number)
+        keys = rows.keys
+        if (
+            len(keys) != self._index.row_ends[number] - self._index.rows_before(number)
+            or keys[0] != self._first_keys[number]
+            or keys[-1] >= self._bounds[number + 1]
+            or any(map(ge, keys, keys[1:]))
+        ):
+            offset = self._starts[number]
+            raise Corrupt(
+                f"{self.path}, offset {offset}: the block does not match the index",
+                detail={"path": self.path, "offset": offset},
+            )
+        return rows
+
+
 def _find(block: Columns, key: str) -> Version | None:
     position = bisect_left(block.keys, key)
     if position < len(block.keys) and block.keys[position] == key:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Sequence
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from neumann.format.checksum import DIGEST_BYTES
 from neumann.format.command import prefix_end, row_key, split_row_key, table_end
@@ -17,7 +17,7 @@ from neumann.format.table import Columns, Version, content_bytes, fingerprint_of
 from neumann.storage.store.deleted import TOMBSTONES_MIN, DeletedRange, DeletedRanges, subtract
 from neumann.storage.store.memtable import FrozenMemtable, KeyOrder
 from neumann.storage.store.merge import BLOCKS_PER_READ, merge, without_tombstones
-from neumann.storage.store.table_reader import Reading, Table, WouldBlock
+from neumann.storage.store.table_reader import Reading, WouldBlock
 
 _SHORT_SCAN_ROWS = 1000
 """Up to this limit a scan reads single blocks; above it, as many at once as a merge."""
@@ -25,6 +25,22 @@ _CACHED_BLOCKS = 4
 """So many blocks at the start of a scan use the cache. Many scans with a high limit have a short range."""
 _NONBLOCKING_ROWS_MAX = 4096
 """With tombstones. So many rows take a millisecond or two."""
+
+
+class SortedRows(Protocol):
+    """What a view needs of a table file. `Table` describes the methods."""
+
+    def get(self, key: str, mark: str) -> Version | None: ...
+
+    def chunks(
+        self,
+        start: str,
+        stop: str | None,
+        reverse: bool,
+        blocks_per_read: int,
+        cached_blocks: int,
+        may_block: bool,
+    ) -> Iterator[Columns]: ...
 
 
 class Skipping(NamedTuple):
@@ -48,7 +64,7 @@ class View:
         self,
         newest: dict[str, Version],
         frozen: Sequence[FrozenMemtable],
-        tables: Sequence[Table],
+        tables: Sequence[SortedRows],
         skipping: Skipping | None = None,
         order: KeyOrder | None = None,
     ) -> None:
@@ -173,7 +189,7 @@ def _bounded(runs: Iterator[Columns]) -> Iterator[Columns]:
 
 
 def _table_runs(
-    table: Table, parts: list[tuple[str, str | None]], reverse: bool, reading: Reading
+    table: SortedRows, parts: list[tuple[str, str | None]], reverse: bool, reading: Reading
 ) -> Iterator[Columns]:
     for start, stop in reversed(parts) if reverse else parts:
         yield from table.chunks(start, stop, reverse, *reading)

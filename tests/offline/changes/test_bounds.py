@@ -144,7 +144,8 @@ def test_a_conflict_shows_the_diff_of_each_side_first(repo, cluster, tmp_path):
     assert [set(re.findall(r'"key": ?"(\w+)"', output)) for output in outputs] == [{"old"}, {"new"}]
 
 
-def test_progress_counts_the_rows_of_the_backup(repo, cluster):
+def test_progress_counts_the_replayed_entries(repo, cluster):
     calls = []
-    repo.diff("latest", progress=lambda *call: calls.append(call))
-    assert calls[0] == (0, 3) and calls[-1] == (3, 3)
+    repo.diff("a", progress=lambda *call: calls.append(call))
+    entries = cluster.archived_end.last
+    assert calls[0] == (0, entries) and calls[-1] == (entries, entries)

@@ -1,0 +1,180 @@
+"""Reads a past state without a copy of its backup: only the blocks that are needed are fetched.
+
+A backup is not verified in advance, so corruption shows only when a block is read. `BackupRows` then rebuilds
+the same rows from an older backup and the log, and its reader continues as if nothing had happened.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from weakref import WeakValueDictionary
+
+from neumann.backends.router import find_cold, is_cold, is_plain_file, open_exact, require_warm
+from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.path import RecoveryPath, Snapshot
+from neumann.backup.restore.plan import Plan, make_plan
+from neumann.backup.restore.replay import Replay
+from neumann.env.interfaces import Env, Files, ReadableFile
+from neumann.env.mutex import Mutex
+from neumann.env.range_cache import RangeCache
+from neumann.env.scratch import scratch_directory
+from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, Corrupt, NotFound, WrongHistory
+from neumann.format.manifest import Manifest, TableRef
+from neumann.format.table import Columns, Version
+from neumann.progress import Progress
+from neumann.storage.snapshot.publish import table_path
+from neumann.storage.store.cache import BlockCache
+from neumann.storage.store.table_reader import Table, UnverifiedTable
+from neumann.storage.store.view import SortedRows, View
+
+_log = logging.getLogger("neumann.restore")
+_CACHE_BYTES = 64 * 1024 * 1024
+
+
+class InPlaceReader:
+    """Reads the backups in the source of a plan with `in_place`. What it returns needs the backends of `env`,
+    but not the plan's directory."""
+
+    def __init__(self, env: Env, plan: Plan) -> None:
+        self.env = env
+        self.plan = plan
+        self.cache = BlockCache(_CACHE_BYTES)
+        self._open_tables = WeakValueDictionary[str, Table]()
+
+    def open(self, backup: Snapshot) -> list[Table]:
+        """Open a backup's table files, which reads their indexes. There is no fallback: this and any later
+        read raise Corrupt or FileNotFoundError if the backup is corrupt."""
+        files = self.env.backends
+        paths = {ref: table_path(files, backup.directory, ref.digest) for ref in backup.manifest.tables}
+        require_warm(files, [path for path in paths.values() if is_cold(files, path)])
+        try:
+            return [self._table(path, ref) for ref, path in paths.items()]
+        except ColdObject:  # the listing did not show it
+            require_warm(files, find_cold(files, [*paths.values()]))
+            raise
+
+    def replay(
+        self, path: RecoveryPath, base: Sequence[SortedRows], progress: Progress | None = None
+    ) -> tuple[View, Manifest]:
+        """The rows and the manifest at the cut. `base` has the rows of the path's snapshot."""
+        with scratch_directory() as directory:
+            replay = Replay(
+                self.env.disk, directory, path.snapshot.manifest, path.stretches, self.cache, base
+            )
+            manifest = replay.run(self.plan.catalog, path.parts, path.cut.history, progress)
+            return replay.view(), manifest
+
+    def _table(self, path: str, ref: TableRef) -> Table:
+        if (table := self._open_tables.get(path)) is None:
+            opener = _Opener(self.env.backends)
+            table = self._open_tables[path] = UnverifiedTable(opener, path, ref, self.cache)
+        return table
+
+
+class _Opener:
+    def __init__(self, files: Files) -> None:
+        self._files = files
+
+    def open(self, path: str) -> ReadableFile:
+        if is_plain_file(self._files, path):
+            return self._files.open(path)
+        return RangeCache(open_exact(self._files, path))
+
+
+class BackupRows:
+    """The rows of one backup, as `SortedRows`. Any thread may read them.
+
+    A read raises Corrupt only if no older backup and the log lead to these rows either.
+    """
+
+    def __init__(self, reader: InPlaceReader, backup: Snapshot) -> None:
+        self._reader = reader
+        self._backup = backup
+        self._source = backup
+        self._corrupt: dict[str, str] = {}
+        self._lock = Mutex()
+        try:
+            self._view = View({}, (), reader.open(backup))
+        except (Corrupt, FileNotFoundError) as error:
+            self._view = self._rebuild(error, lambda _: None)
+
+    def get(self, key: str, mark: str) -> Version | None:
+        while True:
+            view = self._view
+            try:
+                return view.get(key)
+            except (Corrupt, FileNotFoundError) as error:
+                self._replace(view, error, lambda older: older.get(key))
+
+    def chunks(
+        self,
+        start: str = "",
+        stop: str | None = None,
+        reverse: bool = False,
+        blocks_per_read: int = 1,
+        cached_blocks: int = 0,
+        may_block: bool = True,
+    ) -> Iterator[Columns]:
+        """After corruption, the scan resumes at the first row that it has not yielded."""
+        assert may_block
+        while True:
+            view = self._view
+            try:
+                for run in view.runs(start, stop, reverse=reverse, blocks_per_read=blocks_per_read):
+                    yield run
+                    start, stop = (start, run.keys[0]) if reverse else (run.keys[-1] + "\0", stop)
+                return
+            except (Corrupt, FileNotFoundError) as error:
+                self._replace(view, error, partial(_first_run, start, stop, reverse, blocks_per_read))
+
+    def _replace(self, failed: View, error: Exception, failed_read: Callable[[View], object]) -> None:
+        with self._lock:
+            if self._view is failed:
+                self._view = self._rebuild(error, failed_read)
+
+    def _rebuild(self, error: Exception, failed_read: Callable[[View], object]) -> View:
+        """Replay from an older backup. Backups share table files, so the read that failed is tried on each
+        one before its replay."""
+        source = self._source
+        corruption = f"{source.kind} {source.directory} is corrupt: {error}"
+        corrupt = {**self._corrupt, source.directory: str(error)}
+        while True:
+            try:
+                path = self._path_without(corrupt)
+            except (ArchiveGap, BeyondArchive, NotFound, WrongHistory) as refusal:  # the backup has vanished
+                raise Corrupt(corruption, remedy=f"copy it again; without it: {refusal}") from refusal
+            source = path.snapshot
+            try:
+                older = self._reader.open(source)
+                failed_read(View({}, (), older))
+                view, _ = self._reader.replay(path, older)
+            except (Corrupt, FileNotFoundError) as again:
+                if not source.directory:  # the empty initial state has no files, so the log is at fault
+                    raise
+                corrupt[source.directory] = str(again)
+                continue
+            _log.warning("%s; its rows are rebuilt from %s and the log", corruption, _name(source))
+            self._source, self._corrupt = source, corrupt
+            return view
+
+    def _path_without(self, corrupt: dict[str, str]) -> RecoveryPath:
+        plan, manifest = self._reader.plan, self._backup.manifest
+        request = replace(
+            plan.request,
+            target=parse_target(until_index=manifest.point.index),
+            timeline=str(manifest.history.timeline),
+            catalog=plan.catalog,
+            corrupt=corrupt,
+        )
+        return make_plan(self._reader.env, request, plan.prefetcher).path
+
+
+def _first_run(start: str, stop: str | None, reverse: bool, blocks_per_read: int, view: View) -> object:
+    return next(view.runs(start, stop, reverse=reverse, blocks_per_read=blocks_per_read), None)
+
+
+def _name(snapshot: Snapshot) -> str:
+    return snapshot.directory or snapshot.kind

@@ -1,0 +1,89 @@
+"""Finds the parts of the log that the history of one row needs.
+
+A revision is the index of a write. So if a row has the same revision in two backups of one lineage, and its
+expiry record too, nothing wrote to it between them. A row that is absent from both may still have existed
+between them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from neumann.backup.archive import timelines
+from neumann.backup.archive.contradiction import contradiction
+from neumann.backup.restore.in_place import InPlaceReader
+from neumann.backup.restore.path import Snapshot, on_lineage
+from neumann.backup.restore.plan import Plan
+from neumann.errors import ColdObject, Corrupt
+from neumann.format.command import row_key
+from neumann.offline.changes.spans import Span, position_of
+from neumann.offline.changes.states import record_address
+from neumann.storage.store.view import View
+
+_log = logging.getLogger("neumann.restore")
+
+
+class _Revisions(NamedTuple):
+    """A row in one backup. `record` is 0 without an expiry record. `newest` also counts its deletion."""
+
+    row: int
+    record: int
+    newest: int
+
+
+def spans_of_row(
+    reader: InPlaceReader, backups: Sequence[Snapshot], first: Plan, last: Plan, table: str, key: str
+) -> list[Span]:
+    """Return the log from `first` to `last`, except where `backups` show that the row did not change."""
+    base = first.path.snapshot
+    start_index = first.path.cut.index
+    end = position_of(last)
+    own = on_lineage(backups, timelines.stretches(last.path.cut.history))
+    between = sorted(
+        (one for one in own if base.position <= one.position <= end), key=lambda one: one.position
+    )
+    spans = []
+    for earlier, later in reversed(list(_unchanged(reader, between, table, key))):
+        if start_index < earlier.manifest.point.index:
+            spans.append(Span(last, base, start_index, earlier.position))
+        base = later
+        start_index = max(start_index, later.manifest.point.index)
+    return [*spans, Span(last, base, start_index, end)]
+
+
+def _unchanged(
+    reader: InPlaceReader, backups: list[Snapshot], table: str, key: str
+) -> Iterator[tuple[Snapshot, Snapshot]]:
+    """Yield the pairs of backups between which the row did not change, newest first. The revisions in the
+    later one tell which earlier one to try, so the backups between the two are not opened."""
+    remaining = list(backups)
+    while len(remaining) > 1:
+        later = remaining.pop()
+        if (revisions := _revisions_in(reader, later, table, key)) is None:
+            continue
+        for number, earlier in enumerate(remaining):
+            if earlier.manifest.point.index < revisions.newest:
+                continue
+            then = _revisions_in(reader, earlier, table, key)
+            if then is not None and (then.row, then.record) == (revisions.row, revisions.record):
+                yield earlier, later
+                del remaining[number:]
+                break
+
+
+def _revisions_in(reader: InPlaceReader, backup: Snapshot, table: str, key: str) -> _Revisions | None:
+    """Return None if the row is absent or the backup is unusable. The log then has the answer."""
+    try:
+        rows = View({}, (), reader.open(backup))
+        packed, revision, _ = rows.get(row_key(table, key)) or (None, 0, 0)
+        if packed is None:
+            return None
+        record, record_revision, _ = rows.get(record_address(table, key)) or (None, 0, 0)
+    except (ColdObject, Corrupt, FileNotFoundError) as error:
+        _log.warning("the history replays more log, because %s cannot be read: %s", backup.directory, error)
+        return None
+    if contradiction(reader.plan.catalog, backup.manifest) is not None:
+        return None
+    return _Revisions(revision, 0 if record is None else record_revision, max(revision, record_revision))

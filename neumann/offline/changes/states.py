@@ -1,0 +1,58 @@
+"""A row with its expiry, in one state of the store."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from neumann.client.rows import Row
+from neumann.format import command
+from neumann.format.command import EXPIRY_TABLE, row_key
+from neumann.format.history import History
+from neumann.format.times import NS_PER_S
+from neumann.storage.machine.apply import Lookup
+
+
+class RowState(NamedTuple):
+    """`packed` is None if the row is absent. `due_ns` is its expiry time as it was written, which later
+    restores have postponed by `postponed_ns`."""
+
+    packed: bytes | None = None
+    revision: int = 0
+    time_ns: int = 0
+    due_ns: int | None = None
+    postponed_ns: int = 0
+
+    @property
+    def content(self) -> tuple[bytes | None, int | None]:
+        """What a diff compares. A restore postpones every expiry, which is not a change of a row."""
+        return self.packed, self.due_ns
+
+    @property
+    def expires_ns(self) -> int | None:
+        return None if self.due_ns is None else self.due_ns + self.postponed_ns
+
+    def row(self, table: str, key: str) -> Row | None:
+        """Return the public form."""
+        if self.packed is None:
+            return None
+        return Row(table, key, command.unpack_value(self.packed), self.revision, self.time_ns)
+
+
+def read_state(lookup: Lookup, lineage: History, table: str, key: str) -> RowState:
+    """Look up a row and its expiry record."""
+    packed, revision, time_ns = lookup(row_key(table, key)) or (None, 0, 0)
+    if packed is None:
+        return RowState()
+    stored, record_revision, written_ns = lookup(record_address(table, key)) or (None, 0, 0)
+    record = command.read_expiry_record(stored) if stored else None
+    if record is None or (record.revision or record_revision) != revision:
+        return RowState(packed, revision, time_ns)
+    if record.origin is not None:
+        _, written_ns = record.origin
+    due_ns = written_ns + round(record.seconds * NS_PER_S)
+    return RowState(packed, revision, time_ns, due_ns, lineage.undone_ns(written_ns))
+
+
+def record_address(table: str, key: str) -> str:
+    """Return the address of a row's expiry record."""
+    return row_key(EXPIRY_TABLE, command.expiry_key(table, key))
