@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import repeat
 
+import pydantic
 import pytest
 
 from neumann import Delete, Put
@@ -226,6 +227,31 @@ async def test_a_find_on_a_view_uses_the_index_and_ignores_later_writes(world, _
 
     await db.transact(read)
     assert len(runs) == 2
+
+
+@simulated
+async def test_a_leader_without_coercion_checks_a_find_that_a_newer_node_served(world, _):
+    class User(pydantic.BaseModel):
+        team: int
+
+    class BehindOldLeader(SimClient):
+        async def send(self, address, method, params):
+            if method in ("write_if", "validate") and "'number'" in repr(params):
+                raise BadInput("unsupported kind 'number'")
+            return await super().send(address, method, params)
+
+    db = BehindOldLeader(world, "mixed", timeout_s=30)
+    runs = []
+
+    async def register(tx):
+        users = tx.table("users", User)
+        runs.append([row.key async for row in users.find({"team": 7})])
+        if not runs[-1]:
+            await db.put("users", "rival", {"team": 7})
+        users.put("own", User(team=1))
+
+    await db.transact(register)
+    assert runs == [[], ["rival"]]
 
 
 @simulated

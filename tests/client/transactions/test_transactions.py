@@ -13,8 +13,10 @@ import pytest
 
 import neumann
 import neumann.sync
+from neumann.client.transactions.pinned import pin
 from neumann.errors import BadInput, LockLost, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.format import rpc
+from neumann.node.reads.views import IDLE_S, VIEWS_MAX
 from tests.support import nodes
 from tests.support.cluster import Cluster
 
@@ -488,3 +490,29 @@ async def test_invariants_hold_on_three_nodes_whose_leader_is_killed(tmp_path, k
             assert await db.transact(total) == 600
             assert len(await keys(db, "receipts")) == len(done)
             assert len(await keys(db, "jobs")) == 3 * len(users)
+
+
+async def test_a_view_ends_with_the_connection_of_its_client(tmp_path):
+    with Cluster(tmp_path, ids=["n1"]) as cluster:
+        cluster.start("--bootstrap")
+        client = partial(neumann.connect, cluster.contact, timeout_s=60, **cluster.access)
+        async with client() as gone:
+            for number in range(VIEWS_MAX):
+                assert await pin(gone.transport, str(number).encode(), is_patient=True)
+        async with client() as db, asyncio.timeout(IDLE_S / 2):
+            assert await pin(db.transport, b"next", is_patient=True)
+
+
+async def test_a_find_returns_a_row_once_although_another_client_moves_it_ahead(db):
+    await db.batch([neumann.Put("t", f"{n:04}", {"price": n}) for n in range(1100)])
+    runs = []
+
+    async def read(tx):
+        runs.append(seen := [])
+        async for row in tx.find("t", order_by="price"):
+            seen.append(row.key)
+            if len(runs) == len(seen) == 1:
+                await db.put("t", row.key, {"price": 2000})
+
+    await db.transact(read)
+    assert len(runs[-1]) == 1100 and all(len(seen) == len(set(seen)) for seen in runs)
