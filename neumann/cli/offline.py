@@ -77,6 +77,7 @@ def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_
             snapshot_dir=local(archive.snapshot_dir),
             timeline=target.timeline,
             running=running_timeline(call),
+            in_place=True,
         ) as plan,
     ):
         if not (archive.repo or archive.wal_dir) and call.config and root != call.config.node.data_dir:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Self
 
+from neumann.backup.files.access import backends_of
 from neumann.backup.restore.adopt import read_identity
 from neumann.backup.restore.execute import replay_into
+from neumann.backup.restore.in_place import BackupRows, InPlaceReader
 from neumann.backup.restore.plan import Plan
 from neumann.client.arguments import text
 from neumann.client.results import SyncRows
@@ -36,7 +39,7 @@ def _reading() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise StorageFailed(f"a table file cannot be read: {error}", remedy="check the disk") from error
+        raise StorageFailed(f"a table file cannot be read: {error}", remedy="check its storage") from error
 
 
 class PastState:
@@ -158,9 +161,19 @@ def check_same_cluster(disk: Disk, root: str, plan: Plan) -> None:
 
 def open_planned(env: Env, plan: Plan, progress: Progress | None = None) -> PastState:
     """Replay to the target of a plan from `planned_in_scratch`. The open files outlive their directory."""
+    if plan.request.in_place:
+        return _open_in_place(env, plan, progress)
     root = plan.request.root
     manifest, _, _ = replay_into(env, plan, root, progress)
     return _open(env.disk, root, manifest, plan.path.target.time_ns)
+
+
+def _open_in_place(env: Env, plan: Plan, progress: Progress | None) -> PastState:
+    """Later reads connect to the repository again. Those connections end when the rows are released."""
+    reader = InPlaceReader(env, plan)
+    view, manifest = reader.replay(plan.path, [BackupRows(reader, plan.path.snapshot)], progress)
+    weakref.finalize(view, backends_of(env).close)
+    return PastState(view, manifest, plan.path.target.time_ns)
 
 
 def open_snapshot(disk: Disk, directory: str) -> PastState:

@@ -170,6 +170,7 @@ class Repository:
         until_name: str | None = None,
         exclusive: bool = False,
         timeline: str = "",
+        download: bool = True,
         progress: Progress | None = None,
     ) -> PastState:
         """Read the rows as they were at a recovery target, without changing any store.
@@ -180,6 +181,9 @@ class Repository:
             until_name: The name of a restore point, or the name or id of a backup.
             exclusive: Stop just before the target.
             timeline: Find the target on this timeline or its ancestors.
+            download: Copy the backup, so that the state no longer needs the repository. With False, each read
+                fetches only the blocks that it needs, which is much faster for a few rows of a large store.
+                Such a read can fail as this call can, for example if the backup has expired meanwhile.
             progress: Called with the work done and the total work.
 
         Returns:
@@ -195,7 +199,7 @@ class Repository:
 
         with opened(self.location, self._key_file) as (env, files):
             target = _target(env, until, until_index, until_name, exclusive)
-            with planned_in_scratch(env, target, files, timeline=timeline) as plan:
+            with planned_in_scratch(env, target, files, timeline=timeline, in_place=not download) as plan:
                 return open_planned(env, plan, progress)
 
     def diff(

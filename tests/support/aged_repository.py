@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Collection
 from pathlib import Path
 
 from neumann.backends.router import Backends
@@ -16,7 +17,7 @@ from neumann.format.manifest import Archiving
 from neumann.format.table import Version
 from tests.support.tables import write_table
 
-TABLE, LAST_POINT = "t", "last"
+TABLE, LAST_POINT, OLD_KEY = "t", "last", "old"
 _START_NS, _MINUTE_NS = 1_700_000_000 * 10**9, 60 * 10**9
 _BLOCK_BYTES, _ROWS_A_SEGMENT, _KEYS = 32 * 1024, 20, 10_000
 
@@ -26,9 +27,16 @@ def time_of(number: int) -> int:
     return _START_NS + (number + 1) * _MINUTE_NS
 
 
-def write_aged(root: Path, segments: int, per_backup: int) -> int:
+def write_aged(
+    root: Path,
+    segments: int,
+    per_backup: int,
+    rows_a_segment: int = _ROWS_A_SEGMENT,
+    old_key_in: Collection[int] = (),
+) -> int:
     """Returns the number of rows. The newest `per_backup` segments follow the last backup, and no cache knows
-    them: it is the worst hour of the day. The last one has the restore point LAST_POINT."""
+    them: it is the worst hour of the day. The last one has the restore point LAST_POINT. Only the segments
+    with the numbers `old_key_in` write the row OLD_KEY."""
     disk, rng = RealDisk(), random.Random(1)
     for name in (names.WAL, names.TABLES):
         (root / name).mkdir(parents=True)
@@ -38,8 +46,10 @@ def write_aged(root: Path, segments: int, per_backup: int) -> int:
     (root / names.WAL / names.history_name(timeline)).write_bytes(history.encode(base.history))
     for number in range(segments):
         first, time_ns, puts = last.index + 1, time_of(number), []
-        for index in range(first, first + _ROWS_A_SEGMENT):
+        for index in range(first, first + rows_a_segment):
             key, value = f"k{rng.randrange(_KEYS):05}", command.pack_value(rng.randbytes(50).hex())
+            if index == first and number in old_key_in:
+                key = OLD_KEY
             rows[command.row_key(TABLE, key)] = value, index, time_ns
             puts.append(command.encode_put(TABLE, key, value))
         data = frame.encode(frame.Kind.DATA, first, 1, time_ns, last.chain, puts)
@@ -64,3 +74,13 @@ def write_aged(root: Path, segments: int, per_backup: int) -> int:
             if remaining == per_backup:
                 remember_log(repository)
     return len(rows)
+
+
+def write_month(root: Path, segments_a_day: int, rows_a_segment: int) -> int:
+    """30 daily backups, each followed by a day of log. The log before the first one has expired. The row
+    OLD_KEY is older than that, and changes on the tenth day. Returns the number of log entries of a day."""
+    changes = 0, 10 * segments_a_day + segments_a_day // 2
+    write_aged(root, 31 * segments_a_day, segments_a_day, rows_a_segment, changes)
+    for expired in sorted((root / names.WAL).glob(f"*{names.SEGMENT}"))[:segments_a_day]:
+        expired.unlink()
+    return segments_a_day * (rows_a_segment + 1)

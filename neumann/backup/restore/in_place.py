@@ -131,7 +131,7 @@ class BackupRows:
                 self._replace(view, error, partial(_first_run, start, stop, reverse, blocks_per_read))
 
     def _replace(self, failed: View, error: Exception, failed_read: Callable[[View], object]) -> None:
-        with self._lock:
+        with self._lock, self._reader.plan:  # Leaving the plan ends its threads.
             if self._view is failed:
                 self._view = self._rebuild(error, failed_read)
 

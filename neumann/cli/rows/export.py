@@ -52,8 +52,8 @@ def export(
 ) -> None:
     """Write rows as JSON Lines for import: from a running node, from files, or as of a point in time.
 
-    With --until..., the rows come from the archive (--repo or --wal-dir). The whole store is restored into a
-    temporary directory for that, which needs disk space in TMPDIR.
+    With --until..., the rows come from the archive (--repo or --wal-dir). That needs disk space in TMPDIR
+    for the log since the last backup, and for what is read from a remote or encrypted backup.
 
     Each line has table, key, value, revision and time, and for an expiring row its remaining seconds as
     expires_in. Types that JSON lacks are objects with one key: {"$bytes": BASE64}, {"$map": [[KEY, VALUE],

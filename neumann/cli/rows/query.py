@@ -63,10 +63,11 @@ def query(
 
 
 def _deadline(timeout_s: float) -> Callable[[], None]:
-    end = time.monotonic() + timeout_s
+    """Counts CPU time, because a query of a past state also waits for the download of its blocks."""
+    end = time.process_time() + timeout_s
 
     def check() -> None:
-        if time.monotonic() > end:
+        if time.process_time() > end:
             raise TooLarge(f"the query takes longer than {timeout_s:g} s", remedy="give a larger --timeout")
 
     return check

@@ -1,0 +1,77 @@
+"""A history skips the log between backups only where that cannot hide a change."""
+
+import shutil
+import time
+
+import neumann
+import neumann.sync
+from tests.support.aged_repository import OLD_KEY, TABLE, write_month
+from tests.support.bucket import LOCATION, serving
+
+
+def history_and_entries(repo, *arguments):
+    totals = []
+    changes = list(repo.history(*arguments, progress=lambda _, total: totals.append(total)))
+    return changes, totals[-1]
+
+
+def test_a_month_costs_the_day_of_the_change_and_the_last_one(tmp_path, monkeypatch):
+    segments_a_day = 8
+    entries_a_day = write_month(tmp_path, segments_a_day, 5)
+    with serving(tmp_path) as bucket:
+        for name, value in bucket.environ.items():
+            monkeypatch.setenv(name, value)
+        [change], entries = history_and_entries(neumann.Repository(LOCATION), TABLE, OLD_KEY)
+    assert (change.before.revision, change.index) == (1, entries_a_day * 21 // 2 + 1)
+    assert entries == 2 * entries_a_day
+    assert sum(count for key, count in bucket.downloads.items() if key.endswith(".wal")) <= 3 * segments_a_day
+
+
+def test_backups_change_no_answer(tmp_path):
+    """Each step is followed by a backup. The same repository without its backups gives the truth."""
+    (tmp_path / "repo").mkdir()
+    repo = neumann.Repository(tmp_path / "repo")
+    data = tmp_path / "data"
+
+    def run(*steps):
+        with neumann.sync.open(data, protect=repo.location, backup_every=0, timeout_s=60) as db:
+            for step in steps:
+                step(db)
+                db.put("t", "clock", time.time())
+                db.backup(repo.location)
+            db.wait_protected(60)
+
+    def extend(db, key):
+        db.batch([neumann.Extend("t", key, db.get("t", key).revision, 7200)])
+
+    def create(db):
+        for key in ("still", "rewritten", "extended", "undone"):
+            db.put("t", key, 1)
+
+    def change(db):
+        db.put("t", "rewritten", 1)
+        db.put("t", "brief", 1)
+        db.delete("t", "brief")
+        extend(db, "extended")
+
+    run(
+        create,
+        lambda db: None,
+        change,
+        lambda db: extend(db, "extended"),
+        lambda db: db.put("t", "undone", 2),
+    )
+    backups = repo.list().backups
+    repo.restore(data, until_name=backups[1].id)
+    run(lambda db: None, lambda db: db.put("t", "undone", 3))
+    shutil.copytree(repo.location, tmp_path / "log", ignore=shutil.ignore_patterns("snapshots"))
+    log_alone = neumann.Repository(tmp_path / "log")
+
+    counts = {"still": 1, "rewritten": 2, "extended": 3, "brief": 2, "undone": 2}
+    for key, count in counts.items():
+        changes, entries = history_and_entries(repo, "t", key)
+        expected, all_entries = history_and_entries(log_alone, "t", key)
+        assert changes == expected and len(changes) == count
+        assert (entries < all_entries) == (key != "brief")
+        since = changes[0].index + 1
+        assert list(repo.history("t", key, since)) == list(log_alone.history("t", key, since))

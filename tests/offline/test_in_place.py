@@ -1,0 +1,216 @@
+"""The past is read in place: only the needed blocks are fetched, and corruption never changes an answer."""
+
+import random
+import shutil
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+import neumann
+from neumann import errors
+from neumann.backends.keys import create_key_file
+from neumann.backends.remote import RemoteFile
+from neumann.backup.restore import replay
+from neumann.env.disk import RealDisk
+from neumann.format import command
+from neumann.format import table as table_format
+from neumann.format.frame import Kind
+from tests.embedded.driving import admin
+from tests.support.bucket import LOCATION, serving
+from tests.support.histories import Cluster
+
+KEYS = [f"k{number:04}" for number in range(600)]
+
+
+def filled(root, value_bytes):
+    """A cluster whose rows are only in its backups, not in its log."""
+    cluster = Cluster.fresh(RealDisk(), str(root), archive=f"{root}/source/wal")
+    rng = random.Random(1)
+    cluster.rows = {("t", key): (command.pack_value(rng.randbytes(value_bytes)), 1) for key in KEYS}
+    cluster.put("first", 1)
+    return cluster
+
+
+@pytest.fixture
+def downloaded(monkeypatch):
+    """The bytes that were read from remote or encrypted table files, by file."""
+    counts, pread = Counter(), RemoteFile.pread
+
+    def counting(file, length, offset):
+        data = pread(file, length, offset)
+        counts[file._key] += len(data) * file._key.endswith(".table")
+        return data
+
+    monkeypatch.setattr(RemoteFile, "pread", counting)
+    return counts
+
+
+def read_by_process():
+    return int(Path("/proc/self/io").read_text().split()[1])
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_small_questions_read_little(location, is_encrypted, tmp_path, downloaded):
+    cluster = filled(tmp_path, 10_000)
+    size = cluster.snapshot(f"{tmp_path}/source/snapshots").tables[0].raw_bytes
+    since = cluster.put("other", 1).last
+    for key in KEYS[100:110]:  # their blocks are adjacent
+        cluster.put(key, "mistake")
+    cluster.seal()
+    key_file = str(tmp_path / "key") if is_encrypted else None
+    if key_file:
+        create_key_file(key_file)
+    repo = neumann.Repository(location, encryption_key_file=key_file)
+    assert not neumann.Repository(tmp_path / "source").copy_to(repo).problems
+    is_plain = location.startswith("/") and not is_encrypted
+
+    def share_read(question):
+        if is_plain:
+            question()  # loading the modules would count
+        count = read_by_process if is_plain else downloaded.total
+        before = count()
+        assert question()
+        return (count() - before) / size
+
+    def get():
+        with repo.open_at(until_index=since, download=False) as past:
+            return len(past.get("t", KEYS[100]).value) == 10_000
+
+    def scan_twice():
+        with repo.open_at("latest", download=False) as past:
+            return all(sum(1 for _ in past.scan("t", prefix="k")) == len(KEYS) for _ in range(2 - is_plain))
+
+    assert 0 < share_read(lambda: [one.key for one in repo.diff(since)] == KEYS[100:110]) < 0.15
+    assert 0 < share_read(lambda: len(list(repo.history("t", KEYS[100], since))) == 1) < 0.15
+    assert 0 < share_read(get) < 0.15
+    assert 0.99 < share_read(scan_twice) < 1.15
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    """Two backups with small blocks, and then a change. The log from before the first one has expired."""
+    cluster = filled(tmp_path, 100)
+    cluster.snapshot(f"{tmp_path}/source/snapshots")
+    for expired in (tmp_path / "source/wal").glob("*.wal"):
+        expired.unlink()
+    cluster.put(KEYS[300], "between")
+    cluster.seal()
+    cluster.snapshot(f"{tmp_path}/source/snapshots")
+    cluster.put(KEYS[300], "after")
+    cluster.seal()
+    return cluster
+
+
+@pytest.fixture
+def repo(cluster, tmp_path):
+    return neumann.Repository(tmp_path / "source")
+
+
+def table_files(repo):
+    return sorted(Path(repo.location).glob("snapshots/*/*.table"))
+
+
+def blocks_of(data):
+    """The extent of each block, and the number of the one with KEYS[300]."""
+    footer = table_format.decode_footer(data[-table_format.FOOTER_BYTES :], "")
+    end = len(data) - table_format.FOOTER_BYTES
+    index = table_format.decode_index(data[end - footer.index_bytes : end], footer, "")
+    number = sum(key <= command.row_key("t", KEYS[300]) for key in index.first_keys) - 1
+    return list(map(slice, [table_format.HEADER_BYTES, *index.ends], index.ends)), number
+
+
+def flip_a_bit(path):
+    data = bytearray(path.read_bytes())
+    blocks, number = blocks_of(bytes(data))
+    data[blocks[number].stop - 1] ^= 1
+    path.write_bytes(data)
+
+
+def truncate(path):
+    path.write_bytes(path.read_bytes()[:-10])
+
+
+@pytest.mark.parametrize("damage", [flip_a_bit, truncate])
+def test_an_older_backup_replaces_a_corrupt_one(repo, cluster, damage, caplog):
+    since = cluster.manifest.point.index
+    damage(table_files(repo)[-1])
+    for changes in (repo.diff(since), repo.history("t", KEYS[300], since)):
+        assert [(one.before.value, one.after.value) for one in changes] == [("between", "after")]
+    assert [one.after.value for one in repo.history("t", KEYS[300])] == ["between", "after"]
+    for reverse in (False, True):
+        with repo.open_at(until_index=since, download=False) as past:
+            rows = list(past.scan("t", prefix="k", reverse=reverse))
+        assert [row.key for row in rows] == sorted(KEYS, reverse=reverse)
+    assert caplog.records
+    result = admin("get", "t", KEYS[300], "--repo", repo.location, "--until-index", since)
+    assert (result.code, result.out.strip()) == (0, '"between"')
+
+    damage(table_files(repo)[0])
+    with pytest.raises(errors.Corrupt):
+        repo.diff(since)
+    with pytest.raises(errors.Corrupt), repo.open_at(until_index=since, download=False) as past:
+        past.get("t", KEYS[300])
+
+
+def test_a_misplaced_block_is_noticed(tmp_path):
+    """Its checksum is valid, so only the index shows that the row is not simply absent."""
+    filled(tmp_path, 100).snapshot(f"{tmp_path}/source/snapshots")
+    for expired in (tmp_path / "source/wal").glob("*.wal"):
+        expired.unlink()
+    repo = neumann.Repository(tmp_path / "source")
+    [path] = table_files(repo)
+    data = bytearray(path.read_bytes())
+    blocks, number = blocks_of(bytes(data))
+    own = data[blocks[number]]
+    data[blocks[number]] = next(
+        data[one] for one in blocks if len(data[one]) == len(own) and data[one] != own
+    )
+    path.write_bytes(data)
+    with repo.open_at(until_name=path.parent.name, download=False) as past:
+        assert past.get("t", KEYS[0])
+        with pytest.raises(errors.Corrupt):
+            past.get("t", KEYS[300])
+        with pytest.raises(errors.Corrupt):
+            list(past.scan("t"))
+
+
+@pytest.fixture
+def served(repo, monkeypatch):
+    with serving(Path(repo.location)) as bucket:
+        for name, value in bucket.environ.items():
+            monkeypatch.setenv(name, value)
+        yield bucket
+
+
+def test_results_outlive_the_repository_and_the_log_is_downloaded_once(repo, cluster, served):
+    remote = neumann.Repository(LOCATION)
+    changes = remote.diff(cluster.manifest.point.index - 1)
+    assert {count for key, count in served.downloads.items() if key.endswith(".wal")} == {1}
+    history = remote.history("t", KEYS[300])
+    copy = remote.open_at("latest")
+    shutil.rmtree(repo.location)
+    assert [(one.before.value, one.after.value) for one in changes] == [("between", "after")]
+    assert len(list(history)) == 2
+    assert copy.get("t", KEYS[0])
+
+
+def test_a_backup_that_vanishes_under_an_open_state(repo, served):
+    older, newer = table_files(repo)
+    first, second = (neumann.Repository(LOCATION).open_at("latest", download=False) for _ in range(2))
+    shutil.rmtree(newer.parent)
+    assert first.get("t", KEYS[0])
+    shutil.rmtree(older.parent)
+    with pytest.raises(errors.Corrupt):
+        second.get("t", KEYS[0])
+
+
+def test_deleted_rows_stay_deleted_through_flushes_and_merges(repo, cluster, monkeypatch):
+    monkeypatch.setattr(replay, "FLUSH_ROWS", 1)
+    monkeypatch.setattr(replay, "FLUSHED_TABLES_MAX", 3)
+    monkeypatch.setattr(replay.helpers, "useful_count", lambda _: 0)
+    for key in KEYS[:7]:
+        cluster.write(Kind.DATA, [command.encode_delete("t", key)])
+    cluster.seal()
+    with repo.open_at("latest", download=False) as past:
+        assert [row.key for row in past.scan("t", prefix="k")] == KEYS[7:]
