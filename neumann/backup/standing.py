@@ -251,12 +251,8 @@ def _leads_to(own: Catalog, fork: HistoryRecord) -> bool:
 
 
 def _may_have_writes(archive: Catalog, span: Span) -> bool:
-    """UNKNOWN counts as a write if the archive lacks either end of the range."""
-    writes = writes_in(archive, span)
-    if writes is not Writes.UNKNOWN:
-        return writes is Writes.SOME
-    has_start = archive.last_to_begin(span.timeline, span.after_index + 1) is not None
-    return not has_start or last_index(archive, span.timeline) < span.until_index
+    """Log that the archive lacks may have writes, of which the directory holds the only copy."""
+    return writes_in(archive, span) is not Writes.NONE
 
 
 def _last_write(own: Catalog) -> LogPoint:

@@ -13,6 +13,7 @@ import neumann
 import neumann.sync
 from neumann.backends.keys import create_key_file
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.search import client_writes
 from neumann.backup.restore.adopt import read_identity
 from neumann.backup.standing import Leftover
 from neumann.embedded.leftover import compare, set_aside
@@ -115,6 +116,19 @@ def test_a_directory_with_a_write_that_the_repository_lacks_is_kept(caplog):
         assert any(one.levelname == "ERROR" and timeline_of("C") in one.message for one in caplog.records)
         assert keys(db) == ["a", "local"]
     assert not os.path.exists("A/aside")
+
+
+def test_a_directory_is_kept_if_the_repository_has_lost_its_write_but_not_the_log_around_it():
+    run("C")
+    for rows in (["late"], []):
+        with contextlib.suppress(Unavailable), neumann.sync.open("B", protect="repo") as db:
+            for key in rows:
+                db.put("t", key, 1)
+    os.unlink("B/raft/rivals")  # as if it had not seen C
+    archive = Catalog(RealDisk(), os.path.abspath("repo/wal"))
+    *earlier, _ = archive.segments(read_identity(RealDisk(), Paths(os.path.abspath("B"))).timeline)
+    os.unlink(next(one.path for one in reversed(earlier) if any(client_writes(archive, one))))
+    assert decision("B") is Leftover.KEPT
 
 
 def test_a_directory_is_kept_if_a_copy_has_archived_other_writes_at_its_indexes():
