@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import stat
 from pathlib import Path
@@ -21,6 +22,7 @@ from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.storage.wal.segment_file import intact_frames
 from tests.backup.months import DAY, Months, files_in
 from tests.backup.steps import Killed, before_step, kill
+from tests.support.cli import run_admin
 from tests.support.histories import SECOND, T0, segment_files
 
 HOUR = 3600 * SECOND
@@ -62,6 +64,18 @@ def test_a_listing_has_backups_pins_and_windows(months):
     assert (window.first_index, window.last_index) == (0, months.cluster.archived_end.last)
     assert timeline.state == "lives" and not listing.problems
     assert manage.unpin(repository, oldest) == oldest and listed(repository).backups[-1].pin is None
+
+
+def test_the_printed_forced_delete_stays_in_the_repository_that_refused(months, tmp_path, monkeypatch):
+    (offsite := tmp_path / "second site").mkdir()
+    there = months.repository(offsite)
+    copy(months.repository(), there, lambda: T0)
+    pinned = manage.pin(there, "latest").id
+    with pytest.raises(RefusedByState) as refused:
+        manage.delete(there, pinned, T0)
+    words = shlex.split(refused.value.remedy.partition("neumann-admin")[2])
+    assert run_admin(words, {}, monkeypatch).code == 0
+    assert [len(one.backups()) for one in (months.repository(), there)] == [3, 2]
 
 
 def test_delete_refuses_a_pinned_backup_and_the_last_verified_one(months):

@@ -4,6 +4,7 @@ own."""
 from __future__ import annotations
 
 import asyncio
+import shlex
 import shutil
 from dataclasses import replace
 from types import SimpleNamespace
@@ -23,6 +24,7 @@ from neumann.backup.standing import standing_of
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, WrongHistory
 from tests.backup.months import DAY, Months, files_in
+from tests.support.cli import run_admin
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
 from tests.support.restores import restore
 
@@ -99,6 +101,17 @@ def test_a_contradicted_backup_is_refused_as_a_target(twins):
     production.cluster.seal()
     with pytest.raises(WrongHistory):
         Repository(production.path).restore(production.root / "restored", until_name=foreign)
+
+
+def test_the_remedy_deletes_a_contradicted_backup_where_it_was_found(twins, monkeypatch):
+    production, clone = twins
+    write(clone, 2, 2)
+    foreign = clone.cluster.snapshot(backup=f"{production.path}/snapshots").snapshot_id
+    write(production, 3, 5)
+    production.cluster.seal()
+    [remedy] = {one.remedy for one in Repository(production.path).verify().problems if foreign in one.message}
+    assert run_admin(shlex.split(remedy.partition("neumann-admin")[2]), {}, monkeypatch).code == 0
+    assert foreign not in {backup.id for backup in production.repository().backups()}
 
 
 def test_a_restore_with_only_a_contradicted_backup_is_refused(twins):

@@ -8,6 +8,7 @@ missing log is not a contradiction: the log of old backups has expired.
 from __future__ import annotations
 
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.timelines import options_for
 from neumann.errors import WrongHistory
 from neumann.format.manifest import Manifest
 from neumann.remedy import admin_command
@@ -21,7 +22,9 @@ def contradiction(catalog: Catalog, manifest: Manifest) -> WrongHistory | None:
     return WrongHistory(
         f"backup {manifest.snapshot_id} contradicts the log of timeline {manifest.history.timeline}: "
         "they come from two copies of one cluster",
-        remedy="give each copy its own repository; " + admin_command("backup-delete", manifest.snapshot_id),
+        remedy="give each copy its own repository, and take a backup of each; then, to delete this backup "
+        "and lose the rows that only it has: "
+        + admin_command("backup-delete", manifest.snapshot_id, *options_for(catalog)),
     )
 
 

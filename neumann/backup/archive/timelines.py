@@ -343,9 +343,14 @@ def _conflict(catalog: Catalog, target: Target, sides: list[Timeline]) -> Confli
     return Conflict.between(catalog, cause, histories, {side: competitors(catalog, side) for side in sides})
 
 
-def _refusal(catalog: Catalog, conflict: Conflict) -> WrongHistory:
+def options_for(catalog: Catalog) -> list[str]:
+    """The options with which a command opens the repository of this log; none if it is not in one."""
     location, _, folder = catalog.directory.rpartition("/")
-    options = repository_options(location, key_file_of(catalog.disk, location)) if folder == names.WAL else []
+    return repository_options(location, key_file_of(catalog.disk, location)) if folder == names.WAL else []
+
+
+def _refusal(catalog: Catalog, conflict: Conflict) -> WrongHistory:
+    options = options_for(catalog)
     return WrongHistory(
         conflict.cause,
         remedy=f"to read or restore one side, {_choose_one(conflict.forks)}; {conflict.remedy(options)}",
