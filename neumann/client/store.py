@@ -748,7 +748,8 @@ class Store:
 
         Raises:
             Unavailable: The time is up. The message has the cause, and the upload continues. It is raised
-                immediately, with the remedy, if this timeline conflicts with another one or was retired.
+                immediately, with the remedy, if this timeline conflicts with another one or was retired,
+                or if the repository has the log of another cluster or of a copy of this one.
             RefusedByState: Nothing protects the store, or its node is older than release 0.4.0.
         """
         await protection.wait_protected(self.transport, timeout_s)

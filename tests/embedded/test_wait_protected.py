@@ -1,11 +1,13 @@
 """`wait_protected` on every kind of store."""
 
 import asyncio
+import shutil
 
 import pytest
 
 import neumann
 import neumann.sync
+from neumann.backup.archive.writer import OWN_REPOSITORY
 from neumann.errors import BadInput, RefusedByState, Unavailable
 from tests.embedded.outage import Outage, is_uploaded
 from tests.support.apps import cluster_settings
@@ -72,3 +74,17 @@ def test_a_conflict_ends_the_wait_with_its_remedy(tmp_path):
             with pytest.raises(Unavailable) as refusal:
                 old.wait_protected(timeout_s=3600)
     assert "neumann-admin timeline-retire" in refusal.value.remedy
+
+
+def test_a_copy_on_the_same_timeline_ends_the_wait_with_its_remedy(tmp_path):
+    repo = tmp_path / "repo"
+    with neumann.sync.open(tmp_path / "original", protect=repo) as db:
+        db.put("t", "shared", 1)
+    shutil.copytree(tmp_path / "original", tmp_path / "copy", ignore=shutil.ignore_patterns(".run"))
+    with neumann.sync.open(tmp_path / "original", protect=repo) as db:
+        db.put("t", "original", 1)
+    with pytest.raises(Unavailable), neumann.sync.open(tmp_path / "copy", protect=repo) as db:
+        db.put("t", "copy", 1)
+        with pytest.raises(Unavailable) as refusal:
+            db.wait_protected(timeout_s=3600)
+    assert OWN_REPOSITORY in refusal.value.remedy

@@ -203,12 +203,17 @@ class Leadership:
 
     @property
     def is_in_conflict(self) -> bool:
-        """Whether the last look found that `latest` lacks this timeline's writes until an operator acts."""
-        return self._monitor.rivals.lasting_conflict is not None
+        """Whether it was last seen that `latest` lacks this node's writes until an operator acts."""
+        return self._monitor.rivals.lasting_conflict is not None or self.stream.refusal is not None
 
     async def look_for_conflict(self) -> Problem | None:
         """Start a look for rivals. If a conflict is known, wait for that look, and return the conflict that
         it confirms: an operator may have ended it since. Waits for a bounded time."""
+        if self.stream.refusal is not None:
+            if (refusal := await self.stream.confirm_refusal(_REFRESH_S)) is None:
+                return None
+            await self.replica.reader.read_index()  # a deposed leader takes its successor for a second writer
+            return Problem("upload", refusal.message, refusal.remedy)
         rivals = self._monitor.rivals
         if not (self.stream.is_attached or self.is_in_conflict):  # the history file may not be there yet
             return None

@@ -74,6 +74,7 @@ class Stream:
         """Until this index is archived, a part may be missing."""
         self._writes = 0
         self._is_writing = False
+        self._is_retry_wanted = False
         """It stays set if a write is cancelled, because that write may still take effect."""
         self._is_attached = self.is_hurried = False
         self._parts: dict[str, int] = {}
@@ -167,17 +168,36 @@ class Stream:
         """Upload until cancelled."""
         while True:
             started_ns = self._clock.monotonic_ns()
+            self._is_retry_wanted = False
             try:
                 has_more = await self._step(self._replica.raft.commit_index)
             except NeumannError as error:
                 self.note_failure(error)
                 self._failures.add("upload", error)
-                await asyncio.sleep(_CONFLICT_RETRY_S if isinstance(error, WrongHistory) else _RETRY_S)
+                if isinstance(error, WrongHistory):
+                    self._replica.waiters.notify()
+                    await self._replica.waiters.until(lambda: self._is_retry_wanted, _CONFLICT_RETRY_S)
+                else:
+                    await asyncio.sleep(_RETRY_S)
                 continue
             self._failures.clear("upload")
             self._seal_if_needed()
             if not has_more:
                 await self._pause(started_ns if self._wrote_last else None)
+
+    @property
+    def refusal(self) -> WrongHistory | None:
+        """The error of the last attempt, if it found the log or the repository of another writer."""
+        error = self._failures.error("upload")
+        return error if isinstance(error, WrongHistory) else None
+
+    async def confirm_refusal(self, timeout_s: float) -> WrongHistory | None:
+        """Repeat a refused upload now. Returns the `refusal` of that attempt, if it ends within this time."""
+        earlier = self.refusal
+        self._is_retry_wanted = True
+        self._replica.waiters.notify()
+        has_ended = await self._replica.wait_until(lambda: self.refusal is not earlier, timeout_s)
+        return self.refusal if has_ended else None
 
     async def _pause(self, written_ns: int | None) -> None:
         """Wait for more frames. The interval between uploads limits the number of requests."""
@@ -190,8 +210,8 @@ class Stream:
 
     async def finish(self, through: int) -> None:
         """Upload through this index, after `run` has ended. A new leader may be writing the same frames."""
-        if isinstance(conflict := self._failures.error("upload"), WrongHistory):
-            raise conflict
+        if self.refusal is not None:
+            raise self.refusal
         if self._is_writing:
             self.detach()
         failures = 0
