@@ -26,6 +26,7 @@ from neumann.backup.archive.push import push
 from neumann.backup.copy_selection import (
     Selection,
     Site,
+    abandoned_latest,
     check_mode,
     newest_data_ns,
     select_all,
@@ -37,6 +38,7 @@ from neumann.backup.files.expired import track_expired
 from neumann.backup.files.extent import missing_log, note_log
 from neumann.backup.files.losses import read_losses
 from neumann.backup.files.repository import BACKUP, CLUSTER, LOG, PIN, Backup, RepositoryFiles
+from neumann.backup.files.retire import shared_writes
 from neumann.backup.integrity import missing_backup, read_backup
 from neumann.backup.manage import write_pin
 from neumann.backup.retention import inventory
@@ -60,7 +62,7 @@ from neumann.format.manifest import layout_digest
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.times import time_text
 from neumann.progress import Progress
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, repository_options
 from neumann.storage.snapshot.publish import table_path
 from neumann.storage.store.table_reader import Table
 from neumann.storage.wal.segment_file import End, intact_frames, scan_part
@@ -78,7 +80,7 @@ class CopyResult(NamedTuple):
     error for each backup or log file that is corrupt or incomplete at the source, and was not copied, and for
     each one that is known to be corrupt at the target, and was not replaced. So has a timeline that is
     retired only at the target, and one whose log has lost its end at the source, and a needed record that
-    could not be read.
+    could not be read, and a backups-only copy whose `latest` a restore at the source has left behind.
     """
 
     location: str
@@ -133,7 +135,7 @@ def copy(
         return _copy_backup(source, target, backup, clock, intact, has_failed=not passed.get(backup.id, True))
 
     work: _Work = {}
-    for name in map(names.retired_name, sorted(selection.retired)):  # first: they decide what `latest` means
+    for name in _markers_to_copy(here, there, selection):  # first: they decide what `latest` means
         work[name] = partial(_copy_marker, source, target, name)
     work |= {name: partial(copy_backup, backup) for name, backup in missing.items()}
     corrupt = _corrupt_histories(there.catalog)
@@ -165,6 +167,8 @@ def copy(
     newest = next((backup.id for backup in backups if backup.id in present), "")
     if (moved or there.catalog.retired) and not problems:
         there = Site.of(target, target.backups(with_records=False))
+    if backups_only and not problems:
+        problems += abandoned_latest(here, there)
     data_ns = 0 if problems else newest_data_ns(there)
     run = CopyRun(target.location, clock(), newest, data_ns)
     record_copy(source, run, len(problems), was_empty=was_empty)
@@ -281,29 +285,45 @@ def _check_owner(
             raise WrongHistory(f"{one.published.path} holds a different backup", remedy=remedy)
 
 
+def _markers_to_copy(here: Site, there: Site, selection: Selection) -> list[str]:
+    """None, if an operator has changed sides only at the source. The target would have both sides retired,
+    and lose the writes that they share. `_reconcile_markers` reports that."""
+    only_there = {one for one, is_fenced in _markers_only_there(here, there, selection) if not is_fenced}
+    earlier = only_there | (there.catalog.retired & selection.retired)
+    if shared_writes(here.catalog, earlier, selection.retired):
+        return []
+    return [names.retired_name(timeline) for timeline in sorted(selection.retired)]
+
+
+def _markers_only_there(here: Site, there: Site, selection: Selection) -> Iterator[tuple[Timeline, bool]]:
+    """The timelines that only the target has retired, each with whether a copy did that for a fence."""
+    retired_there = there.catalog.retired & here.catalog.histories.keys()
+    for timeline in sorted(retired_there - here.catalog.retired - selection.retired):
+        yield timeline, there.repository.read(f"{names.WAL}/{names.retired_name(timeline)}") == _FENCED
+
+
 def _reconcile_markers(here: Site, there: Site, selection: Selection) -> list[WrongHistory]:
     """Return an error for each timeline that an operator has retired only at the target.
 
     The marker of a fenced timeline outlives the log that showed the fence, until a restore continues from it.
     """
     errors = []
-    retired_there = there.catalog.retired & here.catalog.histories.keys()
-    for timeline in sorted(retired_there - here.catalog.retired - selection.retired):
-        path = f"{names.WAL}/{names.retired_name(timeline)}"
-        if there.repository.read(path) != _FENCED:
+    for timeline, is_fenced in _markers_only_there(here, there, selection):
+        if not is_fenced:
             errors.append(_retired_only_there(here.repository, there.repository, timeline))
         elif timeline in selection.current:
-            there.repository.remove(path)
+            there.repository.remove(f"{names.WAL}/{names.retired_name(timeline)}")
     return errors
 
 
 def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeline: Timeline) -> WrongHistory:
     """`latest` skips that timeline at the target, and its files expire. Only an operator knows which of the
     two repositories is right."""
-    undo = admin_command("timeline-retire", "--repo", target.location, "--undo", timeline)
+    options = repository_options(target.location, target.key_file)
+    undo = admin_command("timeline-retire", *options, "--undo", timeline)
     return WrongHistory(
         f"timeline {timeline} is retired in {target.location}, but not in {source.location}",
-        remedy=f"to keep its writes, run: {undo}; or, to discard them, retire it in both",
+        remedy=f"to keep its writes, run: {undo}; then copy again; or, to discard them, retire it in both",
     )
 
 

@@ -16,7 +16,7 @@ from neumann.errors import Corrupt, NeumannError, RefusedByState
 from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, repository_options
 
 
 class Site(NamedTuple):
@@ -85,7 +85,7 @@ def select_backups(source: Site, target: Site) -> Selection:
     if not bases:
         raise RefusedByState(
             f"{repository.location} has no complete backup that `latest` can start from",
-            remedy=f"take one: {admin_command('backup', '--repo', repository.location)}",
+            remedy=f"take one: {_command('backup', repository)}",
         )
     if not candidates:
         raise rejected[bases[0].id]
@@ -117,7 +117,7 @@ def _failed_restore_tests(repository: RepositoryFiles, taken: inventory.Inventor
     """An error for each backup whose last check was a restore that failed, by id. The copy repeats any other
     failed check, but reading a backup cannot show what a restore has found."""
     last_checks = {check.backup: check for check in reversed(taken.checks)}
-    test_again = admin_command("drill", "--repo", repository.location)
+    test_again = _command("drill", repository)
     return {
         name: Corrupt(
             f"backup {name} in {repository.location} has failed a restore test: {check.error}",
@@ -151,6 +151,24 @@ def newest_data_ns(site: Site) -> int:
     if (segment := site.catalog.last_to_begin(history.timeline)) is not None:
         times.append(site.catalog.scan(segment, bodies=False).last_time_ns)
     return max(times, default=0)
+
+
+def abandoned_latest(source: Site, target: Site) -> list[RefusedByState]:
+    """An error if `latest` in a backups-only copy is a backup that a restore at the source has undone."""
+    latest, meant = latest_history(source.catalog), _newest_history(target.catalog)
+    if meant is None or not (bases := _bases(target, meant)) or bases[0] in _bases(target, latest):
+        return []
+    return [
+        RefusedByState(
+            f"`latest` in {target.repository.location} is backup {bases[0].id}, which timeline "
+            f"{latest.timeline} in {source.repository.location} does not continue",
+            remedy=f"take a backup with {_command('backup', source.repository)}; then copy again",
+        )
+    ]
+
+
+def _command(name: str, repository: RepositoryFiles) -> str:
+    return admin_command(name, *repository_options(repository.location, repository.key_file))
 
 
 def _held(target: Site) -> set[str]:

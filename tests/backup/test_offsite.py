@@ -335,6 +335,20 @@ def test_latest_follows_a_restore_and_a_retirement(months, offsite):
     assert rows_at(offsite, until="latest") == rows_of_day(3)
 
 
+def test_the_copy_fails_while_its_latest_is_a_backup_that_a_restore_has_undone(months, offsite):
+    source = months.repository()
+    months.pass_days(2)
+    assert copy_now(months, offsite, backups_only=True).ok
+    months.restore(source.backups()[-1].published.index)
+    shutil.rmtree(source.backups()[0].published.path)  # a real restore stores no backup
+    months.pass_days(1, every=2)
+    problems = copy_now(months, offsite, backups_only=True).problems
+    assert [type(error) for error in problems] == [RefusedByState]
+    months.pass_days(1)
+    assert copy_now(months, offsite, backups_only=True).ok
+    assert rows_at(offsite, until="latest") == {"k1": 1, "k3": 3, "k4": 4, "last": 4}
+
+
 def test_a_node_that_archives_in_the_copy_ends_the_mode(tmp_path, offsite):
     source = Repository(tmp_path / "repo")
     with neumann.sync.open(tmp_path / "first", protect=source.location) as db:

@@ -67,20 +67,17 @@ def _check_retirement(
 ) -> None:
     """An operator who retires one side of a conflict relies on the other to keep their shared writes."""
     earlier = catalog.retired - added
-    unnamed = [catalog.histories[one] for one in sorted(earlier - {*named}) if one in catalog.histories]
     names_text = " and ".join(map(str, named))
     command = ["timeline-retire", *repository_options(repository.location, repository.key_file)]
     if not catalog.histories.keys() - earlier - added:
-        undo = admin_command(*command, "--undo", *(one.timeline for one in unnamed))
+        unnamed = sorted(earlier.intersection(catalog.histories) - {*named})
+        undo = admin_command(*command, "--undo", *unnamed)
         raise RefusedByState(
             f"no timeline in {repository.location} would be left after retiring {names_text}",
             remedy=f"to change sides, first run: {undo}" if unnamed else "name only those to discard",
         )
-    if not unnamed:
-        return
-    before, after = _latest_sides(catalog, earlier), _latest_sides(catalog, earlier | added)
-    found = {one.timeline: _dropped_writes(catalog, one, before, after) for one in unnamed}
-    if not (sharing := [timeline for timeline, writes in found.items() if writes is not Writes.NONE]):
+    found = shared_writes(catalog, earlier, set(named))
+    if not (sharing := list(found)):
         return
     sharing_text = " and ".join(map(str, sharing))
     what = f"drop writes from `latest` that the retired timeline {sharing_text} has too"
@@ -96,6 +93,16 @@ def _check_retirement(
         + admin_command(*command, *named, *sharing),
         detail={"retired": list(map(str, sharing))},
     )
+
+
+def shared_writes(catalog: Catalog, earlier: set[Timeline], named: set[Timeline]) -> dict[Timeline, Writes]:
+    """The timelines that were retired `earlier` and are not `named`, of whose writes `latest` would or might
+    lose some if the named ones were retired too."""
+    if not (unnamed := sorted(earlier.intersection(catalog.histories) - named)):
+        return {}
+    before, after = _latest_sides(catalog, earlier), _latest_sides(catalog, earlier | named)
+    found = {one: _dropped_writes(catalog, catalog.histories[one], before, after) for one in unnamed}
+    return {timeline: writes for timeline, writes in found.items() if writes is not Writes.NONE}
 
 
 def _latest_sides(catalog: Catalog, retired: set[Timeline]) -> list[History]:

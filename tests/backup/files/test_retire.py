@@ -147,3 +147,23 @@ def test_a_command_takes_its_marker_back_if_a_concurrent_one_retired_the_other_s
         with pytest.raises(RefusedByState):
             retire.retire(files, [str(overlap.timeline("old"))], 0)
     assert overlap.latest() == {"first", "old", "late"}
+
+
+def test_a_copy_does_not_retire_both_sides_after_a_change_of_sides(overlap, tmp_path):
+    target = neumann.Repository(tmp_path / "offsite")
+    (tmp_path / "offsite").mkdir()
+
+    def latest_there():
+        with target.open_at("latest") as past:
+            return {row.key for row in past.scan("t")}
+
+    overlap.retire("new")
+    assert overlap.repo.copy_to(target).ok
+    overlap.markers()[0].unlink()
+    overlap.retire("old")
+    [problem] = overlap.repo.copy_to(target).problems
+    assert latest_there() == {"first", "old", "late"}
+    [undo] = commands_in(problem.remedy)
+    assert admin(*undo).code == 0
+    assert overlap.repo.copy_to(target).ok
+    assert latest_there() == {"first", "old", "new"}

@@ -69,7 +69,9 @@ FAULTS = {
         [_patch("node.protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")],
     ),
     "both-remedies-roll-back-the-store": Fault(
-        1, ("unannounced",), [_patch("backup.files.retire:_check_retirement", "if not unnamed:", "if True:")]
+        1,
+        ("unannounced",),
+        [_patch("backup.files.retire:_check_retirement", "if not (sharing := list(found)):", "if True:")],
     ),
     "one-fast-clock-blocks-restores": Fault(
         11,
