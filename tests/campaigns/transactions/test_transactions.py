@@ -79,7 +79,7 @@ def trust_refusal_of_resent_commit(patch):
     patch.setattr(SimClient, "send", send)
 
 
-FIRST_SEEDS = {check_too_early: 68}
+FIRST_SEEDS = {check_too_early: 68, shorten_an_enclosing_range: 263}
 """Few seeds find these bugs, so the search starts at one that did. An outdated entry only costs time."""
 
 
