@@ -24,9 +24,10 @@ BYTES_MAX = 256 * 1024 * 1024
 _RESULTS_A_JOB = 16
 """For small work: the first connected threads can continue while the others still connect."""
 T = TypeVar("T")
+Item = TypeVar("Item")
 
 
-def read_each(files: Files, location: str, work: Callable[[str], T], names: Iterable[str]) -> list[T]:
+def read_each(files: Files, location: str, work: Callable[[Item], T], names: Iterable[Item]) -> list[T]:
     """The results of small reads at a location, in order, with as many threads as its backend needs."""
     with contextlib.closing(Prefetcher(files, parallel_reads(files, location))) as prefetcher:
         return list(prefetcher.each(lambda _, name: work(name), names))
@@ -43,7 +44,7 @@ class Prefetcher:
         self._waiting: deque[tuple[str, int]] = deque()
         self._fetched: dict[str, tuple[Future[bytes], int]] = {}
 
-    def each(self, work: Callable[[Files, str], T], paths: Iterable[str]) -> Iterator[T]:
+    def each(self, work: Callable[[Files, Item], T], paths: Iterable[Item]) -> Iterator[T]:
         """The results of small work on each path, in order. An error is raised instead of its result."""
         if self._jobs == 1:
             yield from (work(self._files, path) for path in paths)
@@ -111,7 +112,7 @@ class Prefetcher:
         while self._fetched:
             self._drop_first()
 
-    def _begin(self, work: Callable[[Files, str], T], path: str) -> Future[T]:
+    def _begin(self, work: Callable[[Files, Item], T], path: Item) -> Future[T]:
         from concurrent import futures  # a local restore has one job, and no thread
 
         with contextlib.suppress(RuntimeError):  # executors refuse work once the main thread has returned

@@ -203,6 +203,14 @@ def parallel_reads(files: Files, location: str) -> int:
     return files.parallel_reads(location) if isinstance(files, Backends) else 1
 
 
+def entry_of(files: Files, path: str) -> Entry:
+    """What the storage reports about a file now. A plain disk reports no version."""
+    if not isinstance(files, Backends):
+        return Entry(files.stat(path).size_bytes)
+    directory, _, name = path.rpartition("/")
+    return files.backend(directory).stat(name)
+
+
 def key_file_of(files: Files, location: str) -> str:
     """See `Backends.key_file`. A plain disk has no encrypted repository."""
     return files.key_file(location) if isinstance(files, Backends) else ""

@@ -8,7 +8,7 @@ from neumann.backends.location import resolve
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import opened_in
 from neumann.backup.planning import planned
-from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.execute import execute_automatic
 from neumann.backup.restore.plan import Request
 from neumann.config import Config
 from neumann.env.interfaces import Env
@@ -25,7 +25,7 @@ def restore_latest(env: Env, config: Config, to: str = "") -> list[str]:
     request = replace(request, protect="")  # no advice on staging copies
     try:
         with opened_in(env, location, key_file) as repository, planned(env, request, repository) as plan:
-            restored = execute_plan(env, plan).restored
+            executed = execute_automatic(env, plan)
     except WrongHistory as error:
         if "retire" in error.detail:
             error.remedy = f"two instances have written to this repository; {error.remedy}"
@@ -33,7 +33,7 @@ def restore_latest(env: Env, config: Config, to: str = "") -> list[str]:
     except (NotFound, BeyondArchive) as error:  # without an unused claim, the repository has lost its files
         error.remedy = _lost_files_remedy(config, repository_options(location, key_file))
         raise
-    return [f"restored {restored.rows} rows, up to index {plan.path.cut.index}", *plan.notes]
+    return [f"restored up to index {executed.path.cut.index}", *executed.notes]
 
 
 def _lost_files_remedy(config: Config, options: list[str]) -> str:

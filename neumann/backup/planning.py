@@ -49,6 +49,7 @@ def planned(
     """
     requested = request.target
     request = _resolve_backup(repository, replace(request, running=request.running or cluster.timeline))
+    request = replace(request, checks_tables=dry_run)
     if repository is not None:
         known = known_files(repository) if request.catalog is None else {}
         request = replace(request, repo=repository.location, known=known)

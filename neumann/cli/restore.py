@@ -140,7 +140,12 @@ def _run(
             call.note(line)
         if plan.set_aside_bytes and sys.stdin.isatty():
             call.confirm("Continue?", yes)
-        return summary, _execute(env, plan, call)
+        report = _execute(env, plan, call)
+        if report.plan.request.corrupt:  # the copy found corruption, so the printed plan is out of date
+            summary = plan_json(report.plan)
+            for line in plan_lines(summary):
+                call.note(line)
+        return summary, report
 
 
 def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) -> None:

@@ -164,7 +164,7 @@ def open_planned(env: Env, plan: Plan, progress: Progress | None = None) -> Past
     if plan.request.in_place:
         return _open_in_place(env, plan, progress)
     root = plan.request.root
-    manifest, _, _ = replay_into(env, plan, root, progress)
+    manifest = replay_into(env, plan, root, progress).manifest
     return _open(env.disk, root, manifest, plan.path.target.time_ns)
 
 

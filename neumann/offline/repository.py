@@ -14,7 +14,7 @@ from neumann.backup.files.access import opened
 from neumann.backup.planning import planned, planned_in_scratch
 from neumann.backup.restore.adopt import stored_node_id
 from neumann.backup.restore.execute import execute_plan
-from neumann.backup.restore.plan import Request
+from neumann.backup.restore.plan import Plan, Request
 from neumann.backup.retention.policy import Keep
 from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.interfaces import Env
@@ -146,15 +146,12 @@ class Repository:
                 target, config, timeline=timeline, as_new_cluster=as_new_cluster, again=again
             )
             with planned(env, request, files, dry_run=dry_run) as plan:
-                cut, base = plan.path.cut, plan.path.snapshot
-                base_id = base.manifest.snapshot_id if base.directory else ""
-                state = cut.index, cut.time_ns, base_id, plan.notes
                 if dry_run:
-                    return RestoreResult(*state, dry_run=True)
+                    return RestoreResult(*_reached(plan), dry_run=True)
                 report = execute_plan(env, plan, progress)
             give_to_owner(root)
         return RestoreResult(
-            *state,
+            *_reached(report.plan),
             rows=report.restored.rows,
             content_digest=report.restored.digest.hex(),
             timeline=str(report.restored.timeline),
@@ -393,6 +390,12 @@ class Repository:
             return copy.copy(
                 files, there, env.clock.wall_ns, progress, backups_only=backups_only, start_over=start_over
             )
+
+
+def _reached(plan: Plan) -> tuple[int, int, str, tuple[str, ...]]:
+    """The first fields of a RestoreResult."""
+    cut, base = plan.path.cut, plan.path.snapshot
+    return cut.index, cut.time_ns, base.manifest.snapshot_id if base.directory else "", plan.notes
 
 
 def _target(

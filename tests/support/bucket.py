@@ -18,11 +18,13 @@ from tests.support.remotes import BUCKET, Store
 
 LOCATION = f"s3://{BUCKET}"
 _PAGE = 1000
+_PACKET_BYTES = 64 * 1024
 
 
 class Bucket(ThreadingHTTPServer):
     """`downloads` counts the GET requests of each key, `peak` the most requests that were open at once.
-    `pages` counts those `requests` that are listings."""
+    `pages` counts those `requests` that are listings, and `sent_bytes` the bodies of all responses. These
+    share a link of `bytes_per_s`, unless that is 0."""
 
     daemon_threads, request_queue_size = True, 64
 
@@ -34,12 +36,22 @@ class Bucket(ThreadingHTTPServer):
         self.cold_class = "GLACIER"
         self.lock = threading.Lock()
         self.downloads: Counter[str] = Counter()
-        self.requests = self.pages = self.open = self.peak = 0
+        self.requests = self.pages = self.open = self.peak = self.sent_bytes = 0
+        self.bytes_per_s = self._link_free_s = 0.0
         self._listed: dict[str, tuple[int, list[str]]] = {}
 
     def reset(self) -> None:
         self.downloads.clear()
-        self.requests = self.pages = self.peak = 0
+        self.requests = self.pages = self.peak = self.sent_bytes = 0
+
+    def wait_for_link(self, size: int) -> None:
+        """Count these bytes, and wait until the link has carried them."""
+        with self.lock:
+            self.sent_bytes += size
+            if not self.bytes_per_s:
+                return
+            self._link_free_s = due_s = max(self._link_free_s, time.monotonic()) + size / self.bytes_per_s
+        time.sleep(max(0.0, due_s - time.monotonic()))
 
     def listing(self, query: dict[str, str]) -> bytes:
         """ListObjectsV2 of one directory."""
@@ -101,10 +113,13 @@ class _Handler(BaseHTTPRequestHandler):
                 key, dict(parse_qsl(url.query, keep_blank_values=True)), body
             )
         self.send_response(status)
-        for name, value in {**headers, "Content-Length": str(len(data))}.items():
+        for name, value in {"Content-Length": str(len(data)), **headers}.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(data if self.command != "HEAD" else b"")
+        for offset in range(0, len(data) if self.command != "HEAD" else 0, _PACKET_BYTES):
+            packet = data[offset : offset + _PACKET_BYTES]
+            bucket.wait_for_link(len(packet))
+            self.wfile.write(packet)
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _handle
 
@@ -134,20 +149,21 @@ class _Handler(BaseHTTPRequestHandler):
             return 200, {"ETag": _tag(path.stat())}, b""
         if not path.is_file():
             return _error(404, "NoSuchKey")
-        data = path.read_bytes()
         headers = {"ETag": _tag(path.stat())}
         if self.command == "HEAD":
             cold = {"x-amz-storage-class": bucket.cold_class}
             if bucket.cold_class == "INTELLIGENT_TIERING":
                 cold["x-amz-archive-status"] = "ARCHIVE_ACCESS"
-            return 200, headers | (cold if key in bucket.cold else {}), data
+            headers["Content-Length"] = str(path.stat().st_size)
+            return 200, headers | (cold if key in bucket.cold else {}), b""
         bucket.downloads[key] += 1
         if key in bucket.cold:
             return _error(403, "InvalidObjectState")
         if "Range" not in self.headers:
-            return 200, headers, data
+            return 200, headers, path.read_bytes()
         first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
-        return 206, headers, data[first : last + 1]
+        with path.open("rb") as file:
+            return 206, headers, os.pread(file.fileno(), last + 1 - first, first)
 
 
 def _tag(stat: os.stat_result) -> str:

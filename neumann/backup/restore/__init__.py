@@ -9,6 +9,8 @@ clock_errors.py   unreliable timestamps
 entries.py        describes the entries around a target
 plan.py           the request, and what a restore will do
 execute.py        executes a plan
+download.py       copies table files, and verifies them on the way
+downloaded.py     remembers them for the check of the next backup
 replay.py         replays the log into table files
 trace.py          a replay that reports what each entry writes
 in_place.py       reads a backup's rows where they are, for `diff`, `history` and past states

@@ -237,7 +237,7 @@ def begin_timeline(
     purpose: str = "adoption",
     fingerprint: bytes = b"",
 ) -> Adopted:
-    """The last steps of every restore: read each row, make a member on a new timeline, swap it in.
+    """The last steps of a restore: read each row, make a member on a new timeline, swap it in.
 
     The tables of `manifest` are in `swap.staging` already. `fingerprint` names what was restored; without
     one, the digest of the manifest's layout does.
@@ -245,11 +245,7 @@ def begin_timeline(
     disk, fresh = env.disk, swap.staging(paths)
     content = read_content(disk, fresh.store, manifest)
     now_ns = env.clock.wall_ns()
-    storage_id = env.entropy.token(ID_BYTES)
-    random64 = int.from_bytes(env.entropy.token(8), "big")
-    member = Member(voter.node_id, storage_id, voter.address, VOTER)
-    fork = fork._replace(seen=fork.seen | seen_on_disk(disk, paths))
-    base = rebase(manifest, fork, member, now_ns=now_ns, random64=random64)
+    base = _stage_member(env, paths, manifest, voter, fork, now_ns)
     record = Restored(
         purpose,
         fingerprint or layout_digest(manifest),
@@ -261,11 +257,34 @@ def begin_timeline(
         content.digest,
         now_ns,
     )
-    disk.make_dirs(fresh.raft)
     write_new(disk, fresh.restored, restored_format.encode(record))
-    write_member(disk, fresh, base, voter.node_id, storage_id, voter.segment_bytes, base.point.term)
+    disk.sync_dir(fresh.raft)
     aside_id = swap.swap_in(disk, paths, purpose, now_ns)
     return Adopted(manifest, base, content, aside_id, record)
+
+
+def begin_uncounted_timeline(
+    env: Env, paths: Paths, manifest: Manifest, voter: SoleVoter, fork: Fork
+) -> None:
+    """`begin_timeline` for table files that are verified already. It decodes no row, and therefore writes no
+    `raft/restored`, whose count and digest later checks rely on."""
+    now_ns = env.clock.wall_ns()
+    _stage_member(env, paths, manifest, voter, fork, now_ns)
+    swap.swap_in(env.disk, paths, "restore", now_ns)
+
+
+def _stage_member(
+    env: Env, paths: Paths, manifest: Manifest, voter: SoleVoter, fork: Fork, now_ns: int
+) -> Manifest:
+    """Make `swap.staging` the only member of a new timeline, and return that timeline's first manifest."""
+    storage_id = env.entropy.token(ID_BYTES)
+    random64 = int.from_bytes(env.entropy.token(8), "big")
+    member = Member(voter.node_id, storage_id, voter.address, VOTER)
+    fork = fork._replace(seen=fork.seen | seen_on_disk(env.disk, paths))
+    base = rebase(manifest, fork, member, now_ns=now_ns, random64=random64)
+    fresh = swap.staging(paths)
+    write_member(env.disk, fresh, base, voter.node_id, storage_id, voter.segment_bytes, base.point.term)
+    return base
 
 
 def seen_on_disk(disk: Disk, paths: Paths) -> Seen:

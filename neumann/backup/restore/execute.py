@@ -1,30 +1,32 @@
 """Executes the plan of a restore.
 
 The steps: lock the directory, finish an interrupted swap, check that no configured peer serves the
-cluster, replay in scratch/, read the result once more, and swap it in. The live state does not change before
-the last step, and the old state goes to aside/. If the same command runs again, it finds the record of the
-first run and changes nothing.
+cluster, copy and replay in scratch/, count the rows, and swap the result in. The live state does not change
+before the last step, and the old state goes to aside/. If the same command runs again, it finds the record of
+the first run and changes nothing. An automatic restore neither counts nor writes that record.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from neumann.backup.archive.catalog import Catalog, log_end
 from neumann.backup.archive.targets import TargetKind
-from neumann.backup.restore import swap
+from neumann.backup.restore import downloaded, swap
 from neumann.backup.restore.adopt import (
     Adopted,
     Fork,
     SoleVoter,
     begin_timeline,
+    begin_uncounted_timeline,
     has_member_state,
     read_identity,
 )
+from neumann.backup.restore.download import Original
 from neumann.backup.restore.merging import finish_compaction
-from neumann.backup.restore.plan import Plan, Request, make_plan, reused_directories
+from neumann.backup.restore.plan import Plan, Request, make_plan, plan_without_base, reused_directories
 from neumann.backup.restore.replay import Replay, copy_tables
 from neumann.env.files import FULL, read_file
 from neumann.env.interfaces import Disk, Env, Net
@@ -47,7 +49,7 @@ from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.format.restored import Restored
 from neumann.format.times import time_text
-from neumann.progress import Progress
+from neumann.progress import Progress, no_progress
 from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
 
@@ -57,8 +59,10 @@ _DEBRIS = frozenset({names.LOCK, names.SCRATCH, names.RESTORE_JOURNAL})
 
 class RestoreReport(NamedTuple):
     """What was done. `adopted` is None if the directory held this result already. `end_index` is then the end
-    of its log. `silent`: the configured peers that did not respond."""
+    of its log. `silent`: the configured peers that did not respond. `plan` is the one that was executed: it
+    begins with another snapshot than the first plan if that one's was corrupt."""
 
+    plan: Plan
     restored: Restored
     adopted: Adopted | None
     entries: int
@@ -76,6 +80,15 @@ class RestoreReport(NamedTuple):
     def has_advanced(self) -> bool:
         """Whether the node has written since it was restored."""
         return self.end_index > self.restored.base_index
+
+
+class Replayed(NamedTuple):
+    """The state at the target, the plan that led to it, the entries replayed, and the files copied."""
+
+    manifest: Manifest
+    plan: Plan
+    entries: int
+    copied: list[Original]
 
 
 class PeerReplies(NamedTuple):
@@ -120,34 +133,79 @@ def execute_plan(
     request, disk = plan.request, env.disk
     started_ns = env.clock.monotonic_ns()
     paths = Paths(request.root)
+    with _locked(env, paths, plan) as current:
+        done = read_restored(env, paths)
+        if done is not None and done.fingerprint == current.fingerprint and not request.again:
+            end_index = _log_end(disk, paths, done, bool(request.to))
+            return RestoreReport(current, done, None, 0, 0.0, end_index=end_index)
+        with _replacing(env, paths, current, peers):
+            reached, plan, entries, copied = replay_into(env, current, swap.staging(paths).store, progress)
+            voter, fork = _new_timeline(env, plan, peers.seen)
+            adopted = begin_timeline(
+                env, paths, reached, voter, fork, purpose="restore", fingerprint=plan.fingerprint
+            )
+        _remember(env, paths, plan, copied)
+    seconds = (env.clock.monotonic_ns() - started_ns) / 1e9
+    copied_bytes = sum(original.size for original in copied)
+    return RestoreReport(plan, adopted.record, adopted, entries, seconds, copied_bytes, silent=peers.silent)
+
+
+def execute_automatic(
+    env: Env, plan: Plan, progress: Progress | None = None, copying: Progress = no_progress
+) -> Plan:
+    """Execute the plan of an automatic restore, and return the plan that was executed. Applications wait for
+    it, so it counts no rows. `progress` counts log entries, and `copying` bytes."""
+    paths = Paths(plan.request.root)
+    store = swap.staging(paths).store
+    with _locked(env, paths, plan) as current:
+        with _replacing(env, paths, current, _NO_PEERS):
+            reached, plan, _, copied = replay_into(env, current, store, progress, copying)
+            backup = plan.path.snapshot.manifest
+            reached = finish_compaction(env.disk, store, backup, reached, plan.request.segment_bytes)
+            begin_uncounted_timeline(env, paths, reached, *_new_timeline(env, plan, Seen()))
+        _remember(env, paths, plan, copied)
+    return plan
+
+
+def _remember(env: Env, paths: Paths, plan: Plan, copied: list[Original]) -> None:
+    if not plan.request.as_new_cluster:  # a new cluster needs another repository
+        backup = plan.path.snapshot.manifest.snapshot_id
+        downloaded.remember(env.disk, paths, plan.request.repo, backup, copied)
+
+
+@contextlib.contextmanager
+def _locked(env: Env, paths: Paths, plan: Plan) -> Iterator[Plan]:
+    """Lock the directory, and finish an interrupted swap. Yields the plan that is valid after that."""
+    disk = env.disk
     with plan, contextlib.ExitStack() as cleanup:
-        if request.to:
+        if plan.request.to:
             _check_new(disk, paths, names.OURS)
         else:
             _refuse_foreign(disk, paths)
         disk.make_dirs(paths.root)
         cleanup.callback(disk.lock(paths.lock))
-        if swap.finish_or_undo(disk, paths.root):
-            plan = _plan_again(env, plan)
-        done = read_restored(env, paths)
-        again = request.again or request.is_automatic  # a start restores only what it must replace
-        if done is not None and done.fingerprint == plan.fingerprint and not again:
-            return RestoreReport(done, None, 0, 0.0, end_index=_log_end(disk, paths, done, bool(request.to)))
-        refuse_changed(disk, paths, request.if_log_end)
-        if request.to:
-            _check_new(disk, paths, _DEBRIS)
-        _check_own_cluster(env, paths, plan)
-        peers.refuse_if_serving(plan.path.cut.history.cluster_id)
-        try:
-            adopted, entries, copied = _restore_into(env, paths, plan, plan.path.seen | peers.seen, progress)
-        except (NeumannError, OSError) as error:
-            if disk.exists(paths.journal):
-                raise  # the swap has begun, and the next start or the same command finishes it
-            with contextlib.suppress(OSError):
-                disk.remove_tree(swap.staging(paths).root)
-            raise _explain(error, paths) from error
-    seconds = (env.clock.monotonic_ns() - started_ns) / 1e9
-    return RestoreReport(adopted.record, adopted, entries, seconds, copied, silent=peers.silent)
+        yield _plan_again(env, plan) if swap.finish_or_undo(disk, paths.root) else plan
+
+
+@contextlib.contextmanager
+def _replacing(env: Env, paths: Paths, plan: Plan, peers: PeerReplies) -> Iterator[None]:
+    """Check that the state may be replaced. If the block fails before its swap, remove what it has staged."""
+    disk = env.disk
+    refuse_changed(disk, paths, plan.request.if_log_end)
+    if plan.request.to:
+        _check_new(disk, paths, _DEBRIS)
+    _check_own_cluster(env, paths, plan)
+    peers.refuse_if_serving(plan.path.cut.history.cluster_id)
+    try:
+        yield
+    except (NeumannError, OSError) as error:
+        if disk.exists(paths.journal):
+            raise  # the swap has begun, and the next start or the same command finishes it
+        with contextlib.suppress(OSError):
+            disk.remove_tree(swap.staging(paths).root)
+        if (explained := _explain(error, paths)) is error:
+            raise
+        raise explained from error
 
 
 def _explain(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSError:
@@ -300,28 +358,16 @@ def _plan_again(env: Env, plan: Plan) -> Plan:
     return again
 
 
-def _restore_into(
-    env: Env, paths: Paths, plan: Plan, seen: Seen, progress: Progress | None
-) -> tuple[Adopted, int, int]:
-    """Replace the old state. Returns also how many entries were replayed, and how many bytes copied."""
+def _new_timeline(env: Env, plan: Plan, seen_by_peers: Seen) -> tuple[SoleVoter, Fork]:
     request = plan.request
-    store = swap.staging(paths).store
-    reached, entries, copied = replay_into(env, plan, store, progress)
-    if request.is_automatic:
-        backup = plan.path.snapshot.manifest
-        reached = finish_compaction(env.disk, store, backup, reached, request.segment_bytes)
     fork = Fork(
         _reason(request),
-        seen,
+        plan.path.seen | seen_by_peers,
         request.index_jump,
         env.entropy.token(ID_BYTES) if request.as_new_cluster else None,
         request.start_paused,
     )
-    voter = SoleVoter(request.node_id, request.address, request.segment_bytes)
-    adopted = begin_timeline(
-        env, paths, reached, voter, fork, purpose="restore", fingerprint=plan.fingerprint
-    )
-    return adopted, entries, copied
+    return SoleVoter(request.node_id, request.address, request.segment_bytes), fork
 
 
 def _reason(request: Request) -> str:
@@ -333,22 +379,44 @@ def _reason(request: Request) -> str:
     return history_format.LATEST_IF_MISSING if request.is_automatic else history_format.LATEST_BY_OPERATOR
 
 
-def replay_into(env: Env, plan: Plan, directory: str, progress: Progress | None) -> tuple[Manifest, int, int]:
-    """Write the table files of the state at the plan's target into `directory`. Returns their manifest, the
-    number of entries replayed, and the number of bytes copied."""
-    request, path, disk = plan.request, plan.path, env.disk
-    manifest, copied = path.snapshot.manifest, 0
-    disk.make_dirs(directory)
-    if path.snapshot.directory:
-        reuse = reused_directories(disk, request)
-        copied = copy_tables(
-            disk, path.snapshot.directory, directory, manifest.tables, request.root, env.backends, reuse
-        )
-    replay = Replay(disk, directory, manifest, path.stretches)
+def replay_into(
+    env: Env, plan: Plan, directory: str, progress: Progress | None, copying: Progress = no_progress
+) -> Replayed:
+    """Write the table files of the state at the plan's target into `directory`, which has no other files.
+    `progress` counts log entries, and `copying` bytes."""
+    env.disk.make_dirs(directory)
+    plan, copied = _copy_base(env, plan, directory, copying)
+    path = plan.path
+    replay = Replay(env.disk, directory, path.snapshot.manifest, path.stretches)
     reached = replay.run(plan.catalog, path.parts, path.cut.history, progress)
     if reached.point.index != path.cut.index:
         raise Corrupt(f"the replay ended at {reached.point.index} where {path.cut.index} was planned")
-    return reached, replay.entries, copied
+    return Replayed(reached, plan, replay.entries, copied)
+
+
+def _copy_base(env: Env, plan: Plan, directory: str, copying: Progress) -> tuple[Plan, list[Original]]:
+    """Copy the plan's snapshot, or an older one if it is corrupt. Returns the plan that begins there."""
+    disk, request = env.disk, plan.request
+    reuse = reused_directories(disk, request)
+    while (base := plan.path.snapshot).directory:
+        try:
+            return plan, copy_tables(
+                disk,
+                base.directory,
+                directory,
+                base.manifest.tables,
+                request.root,
+                env.backends,
+                reuse,
+                jobs=request.jobs,
+                progress=copying,
+            )
+        except Corrupt as error:
+            plan = plan_without_base(env, plan, error)
+        shared = {names.table_name(ref.digest) for ref in plan.path.snapshot.manifest.tables}
+        for name in sorted(set(disk.list(directory)) - shared):
+            disk.unlink(f"{directory}/{name}")
+    return plan, []
 
 
 def _check_own_cluster(env: Env, paths: Paths, plan: Plan) -> None:

@@ -7,7 +7,6 @@ timeline has one member, from which all others get their table files, so a resto
 
 from __future__ import annotations
 
-from neumann.backup.restore.replay import check_tables
 from neumann.env.interfaces import Disk
 from neumann.format import names
 from neumann.format.manifest import Manifest
@@ -17,7 +16,7 @@ from neumann.storage.store import compaction, helper_jobs
 def finish_compaction(
     disk: Disk, directory: str, backup: Manifest, reached: Manifest, spare: int
 ) -> Manifest:
-    """`reached` with the compaction of `backup` installed. `directory` has its table files.
+    """`reached` with the compaction of `backup` installed. `directory` has its verified table files.
 
     A restore must not fail for the sake of a merge, so nothing changes unless `spare` bytes would stay free.
     """
@@ -33,8 +32,6 @@ def finish_compaction(
         "inputs": [table.digest.hex() for table in inputs],
         "drop_tombstones": compaction.drops_tombstones(backup),
     }
-    # The merged file gets a digest of its own, which must not vouch for a corrupt copy of an input.
-    check_tables(disk, directory, backup._replace(tables=tuple(inputs)))
     tables = compaction.install(reached.tables, backup.compaction, helper_jobs.merge(disk, params)["table"])
     for table in sorted(set(inputs) - set(tables)):
         disk.unlink(f"{directory}/{names.table_name(table.digest)}")

@@ -1,6 +1,7 @@
 """Plans a restore: the snapshot, the log, notes for the operator, and the disk space needed. Changes nothing.
 
-A plan reads every byte that the restore will use. It is the result of a dry run, which `execute.py` executes.
+A dry run reads every byte that the restore will use. The plan of a real restore leaves the table files to
+`execute.py`, which verifies them while it copies them, and plans again if one is corrupt.
 """
 
 from __future__ import annotations
@@ -24,7 +25,13 @@ from neumann.backup.restore.adopt import seen_on_disk
 from neumann.backup.restore.bases import has_nearer_base, unlikely_backups
 from neumann.backup.restore.clock_errors import refuse_unreliable_time
 from neumann.backup.restore.path import RecoveryPath, Snapshot, empty_snapshots, find_path, snapshots_in
-from neumann.backup.restore.replay import check_tables, copied_bytes, table_directories
+from neumann.backup.restore.replay import (
+    check_tables,
+    copied_bytes,
+    find_tables,
+    is_linked,
+    table_directories,
+)
 from neumann.config import Config
 from neumann.env.interfaces import Disk, Env, Files
 from neumann.errors import (
@@ -37,6 +44,7 @@ from neumann.errors import (
     NeumannError,
     NotFound,
     RefusedByState,
+    Unavailable,
     WrongHistory,
 )
 from neumann.format.checksum import digest
@@ -87,6 +95,8 @@ class Request:
     """Cached metadata of the archive's segments."""
     is_automatic: bool = False
     """Whether `restore_if_missing` asks for this restore of `latest`, and not an operator."""
+    checks_tables: bool = True
+    """Whether the plan also reads the table files that the restore will copy."""
     in_place: bool = False
     """The backup is read where it is (`in_place.py`), so its table files are neither verified nor copied."""
     corrupt: Mapping[str, str] = field(default_factory=dict)
@@ -174,6 +184,15 @@ def plan_restore(env: Env, request: Request) -> Plan:
         _check_space(plan)
         on_error.pop_all()
     return plan
+
+
+def plan_without_base(env: Env, plan: Plan, error: Corrupt) -> Plan:
+    """Plan again, because the snapshot of `plan` is corrupt. Corrupt if no other one leads to the target."""
+    corrupt = {**plan.request.corrupt, plan.path.snapshot.directory: str(error)}
+    again = make_plan(env, replace(plan.request, corrupt=corrupt, catalog=plan.catalog), plan.prefetcher)
+    if again.path.cut.history != plan.path.cut.history:
+        raise Unavailable("the archive's timelines changed during the restore", remedy="run it again")
+    return again
 
 
 def _prefetcher(env: Env, request: Request) -> Prefetcher:
@@ -355,15 +374,24 @@ def _find_intact_path(
             raise corruption from refusal
         snapshot = path.snapshot
         try:
-            if snapshot.directory in request.corrupt:
-                raise Corrupt(request.corrupt[snapshot.directory])
-            if snapshot.directory and not request.in_place:
-                check_tables(files, snapshot.directory, snapshot.manifest)
+            if snapshot.directory:
+                _check_snapshot(files, snapshot, request)
             return path
         except (Corrupt, FileNotFoundError) as error:
             notes.append(f"snapshot {snapshot.manifest.snapshot_id} is corrupt and not used: {error}")
             corruption = corruption or Corrupt(f"{snapshot.kind} {snapshot.directory} is corrupt: {error}")
             snapshots = [one for one in snapshots if one != snapshot._replace(position=(0, 0))]
+
+
+def _check_snapshot(files: Files, snapshot: Snapshot, request: Request) -> None:
+    if snapshot.directory in request.corrupt:
+        raise Corrupt(request.corrupt[snapshot.directory])
+    if request.in_place:
+        return
+    if request.checks_tables or is_linked(snapshot.directory, request.root):
+        check_tables(files, snapshot.directory, snapshot.manifest)
+    else:
+        find_tables(files, snapshot.directory, snapshot.manifest.tables)
 
 
 def _select_cluster(

@@ -9,8 +9,7 @@ and helper processes write the table files. A condition needs the rows: from the
 process derives them itself, as it always does where it has no helpers.
 
 A snapshot's table files are linked within one data directory, and copied from anywhere else, so that a backup
-never shares a byte with the new state. They are read three times: by the plan (`check_tables`), by the copy,
-and with every row before the new state is swapped in (`read_content`).
+never shares a byte with the new state. A copy is verified while it is made (download.py).
 """
 
 from __future__ import annotations
@@ -25,8 +24,8 @@ from typing import Any, NamedTuple
 from neumann.backends.router import find_cold, is_cold, require_warm
 from neumann.backup.archive.catalog import Catalog, LogPart
 from neumann.backup.archive.timelines import Stretch
+from neumann.backup.restore.download import Original, download, locate
 from neumann.env import helpers
-from neumann.env.files import size_of
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import frame as frame_format
@@ -42,7 +41,7 @@ from neumann.format.names import Paths
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.special import Marker, check_level
 from neumann.format.table import Columns, Version, fingerprint_of
-from neumann.progress import Progress
+from neumann.progress import Progress, no_progress
 from neumann.storage.machine.apply import Rows, apply_data, needed_rows, rows_of_batches, unusual
 from neumann.storage.machine.state import MachineState, apply_special
 from neumann.storage.snapshot.publish import open_published, table_path
@@ -60,7 +59,6 @@ FLUSHED_TABLES_MAX = 64
 """More are merged: each one is an open file, and one more lookup for each row."""
 HELPED_ROWS = 200_000
 """A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
-_COPY_BYTES = 1024 * 1024
 COUNT = "count_content"
 
 
@@ -264,15 +262,27 @@ def _cut_inside(
 
 
 def check_tables(files: Files, directory: str, manifest: Manifest) -> None:
-    """Read every table of a snapshot. Corrupt if one does not match the manifest, FileNotFoundError if one is
-    missing."""
-    paths = {ref: table_path(files, directory, ref.digest) for ref in manifest.tables}
-    require_warm(files, [path for path in paths.values() if is_cold(files, path)])
+    """Read every table file of a snapshot. Corrupt if one is missing or does not match the manifest."""
+    originals = find_tables(files, directory, manifest.tables)
+    with _naming_cold(files, originals):
+        for ref, original in originals.items():
+            Table(files, original.path, ref).check()
+
+
+def find_tables(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[TableRef, Original]:
+    """Locate table files without reading them. Corrupt if one is missing, ColdObject if some are cold."""
+    originals = locate(files, directory, refs)
+    require_warm(files, [one.path for one in originals.values() if is_cold(files, one.path)])
+    return originals
+
+
+@contextlib.contextmanager
+def _naming_cold(files: Files, originals: Mapping[TableRef, Original]) -> Iterator[None]:
+    """If a read finds a cold file that the listing did not show, the error names all of them."""
     try:
-        for ref, path in paths.items():
-            Table(files, path, ref).check()
-    except ColdObject:  # the listing did not show it
-        require_warm(files, find_cold(files, [*paths.values()]))
+        yield
+    except ColdObject:
+        require_warm(files, find_cold(files, [one.path for one in originals.values()]))
         raise
 
 
@@ -284,62 +294,42 @@ def copy_tables(
     root: str,
     files: Files | None = None,
     reuse: Sequence[str] = (),
-) -> int:
-    """Copy or link tables from `source` to `target`, durably. Returns how many bytes were copied.
+    *,
+    jobs: int = 0,
+    progress: Progress = no_progress,
+) -> list[Original]:
+    """Copy or link table files from `source` to `target`, durably. Returns those that were copied.
 
     `root` is the data directory. `files` reads `source` if that may be on another machine. `reuse` are
-    directories below `root` whose good tables are linked instead of copied. Corrupt names a missing table.
-    The copies are not verified here: `read_content` does it.
+    directories below `root` whose good tables are linked instead of copied. Corrupt names a file that is
+    missing, or whose copy is corrupt. Links to `source` are not verified. `progress` counts bytes.
     """
     files = files or disk
     disk.make_dirs(target)
-    copied = 0
-    for ref in refs:
-        name = names.table_name(ref.digest)
-        if disk.exists(f"{target}/{name}"):
-            continue
-        path = table_path(files, source, ref.digest)
-        if not files.exists(path):
-            raise Corrupt(f"{path} is missing, and the snapshot's manifest names it")
-        if _is_linked(source, root):
-            disk.link(path, f"{target}/{name}")
-        elif intact := _intact_copy(disk, reuse, ref):
-            disk.link(intact, f"{target}/{name}")
+    absent = [ref for ref in refs if not disk.exists(f"{target}/{names.table_name(ref.digest)}")]
+    copied = {}
+    for ref, original in find_tables(files, source, absent).items():
+        if linked := original.path if is_linked(source, root) else _intact_copy(disk, reuse, ref):
+            disk.link(linked, f"{target}/{names.table_name(ref.digest)}")
         else:
-            copied += _copy(files, disk, path, f"{target}/{name}")
+            copied[ref] = original
+    with _naming_cold(files, copied):
+        download(files, copied, disk, target, jobs, progress)
     disk.sync_dir(target)
-    return copied
-
-
-def _copy(files: Files, disk: Disk, source: str, target: str) -> int:
-    building = target + names.TEMPORARY
-    if disk.exists(building):
-        disk.unlink(building)
-    reading = files.open(source)
-    writing = disk.open(building, write=True, create=True)
-    try:
-        size = reading.size()
-        for offset in range(0, size, _COPY_BYTES):
-            writing.pwrite(reading.pread(_COPY_BYTES, offset), offset)
-        writing.sync()
-    finally:
-        reading.close()
-        writing.close()
-    disk.rename(building, target)
-    return size
+    return [*copied.values()]
 
 
 def copied_bytes(
     disk: Disk, source: str, refs: Sequence[TableRef], root: str, files: Files, reuse: Sequence[str] = ()
 ) -> int:
     """How many bytes `copy_tables` would copy."""
-    if _is_linked(source, root):
+    if is_linked(source, root):
         return 0
     missing = [ref for ref in refs if not _intact_copy(disk, reuse, ref)]
-    return sum(size_of(files, table_path(files, source, ref.digest)) for ref in missing)
+    return sum(original.size for original in locate(files, source, missing).values())
 
 
-def _is_linked(source: str, root: str) -> bool:
+def is_linked(source: str, root: str) -> bool:
     """Whether tables in `source` are linked, because they are in the same data directory."""
     return source.startswith(f"{root}/")
 
@@ -361,9 +351,16 @@ def table_directories(disk: Disk, paths: Paths) -> list[str]:
     return [paths.store, *published]
 
 
-def read_content(disk: Files, directory: str, manifest: Manifest) -> ContentSummary:
-    """Read every row of a stopped state, and verify every byte of its tables."""
-    tables = [Table(disk, table_path(disk, directory, ref.digest), ref) for ref in manifest.tables]
+def read_content(
+    disk: Files, directory: str, manifest: Manifest, copies: Mapping[TableRef, str] | None = None
+) -> ContentSummary:
+    """Read every row of a stopped state, and verify every byte of its tables. `copies` has other paths at
+    which to read some of them."""
+    elsewhere = copies or {}
+    tables = [
+        Table(disk, elsewhere.get(ref) or table_path(disk, directory, ref.digest), ref)
+        for ref in manifest.tables
+    ]
     if sum(ref.rows for ref in manifest.tables) < HELPED_ROWS or not helpers.useful_count(disk):
         return _summarize([_joined(table.verified_runs()) for table in tables])
     with contextlib.closing(helpers.Helpers(1)) as helper:

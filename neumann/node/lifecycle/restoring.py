@@ -13,7 +13,7 @@ from neumann.backends.location import resolve
 from neumann.backup import automatic_restore
 from neumann.backup.archive import claim
 from neumann.backup.files.access import open_repository
-from neumann.backup.restore import swap
+from neumann.backup.restore import downloaded, swap
 from neumann.config import Config
 from neumann.config.by_name import decode_config, encode_config
 from neumann.env import Disk, Env
@@ -98,6 +98,8 @@ def swap_in(disk: Disk, paths: Paths, staged: Paths, now_ns: int) -> None:
     fresh = swap.staging(paths)
     disk.rename(staged.raft, fresh.raft)
     disk.rename(staged.store, fresh.store)
+    if disk.exists(note := downloaded.note_path(staged)):
+        disk.rename(note, downloaded.note_path(paths))
     for directory in (staged.root, fresh.root, paths.scratch, paths.root):
         disk.sync_dir(directory)
     swap.swap_in(disk, paths, "restore", now_ns)

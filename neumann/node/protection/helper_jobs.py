@@ -16,6 +16,7 @@ from neumann.backends.base import Backend
 from neumann.backup import expire, listing, take, verify
 from neumann.backup.files.access import backends_of, open_repository
 from neumann.backup.files.repository import BACKUP, CHECK, COPY, LOG, PIN, RECORDS, RepositoryFiles
+from neumann.backup.restore import downloaded
 from neumann.backup.restore.coverage import Archived, ClusterView
 from neumann.backup.retention.policy import DAY_NS, Keep
 from neumann.config import BackupConfig, Config
@@ -81,8 +82,10 @@ def verify_backup(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
 
     params: backup. Result: problems, in one line.
     """
-    with _opened(env, params) as (repository, _):
-        report = verify.verify(repository, verify.Scope(backup=params["backup"], record=True), env=env)
+    with _opened(env, params) as (repository, config):
+        scope = verify.Scope(backup=params["backup"], record=True, data_dir=config.node.data_dir)
+        report = verify.verify(repository, scope, env=env)
+        downloaded.forget_after_check(env.disk, names.Paths(scope.data_dir), scope.backup)
     return {"problems": "; ".join(problem.message for problem in report.problems)}
 
 

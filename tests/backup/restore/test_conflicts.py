@@ -7,7 +7,7 @@ import pytest
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import LATEST, parse_target
-from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.execute import execute_automatic, execute_plan
 from neumann.backup.restore.plan import plan_restore
 from neumann.errors import WrongHistory
 from neumann.format import command, names
@@ -39,7 +39,8 @@ def restore(parent, name, target=LATEST, hour=1, **options):
     root = f"{parent.archive}-{name}"
     rows = dict(parent.rows)
     env = make_env(DISK, T0 + hour * HOUR)
-    execute_plan(env, plan_restore(env, request(target, parent, root, **options)))
+    execute = execute_automatic if options.get("is_automatic") else execute_plan
+    execute(env, plan_restore(env, request(target, parent, root, **options)))
 
     def start():
         child = Cluster.restored(parent, root, rows)

@@ -1,0 +1,183 @@
+"""Copies table files to this machine, and verifies each one while it arrives.
+
+Threads fetch ranges and write them into the copies. The calling thread follows them, and checks the digest of
+what was written. So the source is read once, and neither the link nor the check waits for the other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from neumann.backends.prefetch import Prefetcher, read_each
+from neumann.backends.router import entry_of, parallel_reads
+from neumann.env import helpers
+from neumann.env.files import size_of
+from neumann.env.interfaces import Disk, Files, ReadableFile
+from neumann.errors import Corrupt
+from neumann.format import names
+from neumann.format.manifest import TableRef
+from neumann.progress import Progress, no_progress
+from neumann.storage.snapshot.publish import table_path
+from neumann.storage.store.table_reader import Table
+
+RANGE_BYTES = 8 * 1024 * 1024
+_RANGES_IN_FLIGHT = 8
+_RANGES_PER_SYNC = 8
+"""The disk writes during the download, which leaves little for the last fsync."""
+_INDEX_SHARE = 100
+"""The index at the end of a table file is normally smaller than this fraction of it."""
+
+
+class Original(NamedTuple):
+    """A table file at its source. `version` is that of `backends.base.Entry`."""
+
+    path: str
+    size: int
+    version: str
+
+
+def locate(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[TableRef, Original]:
+    """Find these table files of the snapshot in `directory`. Corrupt names a missing one."""
+
+    def find(ref: TableRef) -> Original:
+        path = table_path(files, directory, ref.digest)
+        with _required(path):
+            return Original(path, size_of(files, path), entry_of(files, path).version)
+
+    return dict(zip(refs, read_each(files, directory, find, refs), strict=True))
+
+
+def download(
+    files: Files,
+    originals: Mapping[TableRef, Original],
+    disk: Disk,
+    directory: str,
+    jobs: int = 0,
+    progress: Progress = no_progress,
+) -> None:
+    """Copy table files into `directory`, which the caller syncs. `progress` counts bytes.
+
+    Corrupt names an original that is missing or is not the expected table file. Only a verified copy gets its
+    final name. `jobs` limits the ranges in flight; 0 leaves that to the backend.
+    """
+    total = sum(original.size for original in originals.values())
+    with contextlib.ExitStack() as cleanup:
+        copies = [
+            cleanup.enter_context(contextlib.closing(_Copy(files, original, ref, disk, directory)))
+            for ref, original in originals.items()
+        ]
+        jobs = min(jobs or _useful_jobs(files, originals, disk), _RANGES_IN_FLIGHT)
+        fetcher = cleanup.enter_context(contextlib.closing(Prefetcher(files, jobs)))
+        ranges = [(copy, number) for copy in copies for number in copy.ranges()]
+        fetched = zip(ranges, fetcher.each(lambda _, one: one[0].fetch(one[1]), ranges), strict=True)
+        done = 0
+
+        def wait_for_range() -> None:
+            nonlocal done
+            (copy, number), size = next(fetched)
+            copy.missing.remove(number)
+            done += size
+            progress(done, total)
+
+        for copy in copies:
+            copy.finish(wait_for_range)
+
+
+def _useful_jobs(files: Files, originals: Mapping[TableRef, Original], disk: Disk) -> int:
+    """A local disk has no latency to hide, but another core can copy a large file while this one checks."""
+    is_large = any(original.size > RANGE_BYTES for original in originals.values())
+    local = 2 if is_large and helpers.useful_count(disk) else 1
+    return max([local, *(parallel_reads(files, original.path) for original in originals.values())])
+
+
+@contextlib.contextmanager
+def _required(path: str) -> Iterator[None]:
+    try:
+        yield
+    except FileNotFoundError as error:
+        raise Corrupt(f"{path} is missing, and the snapshot's manifest names it") from error
+
+
+class _Copy:
+    """One file in progress. Any thread may call `fetch`. `missing` has the numbers of the ranges to come."""
+
+    def __init__(self, files: Files, original: Original, ref: TableRef, disk: Disk, directory: str) -> None:
+        self.missing = set(range(-(-original.size // RANGE_BYTES)))
+        self._files = files
+        self._original = original
+        self._ref = ref
+        self._disk = disk
+        self._path = f"{directory}/{names.table_name(ref.digest)}"
+        self._temporary = self._path + names.TEMPORARY
+        self._idle_readers: list[ReadableFile] = []  # a remote file has buffers, so threads can't share one
+        if disk.exists(self._temporary):
+            disk.unlink(self._temporary)
+        self._target = disk.open(self._temporary, write=True, create=True)
+
+    def ranges(self) -> list[int]:
+        """The ranges in the order in which the check needs them: the index at the end comes first."""
+        size, numbers = self._original.size, sorted(self.missing)
+        first_of_index = (size - size // _INDEX_SHARE - 1) // RANGE_BYTES
+        return numbers[first_of_index:] + numbers[:first_of_index]
+
+    def fetch(self, number: int) -> int:
+        """Copy one range, and return its size."""
+        offset = number * RANGE_BYTES
+        with _required(self._original.path):
+            try:
+                reader = self._idle_readers.pop()
+            except IndexError:
+                reader = self._files.open(self._original.path)
+            try:
+                data = reader.pread(min(RANGE_BYTES, self._original.size - offset), offset)
+            finally:
+                self._idle_readers.append(reader)
+        self._target.pwrite(data, offset)
+        if (number + 1) % _RANGES_PER_SYNC == 0:
+            self._target.sync()
+        return len(data)
+
+    def finish(self, wait_for_range: Callable[[], None]) -> None:
+        """Verify the copy as it grows, make it durable, and give it its name."""
+
+        def read(length: int, offset: int) -> bytes:
+            needed = range(offset // RANGE_BYTES, (offset + length - 1) // RANGE_BYTES + 1)
+            while not self.missing.isdisjoint(needed):
+                wait_for_range()
+            return self._target.pread(length, offset)
+
+        Table(_Arriving(read, self._original.size), self._original.path, self._ref).check()
+        assert not self.missing, "the check reads every byte"
+        self._close_readers()
+        self._target.sync()
+        self._disk.rename(self._temporary, self._path)
+
+    def close(self) -> None:
+        self._close_readers()
+        self._target.close()
+
+    def _close_readers(self) -> None:
+        while self._idle_readers:
+            self._idle_readers.pop().close()
+
+
+class _Arriving:
+    """Presents a copy in progress to `Table`, as an Openable and as its only file."""
+
+    def __init__(self, read: Callable[[int, int], bytes], size: int) -> None:
+        self._read = read
+        self._size = size
+
+    def open(self, path: str) -> ReadableFile:
+        return self
+
+    def pread(self, length: int, offset: int) -> bytes:
+        return self._read(length, offset)
+
+    def size(self) -> int:
+        return self._size
+
+    def close(self) -> None:
+        """`_Copy` owns the file."""

@@ -1,0 +1,96 @@
+"""`scratch/downloaded`: the table files that a restore has read from a repository, and found intact.
+
+The first backup after a restore consists mostly of these files. Its check reads the node's copies instead of
+downloading them again. The note is only a cache: without it, the check reads everything from the repository.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import posixpath
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from neumann.backends.router import Backends, entry_of
+from neumann.backup.restore.download import Original, locate
+from neumann.env.files import read_file, write_new
+from neumann.env.interfaces import Disk
+from neumann.errors import Corrupt, FormatTooNew
+from neumann.format import names, record
+from neumann.format.manifest import Manifest, TableRef
+from neumann.format.names import Paths
+
+_log = logging.getLogger("neumann.restore")
+_MAGIC = b"NEUDWN01"
+
+
+class _Note(NamedTuple):
+    repository: str
+    backup: str
+    originals: Sequence[Original]
+
+
+def note_path(paths: Paths) -> str:
+    """Where a data directory has the note."""
+    return f"{paths.scratch}/downloaded"
+
+
+def remember(disk: Disk, paths: Paths, repository: str, backup: str, copied: Sequence[Original]) -> None:
+    """Note the files that a finished restore has copied from a backup. Without a version, nothing would show
+    that a file has changed, so it is left out."""
+    originals = [list(original) for original in copied if original.version]
+    if not repository or not originals:
+        return
+    try:
+        _forget(disk, paths)
+        write_new(disk, note_path(paths), record.encode(_MAGIC, [repository, backup, originals]))
+    except (OSError, UnicodeError) as error:
+        _log.warning("the check of the next backup will download all of it: %s", error)
+
+
+def local_copies(
+    files: Backends, paths: Paths, repository: str, directory: str, backup: Manifest
+) -> dict[TableRef, str]:
+    """The node's copies of those table files of the backup in `directory` that the restore has read, and that
+    have not changed in the repository since."""
+    note = _read(files.disk, paths)
+    if note is None or note.repository != repository:
+        return {}
+    noted = {posixpath.basename(original.path): original for original in note.originals}
+    refs = [ref for ref in backup.tables if names.table_name(ref.digest) in noted]
+    copies = {}
+    for ref, stored in locate(files, directory, refs).items():
+        name = names.table_name(ref.digest)
+        own = f"{paths.snapshots}/{backup.snapshot_id}/{name}", f"{paths.store}/{name}"
+        if _is_unchanged(files, noted[name], stored) and (path := next(filter(files.disk.exists, own), "")):
+            copies[ref] = path
+    return copies
+
+
+def _is_unchanged(files: Backends, read: Original, stored: Original) -> bool:
+    """In a directory, a later backup has the same file as a hard link. Its version includes the inode."""
+    is_same_file = read.path == stored.path or files.backend(stored.path).capabilities.hard_links
+    is_same_content = (read.size, read.version) == (stored.size, stored.version)
+    return is_same_file and is_same_content and not entry_of(files, stored.path).is_cold
+
+
+def forget_after_check(disk: Disk, paths: Paths, backup: str) -> None:
+    """Delete the note once a later backup than the restored one is checked: it serves only the first."""
+    note = _read(disk, paths)
+    if note is None or note.backup != backup:
+        _forget(disk, paths)
+
+
+def _read(disk: Disk, paths: Paths) -> _Note | None:
+    path = note_path(paths)
+    try:
+        repository, backup, originals = record.decode(_MAGIC, read_file(disk, path), path)
+    except (FileNotFoundError, Corrupt, FormatTooNew):
+        return None
+    return _Note(repository, backup, [Original(*fields) for fields in originals])
+
+
+def _forget(disk: Disk, paths: Paths) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        disk.unlink(note_path(paths))

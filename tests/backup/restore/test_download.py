@@ -1,0 +1,144 @@
+"""A restore reads its backup once, verifies it on the way, and falls back to an older one."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.backup.automatic_restore import restore_latest
+from neumann.backup.restore import download
+from neumann.config import BackupConfig, Config, NodeConfig
+from neumann.config.by_name import encode_config
+from neumann.env.worker import run_here
+from neumann.errors import Corrupt
+from neumann.runtime import file_env
+from tests.support import bucket as buckets
+
+ROWS = {f"{number:03}": os.urandom(10_000) for number in range(200)}
+
+
+@pytest.fixture(scope="module")
+def backed_up(tmp_path_factory) -> tuple[Path, list[str]]:
+    """A repository and the ids of its two backups. Only the later one has the rows."""
+    root = tmp_path_factory.mktemp("download")
+    with neumann.sync.open(root / "data", protect=root / "repo", backup_every=0, timeout_s=60) as db:
+        db.put("other", "k", 0)
+        older = db.backup(root / "repo")
+        db.batch([neumann.Put("t", key, value) for key, value in ROWS.items()])
+        db.backup(root / "repo")
+        db.put("other", "k", 1)
+        newer = db.backup(root / "repo")
+    return root / "repo", [older.id, newer.id]
+
+
+@pytest.fixture
+def repo(backed_up, tmp_path, monkeypatch) -> Path:
+    monkeypatch.setattr(download, "RANGE_BYTES", 128 * 1024)
+    return Path(shutil.copytree(backed_up[0], tmp_path / "bucket" / "repo"))
+
+
+@pytest.fixture
+def bucket(repo, monkeypatch):
+    with buckets.serving(repo.parent, latency_s=0.02) as served:
+        for name, value in served.environ.items():
+            monkeypatch.setenv(name, value)
+        yield served
+
+
+def largest_table(directory: Path) -> Path:
+    return max(directory.glob("*.table"), key=lambda path: path.stat().st_size)
+
+
+def flip(path: Path, offset: int) -> None:
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 1
+    path.write_bytes(data)
+
+
+def restore_automatically(location: str, root: Path) -> list[str]:
+    config = Config(node=NodeConfig(id="embedded", data_dir=str(root)), backup=BackupConfig(protect=location))
+    return restore_latest(file_env(), config)
+
+
+@pytest.mark.parametrize("how", ["restore", "open_at", "automatic"])
+def test_the_backup_is_downloaded_once(bucket, repo, backed_up, tmp_path, how):
+    location = f"{buckets.LOCATION}/repo"
+    if how == "restore":
+        assert neumann.Repository(location).restore(tmp_path / "r", until="latest").rows == len(ROWS) + 1
+    elif how == "open_at":
+        with neumann.Repository(location).open_at("latest") as past:
+            assert {row.key: row.value for row in past.scan("t")} == ROWS
+    else:
+        restore_automatically(location, tmp_path / "r")
+        assert not (tmp_path / "r/raft/restored").exists(), "nothing has counted the rows"
+    table = largest_table(repo / "snapshots" / backed_up[1][1])
+    assert bucket.downloads[str(table.relative_to(bucket.root))] > 10, "in ranges"
+    assert 1 <= bucket.sent_bytes / table.stat().st_size < 1.15
+
+
+@pytest.mark.parametrize("offset", [3, 1_000_000, -200, -1])
+def test_a_corrupt_backup_is_replaced_by_an_older_one(repo, backed_up, tmp_path, offset):
+    _, newer = backed_up[1]
+    repository = neumann.Repository(repo)
+    intact = repository.restore(tmp_path / "intact", until="latest")
+    flip(largest_table(repo / "snapshots" / newer), offset)
+    checked = repository.restore(tmp_path / "r", until="latest", dry_run=True)
+    result = repository.restore(tmp_path / "r", until="latest")
+    assert intact.base == newer != result.base == checked.base
+    assert (result.rows, result.content_digest) == (intact.rows, intact.content_digest)
+    assert result.notes == checked.notes and any(newer in note for note in result.notes)
+    assert not list((tmp_path / "r/store").glob("*.tmp"))
+    with repository.open_at("latest") as past:
+        assert {row.key: row.value for row in past.scan("t")} == ROWS
+    assert any(newer in note for note in restore_automatically(str(repo), tmp_path / "automatic"))
+
+
+def test_without_an_intact_backup_nothing_is_restored(repo, backed_up, tmp_path):
+    for directory in (repo / "snapshots").iterdir():
+        for table in directory.glob("*.table"):
+            flip(table, 12)
+    min((repo / "wal").glob("*.wal")).unlink()
+    with pytest.raises(Corrupt, match=backed_up[1][1]):
+        neumann.Repository(repo).restore(tmp_path / "r", until="latest")
+    with pytest.raises(Corrupt, match=backed_up[1][1]):
+        restore_automatically(str(repo), tmp_path / "r")
+    assert not list((tmp_path / "r").rglob("*.table*"))
+
+
+def back_up(repo: Path, root: Path) -> str:
+    with neumann.sync.open(root, protect=repo, backup_every=0, timeout_s=60) as db:
+        db.put("other", "k", os.urandom(8))
+        return db.backup(repo).id
+
+
+def check_as_leader(repo: Path, root: Path, backup: str) -> str:
+    config = encode_config(Config(node=NodeConfig(id="embedded", data_dir=str(root))))
+    return run_here("verify_backup", {"config": config, "location": str(repo), "backup": backup})["problems"]
+
+
+def test_only_the_first_check_after_a_restore_reads_the_nodes_copies(repo, tmp_path):
+    root = tmp_path / "r"
+    restore_automatically(str(repo), root)
+    note = (root / "scratch/downloaded").read_bytes()
+    backup = back_up(repo, root)
+    stored = largest_table(repo / "snapshots" / backup)
+    own, before = root / "store" / stored.name, stored.stat()
+
+    def check_with_note() -> str:
+        (root / "scratch/downloaded").write_bytes(note)
+        return check_as_leader(repo, root, backup)
+
+    flip(own, 1000)
+    assert not check_with_note(), "the node's corruption is not the repository's"
+    flip(own, 1000)
+    flip(stored, 1000)
+    os.utime(stored, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert not check_with_note(), "the file seems unchanged, and is not read"
+    assert stored.name in check_as_leader(repo, root, backup), "the note serves once"
+    os.utime(stored, ns=(before.st_atime_ns, before.st_mtime_ns + 1))
+    assert stored.name in check_with_note(), "the version has changed"
