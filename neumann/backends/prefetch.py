@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
+from neumann.backends.activity import note_received
 from neumann.backends.router import parallel_reads
 from neumann.env.files import read_file
 from neumann.env.interfaces import Files
@@ -69,7 +70,9 @@ class Prefetcher:
     def read(self, path: str) -> bytes:
         """All bytes of a file. Files that were announced before it are dropped."""
         if path not in self._fetched and all(path != later for later, _ in self._waiting):
-            return read_file(self._files, path)
+            data = read_file(self._files, path)
+            note_received()  # a local disk reports nothing itself
+            return data
         while path not in self._fetched:
             self._drop_first()
             self._fill()

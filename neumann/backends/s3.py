@@ -28,6 +28,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from neumann.backends.activity import note_received
 from neumann.backends.base import (
     DIRECTORY,
     Backend,
@@ -67,6 +68,7 @@ _PERMISSIONS = {
 }
 """Every other operation needs s3:PutObject."""
 
+_PIECE_BYTES = 128 * 1024
 _log = logging.getLogger("neumann.s3")
 
 
@@ -239,7 +241,7 @@ class S3Backend(Backend):
         for tries_left in reversed(range(_TRIES)):
             response = self._object_request("get_object", key, **options)
             try:
-                data, size = response["Body"].read(), response.get("ContentRange", "").partition("/")[2]
+                data, size = _receive(response["Body"]), response.get("ContentRange", "").partition("/")[2]
                 if span and size.isdigit() and len(data) != min(span.stop, int(size)) - span.start:
                     raise errors.IncompleteReadError(actual_bytes=len(data), expected_bytes=len(span))
                 if span and not size and response["ResponseMetadata"]["HTTPStatusCode"] == 200:
@@ -489,6 +491,15 @@ class _MultipartUpload:
 
     def _object_request(self, operation: str, **options: object) -> dict[str, Any]:
         return self._backend._object_request(operation, self._key, UploadId=self._id, **options)
+
+
+def _receive(body: Any) -> bytes:
+    """The body of a response. It is read in pieces, so that a slow download shows its progress."""
+    pieces = []
+    while piece := body.read(_PIECE_BYTES):
+        pieces.append(piece)
+        note_received()
+    return b"".join(pieces)
 
 
 def _keys(page: dict[str, Any]) -> list[str]:

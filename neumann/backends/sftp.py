@@ -12,6 +12,7 @@ import struct
 from itertools import islice
 from typing import IO
 
+from neumann.backends.activity import note_received
 from neumann.env.files import no_file
 from neumann.env.interfaces import KINDS, FileStat
 
@@ -110,6 +111,7 @@ class Sftp:
         data = self._responses.read(size)
         if len(data) < size:
             raise EOFError
+        note_received()
         return data
 
 

@@ -28,6 +28,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import IO, TypeVar
 
+from neumann.backends.activity import note_received
 from neumann.backends.base import Backend, Entry
 from neumann.backends.directory import DirectoryBackend, as_entry
 from neumann.backends.remote import RemoteFile
@@ -180,6 +181,7 @@ class _Shell:
             if not chunk:
                 raise _Lost(self._last_error())
             data += chunk
+            note_received()
             if data.endswith(b"\n"):
                 at = data.rfind(mark, -len(mark) - 2 * _STDERR_BYTES_MAX)
                 if at >= 0:

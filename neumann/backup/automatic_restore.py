@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
 from dataclasses import replace
 
+from neumann.backends import activity
 from neumann.backends.location import resolve
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import opened_in
@@ -11,21 +14,58 @@ from neumann.backup.planning import planned
 from neumann.backup.restore.execute import execute_automatic
 from neumann.backup.restore.plan import Request
 from neumann.config import Config
-from neumann.env.interfaces import Env
+from neumann.env.interfaces import Clock, Env
 from neumann.errors import BeyondArchive, NotFound, WrongHistory
 from neumann.remedy import admin_command, repository_options
 
+_REPORT_INTERVAL_NS = 200_000_000
 
-def restore_latest(env: Env, config: Config, to: str = "") -> list[str]:
+
+class _Reporter:
+    """Describes the restore whenever it has advanced, but at most five times a second."""
+
+    def __init__(self, clock: Clock, location: str, report: Callable[[str], None]) -> None:
+        self._clock = clock
+        self._location = location
+        self._report = report
+        self._state = "reading the log"
+        self._due_ns = 0
+        self._lock = threading.Lock()
+
+    def copied(self, done: int, total: int) -> None:
+        self._state = f"copied {done / 1e6:,.0f} of {total / 1e6:,.0f} MB"
+        self.advanced()
+
+    def replayed(self, done: int, total: int) -> None:
+        self._state = f"replayed {done:,} of {total:,} log entries"
+        self.advanced()
+
+    def advanced(self) -> None:
+        with self._lock:
+            if (now_ns := self._clock.monotonic_ns()) >= self._due_ns:
+                self._due_ns = now_ns + _REPORT_INTERVAL_NS
+                self._report(f"restoring from {self._location}: {self._state}")
+
+
+def restore_latest(
+    env: Env, config: Config, to: str = "", report: Callable[[str], None] = lambda line: None
+) -> list[str]:
     """Restore `latest` from `[backup] protect` into the data directory, or into `to`. Returns what an
-    operator should know. Blocks, and closes the connections of `env`."""
+    operator should know. Blocks, and closes the connections of `env`.
+
+    While bytes arrive or entries are applied, `report` gets a line on the progress, from any thread."""
     location, key_file = resolve(config.backup.protect), config.backup.encryption_key_file
     # The snapshots of an outdated directory would add its own timeline to the candidates for `latest`.
     request = Request.of(LATEST, config, to=to, repository_alone=True, is_automatic=True)
     request = replace(request, protect="")  # no advice on staging copies
+    reporter = _Reporter(env.clock, location, report)
     try:
-        with opened_in(env, location, key_file) as repository, planned(env, request, repository) as plan:
-            executed = execute_automatic(env, plan)
+        with (
+            activity.listening(reporter.advanced),
+            opened_in(env, location, key_file) as repository,
+            planned(env, request, repository) as plan,
+        ):
+            executed = execute_automatic(env, plan, reporter.replayed, reporter.copied)
     except WrongHistory as error:
         if "retire" in error.detail:
             error.remedy = f"two instances have written to this repository; {error.remedy}"

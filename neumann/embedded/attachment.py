@@ -138,6 +138,7 @@ class Attachment:
     def __init__(self, data_dir: str, claim: Claim, *, is_first: bool = True) -> None:
         self.state = STARTING
         self.problem: NeumannError | None = None
+        self.recovery_steps = 0
         self.failure: NeumannError | None = None
         self.heard_s = time.monotonic()
         self.is_inherited = False
@@ -251,6 +252,7 @@ class Attachment:
                     if self.state == STARTING and self._root_refusal is None:
                         self._hold(*self._locks())
                     self.problem = rpc.error_from_wire(fields[0]) if fields else None
+                    self.recovery_steps = fields[1] if fields[1:] else self.recovery_steps
                     directory.stat = directory.stat or os.stat(self._data_dir)
                     directory.has_log = kind == READY or (directory.has_log and self._has_log())
                     self.state = kind

@@ -5,8 +5,10 @@ end, with a default for the releases that do not send it.
 
     to the node process     [ATTACH, *Attach], [DETACH]
     its reply               [ATTACHED, *Attached] or [OUTDATED, *Outdated]
-    then                    [STARTING] every second until the node runs, [WAITING, error], [READY],
+    then                    [STARTING] every second until the node runs, [WAITING, error, steps], [READY],
                             [FAILED, error], [LOG, logger, level, text], [DETACHED], [STOPPED]
+
+`steps` grows while a member restores or catches up. Releases up to 0.5.0 do not send it.
 """
 
 from __future__ import annotations

@@ -31,6 +31,7 @@ from neumann.errors import (
 )
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, decide, look
+from neumann.node.discovery.progress import RecoveryProgress
 from neumann.node.lifecycle.restoring import check_repository
 from neumann.node.node import Node
 
@@ -167,7 +168,7 @@ def _restore(env: Env, config: Config, why: str = "empty") -> None:
     try:
         if has_owners:
             check_links(root)
-        restore_latest(env, config)
+        restore_latest(env, config, report=RecoveryProgress(env.clock).advance)
         if has_owners:
             give_to_owner(root)
     except OSError as error:

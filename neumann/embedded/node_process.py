@@ -45,6 +45,7 @@ from neumann.errors import InUse, NeumannError, StorageFailed
 from neumann.format.change_page import ChangePage
 from neumann.format.rpc import error_to_wire
 from neumann.node.lifecycle import readiness
+from neumann.node.lifecycle.recovery_watch import RecoveryWatch
 from neumann.node.node import Node
 from neumann.runtime import file_env
 from neumann.server.running import Running, running
@@ -199,11 +200,14 @@ def _upload_now(node: Node) -> None:
 
 
 async def _report_readiness(node: Node, applications: Applications) -> None:
+    recovery = RecoveryWatch(node.host)
+    if node.config.node.others:
+        node.host.spawn(recovery.run(lambda: _problem(node) is not None))
     while True:
         if (problem := _problem(node)) is None:
             applications.announce(READY)
         else:
-            applications.announce(WAITING, error_to_wire(problem))
+            applications.announce(WAITING, error_to_wire(problem), recovery.steps)
         await _promote_last_learner(node)
         if problem is None:
             await asyncio.sleep(_READY_REPORT_S)  # a permanent waiter would be checked during all writes

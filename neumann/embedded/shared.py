@@ -99,7 +99,7 @@ class SharedTransport(RpcTransport):
         try:
             await self._started()
             if self.options.wait_s:
-                await self.ready(self.options.wait_s)
+                await self._wait_for_recovery(self.options.wait_s)
         except BaseException:
             await self._detach()
             raise
@@ -114,11 +114,24 @@ class SharedTransport(RpcTransport):
 
     async def ready(self, wait_s: float) -> None:
         """Wait until the store is ready, and writes are replicated to a majority of `peers`."""
+        await self._ready_by(asyncio.get_running_loop().time() + arguments.seconds("wait_s", wait_s))
+
+    async def _wait_for_recovery(self, wait_s: float) -> None:
+        """`ready`, but `wait_s` starts again whenever a member's restore or catch-up makes progress."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + arguments.seconds("wait_s", wait_s)
+        deadline, steps = loop.time() + wait_s, self._attached().recovery_steps
+        while (attachment := self._attached()).state != READY:
+            if attachment.recovery_steps != steps:
+                deadline, steps = loop.time() + wait_s, attachment.recovery_steps
+            elif loop.time() > deadline:
+                raise self._not_ready()
+            await asyncio.sleep(_POLL_S)
+        await self._ready_by(deadline)
+
+    async def _ready_by(self, deadline: float) -> None:
         await self._formed(deadline)
         try:
-            await wait_ready(self, max(deadline - loop.time(), 1.0))
+            await wait_ready(self, max(deadline - asyncio.get_running_loop().time(), 1.0))
         except Unavailable as error:
             raise self._not_ready() from error
 

@@ -1,10 +1,20 @@
 """`restore_if_missing` with `peers`."""
 
 import contextlib
+import os
 import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
 
 import neumann.sync
+from neumann.errors import Unavailable
+from tests.support import bucket as buckets
 from tests.support.ports import free_ports
+
+VALUE = os.urandom(1_000_000)
+WAIT_S = 10
 
 
 def test_a_cluster_that_has_lost_all_directories_restores_itself(tmp_path):
@@ -25,3 +35,42 @@ def test_a_cluster_that_has_lost_all_directories_restores_itself(tmp_path):
             db.wait_protected(timeout_s=120)
         for name in peers:
             shutil.rmtree(tmp_path / name)
+
+
+@pytest.fixture
+def slow_bucket(tmp_path, monkeypatch):
+    """A backup of 1 MB, which is one request, in a bucket."""
+    repo = tmp_path / "bucket/repo"
+    repo.parent.mkdir()
+    with neumann.sync.open(tmp_path / "old", protect=repo, node_id="a", backup_every=0, timeout_s=60) as db:
+        db.put("t", "k", VALUE)
+        db.backup(repo)
+        db.put("t", "other", 0)
+        db.backup(repo)
+    with buckets.serving(repo.parent) as bucket:
+        for name, value in bucket.environ.items():
+            monkeypatch.setenv(name, value)
+        yield bucket
+
+
+def test_open_waits_on_every_member_for_a_restore_that_makes_progress(tmp_path, slow_bucket):
+    """Bug: a restore that took longer than `wait_s` was discarded at each start."""
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True)}
+    settings = {"peers": peers, "protect": f"{buckets.LOCATION}/repo", "restore_if_missing": True}
+    slow_bucket.bytes_per_s = len(VALUE) / (1.5 * WAIT_S)
+
+    def open_member(name: str, wait_s: float) -> neumann.sync.Store:
+        return neumann.sync.open(tmp_path / name, node_id=name, listen=peers[name], wait_s=wait_s, **settings)
+
+    with open_member("a", 0) as first, open_member("b", 0), ThreadPoolExecutor(2) as pool:
+        deadline = time.monotonic() + 200
+        while not any(key.endswith(".table") for key in [*slow_bucket.downloads]):
+            assert time.monotonic() < deadline, "the restore does not begin"
+            time.sleep(0.05)
+        waiting = [pool.submit(open_member, name, WAIT_S) for name in peers]
+        with pytest.raises(Unavailable):
+            first.ready(2)
+        for opened in waiting:
+            with opened.result() as db:
+                slow_bucket.bytes_per_s = 0
+                assert db.get("t", "k").value == VALUE

@@ -2,6 +2,7 @@
 
 decision.py     what a starting node does: a pure decision table
 formation.py    probes the peers, and forms or joins a cluster
+progress.py     counts the progress of a restore or a catch-up, which probes report
 diagnosis.py    explains a failed probe
 quorum_loss.py  recovery instructions after a loss of quorum
 split_brain.py  split-brain detection; fencing.py has the fencing rule

@@ -130,6 +130,7 @@ class PeerReport(NamedTuple):
     - `ended`: its timeline has ended for another one, or is about to (fencing.py).
     - `is_empty`: as in DiskState. Releases up to 0.3.0 do not report it.
     - `repository`: its reason and remedy, if the repository keeps it from creating a cluster.
+    - `progress`: grows while it restores, catches up, or sends a snapshot. Releases up to 0.5.0 send none.
     """
 
     node_id: str
@@ -155,6 +156,7 @@ class PeerReport(NamedTuple):
     log_alone: bool = False
     is_empty: bool = False
     repository: tuple[str, ...] = ()
+    progress: int = 0
 
 
 class Decision(NamedTuple):

@@ -23,6 +23,7 @@ from neumann.format.names import Paths
 from neumann.format.status import Problem
 from neumann.node.discovery import decision, diagnosis, quorum_loss
 from neumann.node.discovery.decision import Data, DiskState, GivenUp, PeerReport
+from neumann.node.discovery.progress import RecoveryProgress
 from neumann.node.replica.replica import Replica
 from neumann.remedy import admin_command
 from neumann.storage.snapshot import install
@@ -49,6 +50,7 @@ class Formation:
         self._start_number = start_number
         self._io_thread = env.io_thread("formation")
         self._storage_id = env.entropy.token(ID_BYTES)
+        self.progress = RecoveryProgress(env.clock)
         self.responding: dict[str, PeerReport] = {}
         self.unreachable: dict[str, Problem] = {}
         """The peers that gave a report in the last probe, and why the others did not."""
@@ -139,6 +141,7 @@ class Formation:
             "given_up": _given_up_to_wire(on_disk.given_up) if replica is None else None,
             "log_alone": replica is None and on_disk.log_alone,
             "is_empty": replica is None and on_disk.is_empty,
+            "progress": self.progress.steps(replica),
             "ended": is_ending or (replica is not None and replica.state.ended is not None),
         }
 
@@ -241,6 +244,7 @@ class Formation:
                 self._env.disk,
                 self._io_thread,
                 self._paths,
+                self.progress.fetched,
                 reuse=reuse,
             )
         except FormatTooNew:
@@ -313,6 +317,7 @@ def _parse_report(response: Mapping[str, Any], own_id: str) -> PeerReport:
         log_alone=response.get("log_alone") is True,
         is_empty=response.get("is_empty") is True,
         repository=tuple(map(str, response.get("repository", ()))),
+        progress=int(response.get("progress", 0)),
     )
 
 

@@ -1,14 +1,15 @@
 """Opens and closes the replica in a data directory, from the start of a node to its end.
 
-host.py         `Host`: holds the data directory and its replica
-wiring.py       joins the parts that open and close the replica
-directory.py    notices a data directory that was deleted or replaced
-starter.py      carries out the start decision of discovery/; explain.py only reports it
-restoring.py    restores an empty cluster from its repository
-installing.py   installs the leader's snapshot
-rejoin.py       sets a member's state aside, so that it joins as new
-peer_watch.py   probes the peers of a running replica
-failover.py     starts an election when the leader's process is gone
-state_check.py  whether a cluster could be bootstrapped from this node's state
-readiness.py    whether a rollout may continue past this node
+host.py            `Host`: holds the data directory and its replica
+wiring.py          joins the parts that open and close the replica
+directory.py       notices a data directory that was deleted or replaced
+starter.py         carries out the start decision of discovery/; explain.py only reports it
+restoring.py       restores an empty cluster from its repository
+installing.py      installs the leader's snapshot
+rejoin.py          sets a member's state aside, so that it joins as new
+peer_watch.py      probes the peers of a running replica
+failover.py        starts an election when the leader's process is gone
+state_check.py     whether a cluster could be bootstrapped from this node's state
+recovery_watch.py  follows the restore or catch-up of every member
+readiness.py       whether a rollout may continue past this node
 """

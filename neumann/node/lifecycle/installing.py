@@ -81,7 +81,13 @@ class Installer:
 
         async def fetch(address: str) -> install.FetchedSnapshot:
             return await install.fetch(
-                host.env.net, address, offer, host.env.disk, host.io_thread, host.paths
+                host.env.net,
+                address,
+                offer,
+                host.env.disk,
+                host.io_thread,
+                host.paths,
+                host.formation.progress.fetched,
             )
 
         if not (known := replica.address_of(leader)):

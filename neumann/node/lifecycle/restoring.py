@@ -6,7 +6,11 @@ Nothing counts until `swap_in`, which lifecycle/starter.py calls after it has pr
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+import contextlib
+import itertools
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from neumann.backends.location import resolve
@@ -17,6 +21,8 @@ from neumann.backup.restore import downloaded, swap
 from neumann.config import Config
 from neumann.config.by_name import decode_config, encode_config
 from neumann.env import Disk, Env
+from neumann.env.files import read_file
+from neumann.env.interfaces import IoThread
 from neumann.errors import NeumannError, Unavailable
 from neumann.format import names
 from neumann.format.names import Paths
@@ -24,6 +30,8 @@ from neumann.node.discovery.decision import Action, Decision
 from neumann.node.discovery.quorum_loss import run_stopped
 from neumann.remedy import admin_command
 from neumann.runtime import EnvJob
+
+_POLL_S = 0.25
 
 
 def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap: bool) -> Decision:
@@ -76,21 +84,56 @@ def failed(reason: str, cause: str, remedy: str) -> Decision:
     return waiting(f"{reason}: {cause}", remedy)._replace(public_reason=reason)
 
 
-async def stage(env: Env, config: Config, paths: Paths) -> tuple[Paths, list[str]]:
+async def stage(
+    env: Env, config: Config, paths: Paths, io_thread: IoThread, advanced: Callable[[str], None]
+) -> tuple[Paths, list[str]]:
     """Restore `latest` below scratch/. Returns where, and what an operator should know. The directory has a
-    new name each time, because the helper of a killed node may still be writing."""
+    new name each time, because the helper of a killed node may still be writing.
+
+    While the restore makes progress, `advanced` gets a line that describes it."""
     root = f"{swap.staging(paths).root}/{env.entropy.token(8).hex()}"
+    following = asyncio.get_running_loop().create_task(_follow(env.disk, root, io_thread, advanced))
     try:
         result = await env.jobs.run("restore_latest", {"config": encode_config(config), "to": root})
     finally:
+        following.cancel()
         await env.jobs.close()  # no replica runs, so this is the only helper
     return Paths(root), [*result["notes"]]
+
+
+async def _follow(disk: Disk, root: str, io_thread: IoThread, advanced: Callable[[str], None]) -> None:
+    """A helper sends nothing but its result, so its progress is read from the disk."""
+    last = None
+    while True:
+        await asyncio.sleep(_POLL_S)
+        with contextlib.suppress(OSError):  # the helper has not begun, or has just renamed a file
+            if (current := await io_thread.run(partial(_read_progress, disk, root))) != last:
+                last = current
+                advanced(current[0].partition(" ")[2].partition("\n")[0])
+
+
+def _read_progress(disk: Disk, root: str) -> tuple[str, int]:
+    """The helper's last report, and the size of its files, which also grows during a merge."""
+    return read_file(disk, _progress_path(root)).decode(errors="replace"), swap.tree_bytes(disk, root)
+
+
+def _progress_path(root: str) -> str:
+    """The first line of this file has the number of a report, and its text."""
+    return f"{root}.progress"
 
 
 @EnvJob
 def restore_latest(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
     """The helper's side of `stage`."""
-    return {"notes": automatic_restore.restore_latest(env, decode_config(params["config"]), params["to"])}
+    config, root, numbers = decode_config(params["config"]), params["to"], itertools.count()
+    env.disk.make_dirs(root)
+    with contextlib.closing(env.disk.open(_progress_path(root), write=True, create=True)) as file:
+
+        def report(line: str) -> None:
+            with contextlib.suppress(OSError):  # the restore's own writes report a full or failing disk
+                file.pwrite(f"{next(numbers)} {line}\n".encode(errors="replace"), 0)
+
+        return {"notes": automatic_restore.restore_latest(env, config, root, report)}
 
 
 def swap_in(disk: Disk, paths: Paths, staged: Paths, now_ns: int) -> None:

@@ -43,6 +43,7 @@ log = logging.getLogger(__name__)
 _PROBE_INTERVAL_S = 0.25
 _REPOSITORY_RETRY_S = 5.0
 _RESTORE_AGAIN_S = 20.0  # each attempt may download the whole backup
+_RESTORES_AWAITED = 3  # a restore that fails each time must not keep `open` waiting forever
 _OPEN_AGAIN_S = 1.5  # each attempt writes a new start number to the disk
 _FREE_SPACE = "free disk space; the node resumes automatically"
 
@@ -60,6 +61,7 @@ class Starter:
         self._bootstrap = bootstrap
         self._announced = ""
         self._is_probing = False
+        self._failed_restores = 0
         self._retry_s = _PROBE_INTERVAL_S
 
     async def begin(self) -> None:
@@ -184,8 +186,11 @@ class Starter:
         disk = host.env.disk
         config = host.config
         try:
-            staged, notes = await restoring.stage(host.env, config, host.paths)
+            staged, notes = await restoring.stage(
+                host.env, config, host.paths, host.io_thread, self._advanced
+            )
         except NeumannError as error:
+            self._failed_restores += 1
             reason = f"the restore from {config.backup.protect} has failed, and is retried"
             self._announce(restoring.failed(reason, error.message, error.remedy))
             self._retry_s = _REPOSITORY_RETRY_S if isinstance(error, Unavailable) else _RESTORE_AGAIN_S
@@ -200,6 +205,10 @@ class Starter:
                     Decision(Action.WAIT, "the restore is discarded: a peer has state or is silent")
                 )
         await host.io_thread.run(partial(swap.finish_or_undo, disk, host.paths.root))
+
+    def _advanced(self, description: str) -> None:
+        if self._failed_restores < _RESTORES_AWAITED:
+            self._host.formation.progress.advance(description)
 
     def _announce(self, decision: Decision) -> None:
         """node/change_log.py logs the remedy, if the node has to wait for longer than a moment."""

@@ -11,7 +11,7 @@ The leader serves `snapshot.describe`, `snapshot.read` and `segment.read` (snaps
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -31,6 +31,9 @@ from neumann.storage.snapshot.fetch import Part, call, fetch_part
 from neumann.storage.snapshot.log_base import create_log
 from neumann.storage.store.table_reader import Table
 from neumann.storage.wal.segment_file import End, scan_segment
+
+_Verify = Callable[[TableRef, str], None]
+"""Raises Corrupt unless the file at a path is this table file."""
 
 
 class FetchedSnapshot(NamedTuple):
@@ -60,25 +63,32 @@ async def fetch(
 
     `reuse`: more directories with tables that may be reused, such as a store that was set aside. Unavailable
     or OutcomeUnknown: try again later. Corrupt: the leader sent something else than it promised.
+    `progress` counts bytes. An I/O thread repeats its last call while a table file is verified.
     """
     wanted = names.snapshot_name(offer.index, offer.snapshot_term) if offer else ""
     described = await call(net, address, "snapshot.describe", [wanted])
     manifest, tables, segments = _understand(described, offer, address)
     scratch = scratch_directory(paths)
     await io_thread.run(partial(_prepare, disk, scratch, {name for name, _ in segments}))
-    missing = await io_thread.run(partial(_reuse, disk, scratch, (paths.store, *reuse), manifest.tables))
-    parts = [_table_part(disk, scratch, manifest, ref, tables.get(ref.name, 0)) for ref in missing]
+    done = total = 0
+
+    def report() -> None:
+        if progress is not None:
+            progress(done, total)
+
+    verify = partial(_verify_table, disk, report)
+    directories = paths.store, *reuse
+    missing = await io_thread.run(partial(_reuse, disk, scratch, directories, manifest.tables, verify))
+    parts = [_table_part(scratch, manifest, ref, tables.get(ref.name, 0), verify) for ref in missing]
     for name, size in segments:
         path = f"{scratch}/{names.WAL}/{name}"
         if not await io_thread.run(partial(disk.exists, path)):
             parts.append(Part("segment.read", [name], size, path, partial(_check_segment, disk)))
     total = sum(part.bytes or 0 for part in parts)
-    done = 0
     for part in parts:
         async for size in fetch_part(net, address, disk, io_thread, part):
             done += size
-            if progress is not None:
-                progress(done, total)
+            report()
     ordered = tuple(sorted(name for name, _ in segments))
     await io_thread.run(partial(_check_chain, disk, scratch, manifest, ordered))
     return FetchedSnapshot(manifest, ordered, done)
@@ -150,7 +160,14 @@ def _prepare(disk: Disk, scratch: str, segments: set[str]) -> None:
             disk.unlink(f"{scratch}/{names.WAL}/{name}")
 
 
-def _reuse(disk: Disk, scratch: str, directories: Sequence[str], refs: Sequence[TableRef]) -> list[TableRef]:
+def _verify_table(disk: Disk, on_step: Callable[[], None], ref: TableRef, path: str) -> None:
+    for _ in Table(disk, path, ref).verify_steps():
+        on_step()
+
+
+def _reuse(
+    disk: Disk, scratch: str, directories: Sequence[str], refs: Sequence[TableRef], verify: _Verify
+) -> list[TableRef]:
     """Link the tables that this node already has, after reading and verifying them; return the others."""
     missing = []
     for ref in refs:
@@ -159,7 +176,7 @@ def _reuse(disk: Disk, scratch: str, directories: Sequence[str], refs: Sequence[
         if disk.exists(path):
             continue
         for directory in directories:
-            if disk.exists(f"{directory}/{name}") and _is_good(disk, f"{directory}/{name}", ref):
+            if disk.exists(f"{directory}/{name}") and _is_good(verify, f"{directory}/{name}", ref):
                 disk.link(f"{directory}/{name}", path)
                 break
         else:
@@ -168,24 +185,20 @@ def _reuse(disk: Disk, scratch: str, directories: Sequence[str], refs: Sequence[
     return missing
 
 
-def _is_good(disk: Disk, path: str, ref: TableRef) -> bool:
+def _is_good(verify: _Verify, path: str, ref: TableRef) -> bool:
     try:
-        Table(disk, path, ref).verify()
+        verify(ref, path)
     except Corrupt:
         return False
     return True
 
 
-def _table_part(disk: Disk, scratch: str, manifest: Manifest, ref: TableRef, size: int) -> Part:
+def _table_part(scratch: str, manifest: Manifest, ref: TableRef, size: int, verify: _Verify) -> Part:
     name = names.table_name(ref.digest)
     if size <= 0:
         raise Corrupt(f"the leader names the table file {ref.name} in its manifest and does not have it")
-
-    def verify(path: str) -> None:
-        Table(disk, path, ref).verify()
-
     path = f"{scratch}/{names.STORE}/{name}"
-    return Part("snapshot.read", [manifest.snapshot_id, name], size, path, verify)
+    return Part("snapshot.read", [manifest.snapshot_id, name], size, path, partial(verify, ref))
 
 
 async def fetch_segment(
