@@ -16,13 +16,13 @@ from neumann.backends.router import Backends, entry_of
 from neumann.backup.restore.download import Original, locate
 from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import Disk
-from neumann.errors import Corrupt, FormatTooNew
-from neumann.format import names, record
+from neumann.errors import Corrupt
+from neumann.format import names
 from neumann.format.manifest import Manifest, TableRef
 from neumann.format.names import Paths
+from neumann.format.node_files import decode_note, encode_note
 
 _log = logging.getLogger("neumann.restore")
-_MAGIC = b"NEUDWN01"
 
 
 class _Note(NamedTuple):
@@ -39,12 +39,12 @@ def note_path(paths: Paths) -> str:
 def remember(disk: Disk, paths: Paths, repository: str, backup: str, copied: Sequence[Original]) -> None:
     """Note the files that a finished restore has copied from a backup. Without a version, nothing would show
     that a file has changed, so it is left out."""
-    originals = [list(original) for original in copied if original.version]
-    if not repository or not originals:
+    words = [str(field) for original in copied if original.version for field in original]
+    if not repository or not words:
         return
     try:
         _forget(disk, paths)
-        write_new(disk, note_path(paths), record.encode(_MAGIC, [repository, backup, originals]))
+        write_new(disk, note_path(paths), encode_note([repository, backup, *words]))
     except (OSError, UnicodeError) as error:
         _log.warning("the check of the next backup will download all of it: %s", error)
 
@@ -85,10 +85,11 @@ def forget_after_check(disk: Disk, paths: Paths, backup: str) -> None:
 def _read(disk: Disk, paths: Paths) -> _Note | None:
     path = note_path(paths)
     try:
-        repository, backup, originals = record.decode(_MAGIC, read_file(disk, path), path)
-    except (FileNotFoundError, Corrupt, FormatTooNew):
+        repository, backup, *words = decode_note(read_file(disk, path), path)
+    except (FileNotFoundError, Corrupt):
         return None
-    return _Note(repository, backup, [Original(*fields) for fields in originals])
+    files = zip(words[::3], map(int, words[1::3]), words[2::3], strict=True)
+    return _Note(repository, backup, [Original(*fields) for fields in files])
 
 
 def _forget(disk: Disk, paths: Paths) -> None:
