@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -15,6 +14,7 @@ from neumann.backup.restore.execute import execute_automatic
 from neumann.backup.restore.plan import Request
 from neumann.config import Config
 from neumann.env.interfaces import Clock, Env
+from neumann.env.mutex import Mutex
 from neumann.errors import BeyondArchive, NotFound, WrongHistory
 from neumann.remedy import admin_command, repository_options
 
@@ -30,7 +30,7 @@ class _Reporter:
         self._report = report
         self._state = "reading the log"
         self._due_ns = 0
-        self._lock = threading.Lock()
+        self._lock = Mutex()
 
     def copied(self, done: int, total: int) -> None:
         self._state = f"copied {done / 1e6:,.0f} of {total / 1e6:,.0f} MB"

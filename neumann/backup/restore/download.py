@@ -148,7 +148,8 @@ class _Copy:
                 wait_for_range()
             return self._target.pread(length, offset)
 
-        Table(_Arriving(read, self._original.size), self._original.path, self._ref).check()
+        table = Table(_Arriving(read, self._original.size), self._original.path, self._ref)
+        table.check(on_two_cores=helpers.useful_count(self._disk) > 0)
         assert not self.missing, "the check reads every byte"
         self._close_readers()
         self._target.sync()

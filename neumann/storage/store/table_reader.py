@@ -17,6 +17,7 @@ from itertools import pairwise, repeat
 from operator import ge
 from typing import Final, Literal, NamedTuple, cast
 
+from neumann.env.concurrent_digest import ConcurrentDigest
 from neumann.env.interfaces import CachedFile, Openable, ReadableFile
 from neumann.errors import Corrupt
 from neumann.format import table as table_format
@@ -219,12 +220,13 @@ class Table:
         if actual != self.ref:
             raise Corrupt(f"{self.path}: the rows do not match the footer")
 
-    def check(self) -> None:
+    def check(self, *, on_two_cores: bool = False) -> None:
         """Read every byte, and compare the checksums and the digest. This verifies that the file is the table
         that was written. It costs a third of `verify`, which also checks that the writer wrote a valid
-        table."""
+        table. The digest is half of that cost, and `on_two_cores` leaves it to another thread."""
         table_format.check_magic(self._file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
-        digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
+        plain = hashlib.blake2b(digest_size=DIGEST_BYTES)
+        digest = ConcurrentDigest(plain) if on_two_cores else plain
         for number in range(len(self._first_keys)):
             digest.update(self._content(self._stored(number, number + 1), number))
         if digest.digest() != self.ref.digest:
