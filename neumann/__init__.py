@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     )
     from neumann.format.tuple_keys import key, split_key
     from neumann.offline.changes.bounds import Bound
-    from neumann.offline.changes.compare import RowChanges
+    from neumann.offline.changes.result import RowChanges
     from neumann.offline.past import PastState
     from neumann.offline.repository import Repository, RestoreResult
     from neumann.progress import Progress
@@ -94,7 +94,7 @@ _EXPORTS = {
     "backup.take": "BackupResult",
     "backup.verify": "Verification",
     "offline.changes.bounds": "Bound",
-    "offline.changes.compare": "RowChanges",
+    "offline.changes.result": "RowChanges",
     "client": "Change Check Client Delete Extend Held Put Row Store",
     "client.queues.job": "Job",
     "client.queues.queue": "Queue",

@@ -38,15 +38,20 @@ def key_of(key: str | None, key_json: str | None) -> str:
         return key
     if key is not None:
         raise BadInput("a key and --key-json are mutually exclusive", remedy="give one")
+    return tuple_key(key_json, "--key-json")
+
+
+def tuple_key(array: str, option: str) -> str:
+    """The stored form of the JSON array that was given to this option."""
     try:
-        parts = json.loads(key_json)
+        parts = json.loads(array)
         if not isinstance(parts, list) or not parts:
             raise ValueError("it is not an array with at least one part")
         stored = tuple_keys.key(*map(_part_from_json, parts))
         stored.encode()  # JSON can spell a lone surrogate, which no key may contain
     except (ValueError, RecursionError, BadInput) as error:
         reason = error.message if isinstance(error, BadInput) else error
-        raise BadInput(f"invalid --key-json: {reason}", remedy=f"give a JSON array of {_PARTS}") from error
+        raise BadInput(f"invalid {option}: {reason}", remedy=f"give a JSON array of {_PARTS}") from error
     return stored
 
 

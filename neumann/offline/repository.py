@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import logging
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from neumann.backends.location import resolve
 from neumann.backup import copy, expire, listing, manage, verify
@@ -24,9 +25,10 @@ from neumann.progress import Progress
 
 if TYPE_CHECKING:
     from neumann.offline.changes.bounds import Bound
-    from neumann.offline.changes.compare import RowChanges
+    from neumann.offline.changes.result import RowChanges
     from neumann.offline.past import PastState
 
+_log = logging.getLogger("neumann.restore")
 _EMBEDDED = "embedded"
 """The node id that `neumann.open` uses by default."""
 
@@ -244,30 +246,38 @@ class Repository:
         from neumann.offline.changes.compare import diff
 
         with opened(self.location, self._key_file) as (env, files):
-            return diff(env, files, since, until, tables, prefix, timeline, progress=progress)
+            return _noted(diff(env, files, since, until, tables, prefix, timeline, progress=progress))
 
     def history(
         self,
         table: str,
-        key: str,
+        key: str | None = None,
         since: datetime | int | str | Bound | None = None,
         until: datetime | int | str | Bound = "latest",
         timeline: str = "",
         *,
+        where: Mapping[str, Any] | None = None,
+        only: Literal["inserted", "updated", "deleted", "expired", "restored"] | None = None,
         progress: Progress | None = None,
     ) -> RowChanges:
-        """List each write, delete and change of expiry that led to the state of one row at `until`.
+        """List each write, delete and change of expiry of a table, or of one row. `Store.revert` undoes them.
 
         Writes whose condition failed and resent writes do not appear. Writes that a restore undid appear only
-        on their own `timeline`. If `since` lies among them, the first change is that of the restore.
+        on their own `timeline`. If `since` lies among them, the first changes are those of the restore.
+        The changes are kept in TMPDIR, so memory does not limit them.
 
         Args:
             table: The name of the table.
-            key: The key of the row.
-            since: List the changes after this state, a bound as in `diff`. The default is the oldest
-                restorable state whose log is kept.
+            key: The key of one row. By default, the changes of all rows are listed.
+            since: List the changes after this state, a bound as in `diff`. For a row, the default is the
+                oldest restorable state whose log is kept. For a table, it is a day ago, or a day before an
+                `until` that is older. A relative time before the oldest state means that state, with a note.
             until: List the changes up to this state.
             timeline: Find both bounds on this timeline or its ancestors.
+            where: Select the updates that changed all these top-level fields to these values. A number also
+                matches decimal text, so 0 matches "0.00".
+            only: Select the changes of this `kind`. A row that expired or that a restore removed does not
+                count as "deleted".
             progress: Called with the number of log entries replayed, and their total.
 
         Returns:
@@ -278,18 +288,22 @@ class Repository:
             ArchiveGap: Log between the bounds is missing.
             Corrupt: Log between the bounds, or a backup that is needed, is corrupt.
             WrongHistory: Two timelines conflict, and `timeline` names neither.
-            BadInput: A bound is invalid, `since` is after `until`, or a table is internal.
+            BadInput: A bound or a filter is invalid, `since` is after `until`, or the table is internal.
 
         Example:
             ```python
+            zeroed = repo.history("orders", since="1 day ago", where={"total": 0})
             for change in repo.history("orders", "1042", since="1 day ago"):
                 print(change.index, change.after)
             ```
         """
-        from neumann.offline.changes.compare import history
+        from neumann.offline.changes.filters import Filter
+        from neumann.offline.changes.history import Query, history
+        from neumann.offline.changes.selection import Selection
 
+        query = Query(Selection([table], key=key), Filter(where, only), since, until, timeline)
         with opened(self.location, self._key_file) as (env, files):
-            return history(env, files, table, key, since, until, timeline, progress=progress)
+            return _noted(history(env, files, query, progress))
 
     def expire(
         self,
@@ -396,6 +410,13 @@ def _reached(plan: Plan) -> tuple[int, int, str, tuple[str, ...]]:
     """The first fields of a RestoreResult."""
     cut, base = plan.path.cut, plan.path.snapshot
     return cut.index, cut.time_ns, base.manifest.snapshot_id if base.directory else "", plan.notes
+
+
+def _noted(changes: RowChanges) -> RowChanges:
+    """A mistyped name must not look like a window in which nothing changed."""
+    for note in changes.notes:
+        _log.warning("%s", note)
+    return changes
 
 
 def _target(

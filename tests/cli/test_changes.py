@@ -103,10 +103,16 @@ def test_ten_digits_are_an_index_as_after_a_restore(admin, tmp_path):
     assert change["before"]["revision"] == since >= 10**9
 
 
-@pytest.mark.parametrize("words", [("history", "young", "a key"), ("revert", "--table=young", "--confirm")])
-def test_a_start_before_the_store_existed_gives_a_command_that_only_reads(admin, run, db, words):
+@pytest.mark.parametrize(
+    ("words", "since"),
+    [
+        (("history", "young", "a key"), "2020-01-01T00:00:00Z"),
+        (("revert", "--table=young", "--confirm"), "1 day ago"),
+    ],
+)
+def test_a_start_before_the_store_existed_gives_a_command_that_only_reads(admin, run, db, words, since):
     db.put("young", "a key", "its value")
-    refused = run(*words, "--from", "1 day ago")
+    refused = run(*words, "--from", since)
     assert refused.code == BeyondArchive.exit_code
     assert "its value" in admin(*shlex.split(refused.err.rpartition("neumann-admin ")[2])).out
     assert db.get("young", "a key")

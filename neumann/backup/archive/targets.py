@@ -58,6 +58,8 @@ class Target(NamedTuple):
     index: int = 0  # type: ignore[assignment]  # shadows tuple.index
     name: str = ""
     exclusive: bool = False
+    is_relative: bool = False
+    """Whether the time was written like "10 minutes ago"."""
 
 
 LATEST = Target(TargetKind.LATEST, _LATEST)
@@ -93,8 +95,9 @@ def parse_target(
             raise BadInput("--exclusive needs a target that is a specific point; latest is not")
         return LATEST
     time_ns = parse_time(until, now_ns)
-    text = f"{time_text(time_ns)} ({until})" if _AGO.fullmatch(until.strip()) else until
-    return Target(TargetKind.TIME, text, time_ns=time_ns, exclusive=exclusive)
+    is_relative = _AGO.fullmatch(until.strip()) is not None
+    text = f"{time_text(time_ns)} ({until})" if is_relative else until
+    return Target(TargetKind.TIME, text, time_ns=time_ns, exclusive=exclusive, is_relative=is_relative)
 
 
 def parse_time(text: str, now_ns: int = 0) -> int:

@@ -68,7 +68,7 @@ def history(call: Call, *, table: str, key: str | None, key_json: str | None, **
         if call.as_json:
             _print_lines(changes)
             return
-        rows = [(one.index, time_text(one.time_ns), kind_of(one), describe(one)) for one in changes]
+        rows = [(one.index, time_text(one.time_ns), one.kind, describe(one)) for one in changes]
     text = output.table(("index", "time", "change", "details"), rows) if rows else "the row was not changed"
     output.write(f"{bounds_text(changes)}\n\n{text}")
 

@@ -13,7 +13,7 @@ from neumann.client.rows import Row
 from neumann.client.undo.row_change import RowChange
 from neumann.format import values
 from neumann.format.times import time_text
-from neumann.offline.changes.compare import RowChanges
+from neumann.offline.changes.result import RowChanges
 
 _VALUE_CHARACTERS = 100
 _ABSENT = object()

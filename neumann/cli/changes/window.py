@@ -7,20 +7,32 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 import click
 
 from neumann.backup.archive.targets import is_time, parse_target
+from neumann.backup.files.repository import RepositoryFiles
 from neumann.cli import output
 from neumann.cli.call import Call
 from neumann.cli.changes.command_line import this_command
 from neumann.cli.connecting import connect
 from neumann.cli.options import open_repository, query_cluster, repo_option
+from neumann.cli.row_keys import tuple_key
+from neumann.env.interfaces import Env
 from neumann.errors import BadInput, BeyondArchive, Forbidden, NeumannError, RefusedByState
-from neumann.offline.changes import compare
+from neumann.format import values
 from neumann.offline.changes.bounds import BoundLike
+from neumann.offline.changes.compare import diff
+from neumann.offline.changes.filters import KINDS, Filter
+from neumann.offline.changes.history import Query, history
+from neumann.offline.changes.result import RowChanges
+from neumann.offline.changes.selection import Selection
+from neumann.progress import Progress
 from neumann.runtime import file_env
+
+_Result = TypeVar("_Result", bound=RowChanges)
 
 _INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3})+")
 """After a restore an index has ten digits, so seconds since 1970 need a leading @."""
@@ -43,8 +55,20 @@ _SELECTION_OPTIONS = (
     ),
     click.option("--prefix", default="", help="Only keys with this prefix."),
     click.option(
+        "--prefix-json", metavar="ARRAY", help="Only tuple keys with these first parts, such as '[\"ann\"]'."
+    ),
+    click.option(
         "--limit", type=click.IntRange(0), default=50, metavar="N", help="List N rows as text. Default: 50."
     ),
+)
+_FILTER_OPTIONS = (
+    click.option(
+        "--where",
+        multiple=True,
+        metavar="FIELD=VALUE",
+        help="Only updates that changed FIELD to VALUE, which is JSON or plain text; may be repeated.",
+    ),
+    click.option("--only", type=click.Choice(KINDS), help="Only changes of this kind."),
 )
 
 
@@ -56,34 +80,86 @@ def window_options(function: Any) -> Any:
 
 
 def selection_options(function: Any) -> Any:
-    """Add --table, --prefix and --limit."""
+    """Add --table, --prefix, --prefix-json and --limit."""
     for option in reversed(_SELECTION_OPTIONS):
         function = option(function)
     return function
 
 
+def filter_options(function: Any) -> Any:
+    """Add --where and --only."""
+    for option in reversed(_FILTER_OPTIONS):
+        function = option(function)
+    return function
+
+
 class Window(NamedTuple):
-    """The options of `window_options`, as they were given."""
+    """The options of `window_options` and `filter_options`, and --prefix-json, as they were given."""
 
     since: str | None = None
     until: str | None = None
     timeline: str = ""
     repo: str | None = None
+    prefix_json: str | None = None
+    where: tuple[str, ...] = ()
+    only: str | None = None
 
-    def diff(self, call: Call, tables: Sequence[str], prefix: str) -> compare.RowChanges:
-        if self.since is None:
+    @property
+    def is_filtered(self) -> bool:
+        return bool(self.where or self.only)
+
+    def key_prefix(self, prefix: str) -> str:
+        """Return the stored prefix, from --prefix or --prefix-json."""
+        if self.prefix_json is None:
+            return prefix
+        if prefix:
+            raise BadInput("--prefix and --prefix-json are mutually exclusive", remedy="give one")
+        return tuple_key(self.prefix_json, "--prefix-json")
+
+    def changes(
+        self, call: Call, tables: Sequence[str], prefix: str, fields: Sequence[str] = ()
+    ) -> RowChanges:
+        """Return what a revert undoes: the history if it selects by content, and otherwise the diff."""
+        if not self.is_filtered and not fields:
+            return self.diff(call, tables, prefix)
+        selection = Selection(tables or None, self.key_prefix(prefix))
+        return self._read_history(call, selection, partial(history, reverted_fields=fields))
+
+    def diff(self, call: Call, tables: Sequence[str], prefix: str) -> RowChanges:
+        prefix = self.key_prefix(prefix)
+        since, until = self._bounds()
+        if since is None:
             raise BadInput(
                 "--from is missing", remedy='name the earlier state, as in --from "15 minutes ago"'
             )
-        return self._read(call, compare.diff, tables=tables or None, prefix=prefix)
+        with self._reading(call) as (files, running, progress):
+            env = file_env(files.files)
+            changes = diff(env, files, since, until, tables or None, prefix, self.timeline, running, progress)
+        return _noted(changes)
 
-    def history(self, call: Call, table: str, key: str) -> compare.RowChanges:
-        return self._read(call, compare.history, table=table, key=key)
+    def history(self, call: Call, table: str, key: str | None) -> RowChanges:
+        return self._read_history(call, Selection([table], key=key), history)
 
-    def _read(self, call: Call, read: Callable[..., compare.RowChanges], **rows: Any) -> compare.RowChanges:
-        now_ns = time.time_ns()  # It precedes the upload, so that the log covers every relative time.
+    def _read_history(
+        self,
+        call: Call,
+        selection: Selection,
+        read: Callable[[Env, RepositoryFiles, Query, Progress | None], _Result],
+    ) -> _Result:
+        query = Query(selection, Filter(_new_values(self.where), self.only), *self._bounds(), self.timeline)
+        with self._reading(call) as (files, running, progress):
+            result = read(file_env(files.files), files, query._replace(running=running), progress)
+        return _noted(result)
+
+    def _bounds(self) -> tuple[BoundLike | None, BoundLike]:
+        """Call this before the upload, so that the log covers every relative time."""
+        now_ns = time.time_ns()
         since = None if self.since is None else _bound(self.since, now_ns)
-        until = "latest" if self.until is None else _bound(self.until, now_ns)
+        return since, "latest" if self.until is None else _bound(self.until, now_ns)
+
+    @contextmanager
+    def _reading(self, call: Call) -> Iterator[tuple[RepositoryFiles, str, Progress | None]]:
+        """Yield the repository, the timeline of a running store, and the progress bar."""
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # Unwinding removes the scratch files.
         running = self._upload_log(call)
         with (
@@ -91,16 +167,7 @@ class Window(NamedTuple):
             output.progress("reading the repository", quiet=call.quiet) as progress,
             _offering_oldest(),
         ):
-            return read(
-                file_env(files.files),
-                files,
-                since=since,
-                until=until,
-                timeline=self.timeline,
-                running=running,
-                progress=progress,
-                **rows,
-            )
+            yield files, running, progress
 
     def _upload_log(self, call: Call) -> str:
         """Have a running store upload its log. Return its timeline, or "" if none runs."""
@@ -135,6 +202,32 @@ def _offering_oldest() -> Iterator[None]:
         if "oldest" in error.detail:
             error.remedy = f"to start there, run {this_command(since=error.detail['oldest'], confirm=None)}"
         raise
+
+
+def _noted(result: _Result) -> _Result:
+    for note in result.notes:
+        output.remark(f"note: {note}")
+    return result
+
+
+def _new_values(conditions: Sequence[str]) -> dict[str, Any] | None:
+    """Parse each FIELD=VALUE of --where."""
+    wanted: dict[str, Any] = {}
+    for condition in conditions:
+        field, equals, value = condition.partition("=")
+        if not field or not equals or field[-1] in "<>! " or value.startswith("="):
+            raise BadInput(
+                f"invalid --where {condition!r}",
+                remedy="give a field and its new value, as in --where total=0",
+            )
+        if field in wanted:
+            raise BadInput(f"--where names {field!r} twice", remedy="run the command once for each value")
+        try:
+            parsed = values.parse(value.encode(errors="surrogateescape"))
+        except BadInput:  # plain text
+            parsed = value
+        wanted[field] = values.stored(parsed)
+    return wanted or None
 
 
 def _bound(text: str, now_ns: int) -> BoundLike:

@@ -31,3 +31,30 @@ class RowChange(NamedTuple):
     """The time of that entry."""
     before_postponed_ns: int = 0
     """How much of `before_expires_ns` is due to restores, which postpone every expiry."""
+
+    @property
+    def kind(self) -> str:
+        """One of "inserted", "updated" and "deleted". A history also has "expired" and "restored"."""
+        if self.before is None:
+            return "inserted"
+        return "deleted" if self.after is None else "updated"
+
+
+class ExpiredChange(RowChange):
+    """The store deleted the row, because it had expired."""
+
+    __slots__ = ()
+
+    @property
+    def kind(self) -> str:
+        return "expired"
+
+
+class RestoredChange(RowChange):
+    """A restore returned the row to an earlier state."""
+
+    __slots__ = ()
+
+    @property
+    def kind(self) -> str:
+        return "restored"

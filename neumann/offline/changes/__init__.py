@@ -4,7 +4,12 @@ bounds.py    finds the state that a bound means
 spans.py     replays the log between two states
 skipping.py  leaves out the log in which a row did not change
 states.py    reads a row with its expiry
-compare.py   turns all that into changed rows
+selection.py  selects rows by table and key
+filters.py   selects changes by kind and value
+compare.py   the diff of two states
+history.py   every change of a row or a table
+transactions.py  finds the transactions that a revert would split
+result.py    the iterator that both return
 lines.py     writes and reads them as JSON Lines
 spool.py     keeps intermediate results on disk
 """

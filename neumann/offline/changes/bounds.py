@@ -18,8 +18,9 @@ from neumann.env.interfaces import Env
 from neumann.errors import BadInput, BeyondArchive, WrongHistory
 from neumann.format.history import History
 from neumann.format.manifest import Manifest
-from neumann.format.times import time_text
+from neumann.format.times import NS_PER_S, time_text
 
+_DAY_NS = 86_400 * NS_PER_S
 _EXACT = re.compile(r"([0-9]{1,20})@([0-9]+-[0-9a-f]*)")
 
 
@@ -67,23 +68,29 @@ class Planner(ExitStack):
         """Plan both bounds. Raises BadInput if they are swapped, and WrongHistory if they are unrelated."""
         last = self.plan(until)
         first = self._plan_start(since, last)
-        start = first.path
-        end = last.path
-        if start.cut.history.records[0] != end.cut.history.records[0]:
-            raise WrongHistory(
-                f"{bound_of(start.cut)} and {bound_of(end.cut)} have no history in common",
-                remedy="choose two bounds of one cluster",
-            )
-        if start.target.kind is end.target.kind is TargetKind.TIME:
-            is_swapped = start.target.time_ns > end.target.time_ns
-        else:
-            is_swapped = end.cut.index < start.cut.index and leads_to(end.cut, start.cut)
-        if is_swapped:
-            raise BadInput(
-                f"the start, {start.target.text}, is after the end, {end.target.text}",
-                remedy="swap the bounds",
-            )
+        _check_order(first, last)
         return first, last
+
+    def start_of_history(self, since: BoundLike | None, last: Plan) -> tuple[Plan, list[str]]:
+        """Plan the start of a history, with a note if it is not the one that was requested.
+
+        A relative time before the oldest restorable state means that state. None means a day ago, or the day
+        before an end that is older than that."""
+        end = last.path
+        if since is None:
+            is_old = end.cut.time_ns < self._now_ns - _DAY_NS
+            if is_old and end.target.kind is TargetKind.LATEST:
+                return last, ["the log has no entry of the last day; give an earlier start to see older ones"]
+            since = parse_target("1 day ago", now_ns=max(1, end.cut.time_ns) if is_old else self._now_ns)
+        try:
+            first = self._plan_start(since, last)
+        except BeyondArchive as refusal:
+            if "oldest" not in refusal.detail or not self._target(since).is_relative:
+                raise
+            first = self.at(end.cut.history, refusal.detail["oldest"])
+            return first, [f"the history starts at the oldest restorable state, because {refusal.message}"]
+        _check_order(first, last)
+        return first, []
 
     def plan(self, bound: BoundLike) -> Plan:
         """Plan one bound. Unlike the target of a restore, it may name an entry that a restore has undone."""
@@ -165,6 +172,25 @@ class Planner(ExitStack):
         raise BadInput(
             f"invalid bound {bound!r}",
             remedy='use an aware datetime, an index, the name of a restore point, or "latest"',
+        )
+
+
+def _check_order(first: Plan, last: Plan) -> None:
+    start = first.path
+    end = last.path
+    if start.cut.history.records[0] != end.cut.history.records[0]:
+        raise WrongHistory(
+            f"{bound_of(start.cut)} and {bound_of(end.cut)} have no history in common",
+            remedy="choose two bounds of one cluster",
+        )
+    if start.target.kind is end.target.kind is TargetKind.TIME:
+        is_swapped = start.target.time_ns > end.target.time_ns
+    else:
+        is_swapped = end.cut.index < start.cut.index and leads_to(end.cut, start.cut)
+    if is_swapped:
+        raise BadInput(
+            f"the start, {start.target.text}, is after the end, {end.target.text}",
+            remedy="swap the bounds",
         )
 
 

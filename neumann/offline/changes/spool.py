@@ -7,10 +7,14 @@ import sqlite3
 import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import islice
 
 from neumann.client.undo.row_change import RowChange
 from neumann.errors import StorageFailed
-from neumann.offline.changes.states import RowState
+from neumann.offline.changes.selection import RowName, Write
+from neumann.offline.changes.states import StateChange, public_change
+
+_CHANGES_AT_ONCE = 16
 
 
 @contextmanager
@@ -25,69 +29,61 @@ def scratch_errors() -> Iterator[None]:
         ) from error
 
 
-class _Spool:
-    """A table in a private SQLite file, which has no name and so never outlives the process."""
+class Spool:
+    """Tables in a private SQLite file, which has no name and so never outlives the process."""
 
     def __init__(self, schema: str) -> None:
         self._db = sqlite3.connect("", check_same_thread=False)  # another thread may consume the result
         weakref.finalize(self, self._db.close)
-        self._db.execute(schema)
+        self._db.executescript(schema)
 
 
-class TouchedRows(_Spool):
+class TouchedRows(Spool):
     """The rows that the log wrote."""
 
     def __init__(self) -> None:
         super().__init__(
-            "CREATE TABLE touched (name, key, writes, entry, time_ns, PRIMARY KEY (name, key)) WITHOUT ROWID"
+            "CREATE TABLE touched (name, key, writes, entry, time_ns, is_live, deleted_at,"
+            " PRIMARY KEY (name, key)) WITHOUT ROWID"
         )
 
     @scratch_errors()
-    def add(self, rows: Iterable[tuple[str, str]], index: int, time_ns: int) -> None:
-        """Count one write of each (table, key)."""
+    def add(self, rows: Iterable[tuple[RowName, Write]], index: int, time_ns: int) -> None:
+        """Count one write of each row."""
+        deletes = Write.DELETE, Write.EXPIRE
         self._db.executemany(
-            "INSERT INTO touched VALUES (?, ?, 1, ?, ?) ON CONFLICT (name, key) "
-            "DO UPDATE SET writes = writes + 1, entry = excluded.entry, time_ns = excluded.time_ns",
-            [(table, key, index, time_ns) for table, key in rows],
+            "INSERT INTO touched VALUES (?, ?, 1, ?, ?, ?, 0) ON CONFLICT (name, key) "
+            "DO UPDATE SET writes = writes + 1, entry = excluded.entry, time_ns = excluded.time_ns, "
+            "is_live = excluded.is_live, deleted_at = CASE WHEN is_live THEN ? ELSE deleted_at END",
+            [
+                (table, key, index, time_ns, int(write not in deletes), index if write is Write.DELETE else 0)
+                for (table, key), write in rows
+            ],
         )
 
-    def __iter__(self) -> Iterator[tuple[str, str, int, int, int]]:
-        """Yield table, key, number of writes, and the index and time of the last write, in key order."""
+    def __iter__(self) -> Iterator[tuple[str, str, int, int, int, int]]:
+        """Yield table, key, number of writes, the index and time of the last write, and the index at which a
+        client deleted the last value that this log put, or 0. The rows are in key order."""
         with scratch_errors():
-            yield from self._db.execute("SELECT * FROM touched ORDER BY name, key")
+            yield from self._db.execute(
+                "SELECT name, key, writes, entry, time_ns, deleted_at FROM touched ORDER BY name, key"
+            )
 
 
-class ChangeList(_Spool):
+class ChangeList(Spool):
     """Changes, which are read back in the order in which they were added."""
 
-    def __init__(self, cluster_id: str) -> None:
+    def __init__(self) -> None:
         super().__init__("CREATE TABLE changes (change)")
-        self._cluster_id = cluster_id
 
-    @scratch_errors()
-    def add(
-        self, table: str, key: str, before: RowState, after: RowState, writes: int, index: int, time_ns: int
-    ) -> None:
-        """Add a change. `index` and `time_ns` are those of the last of its `writes`."""
-        fields = table, key, tuple(before), tuple(after), writes, index, time_ns
-        self._db.execute("INSERT INTO changes VALUES (?)", (pickle.dumps(fields),))
+    def extend(self, changes: Iterable[StateChange]) -> None:
+        """`changes` may read the repository, whose errors are not those of the temporary file."""
+        remaining = iter(changes)
+        while pickled := [(pickle.dumps(change.plain()),) for change in islice(remaining, _CHANGES_AT_ONCE)]:
+            with scratch_errors():
+                self._db.executemany("INSERT INTO changes VALUES (?)", pickled)
 
-    def __iter__(self) -> Iterator[RowChange]:
+    def read(self, cluster_id: str) -> Iterator[RowChange]:
         with scratch_errors():
             for (pickled,) in self._db.execute("SELECT change FROM changes ORDER BY rowid"):
-                table, key, old, new, writes, index, time_ns = pickle.loads(pickled)
-                before = RowState(*old)
-                after = RowState(*new)
-                yield RowChange(
-                    table,
-                    key,
-                    before.row(table, key),
-                    after.row(table, key),
-                    before.expires_ns,
-                    after.expires_ns,
-                    self._cluster_id,
-                    writes,
-                    index,
-                    time_ns,
-                    before.postponed_ns,
-                )
+                yield public_change(pickle.loads(pickled), cluster_id)

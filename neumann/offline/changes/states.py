@@ -1,15 +1,18 @@
-"""A row with its expiry, in one state of the store."""
+"""A row with its expiry in one state of the store, and its change between two states."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from neumann.client.rows import Row
+from neumann.client.undo.row_change import ExpiredChange, RestoredChange, RowChange
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE, row_key
 from neumann.format.history import History
 from neumann.format.times import NS_PER_S
 from neumann.storage.machine.apply import Lookup
+
+_CLASSES: dict[str, type[RowChange]] = {"expired": ExpiredChange, "restored": RestoredChange}
 
 
 class RowState(NamedTuple):
@@ -36,6 +39,51 @@ class RowState(NamedTuple):
         if self.packed is None:
             return None
         return Row(table, key, command.unpack_value(self.packed), self.revision, self.time_ns)
+
+
+class StateChange(NamedTuple):
+    """A `RowChange` whose values are still packed."""
+
+    table: str
+    key: str
+    before: RowState
+    after: RowState
+    kind: str
+    writes: int
+    index: int  # type: ignore[assignment]  # shadows tuple.index
+    time_ns: int
+
+    def plain(self) -> tuple[Any, ...]:
+        """Return built-in types only, which are much faster to pickle."""
+        table, key, before, after, *rest = self
+        return table, key, tuple(before), tuple(after), *rest
+
+
+def public_change(plain: tuple[Any, ...], cluster_id: str) -> RowChange:
+    """Return the public form of what `StateChange.plain` returned."""
+    table, key, old, new, kind, writes, index, time_ns = plain
+    before = RowState(*old)
+    after = RowState(*new)
+    return _CLASSES.get(kind, RowChange)(
+        table,
+        key,
+        before.row(table, key),
+        after.row(table, key),
+        before.expires_ns,
+        after.expires_ns,
+        cluster_id,
+        writes,
+        index,
+        time_ns,
+        before.postponed_ns,
+    )
+
+
+def kind_between(before: RowState, after: RowState) -> str:
+    """Return "inserted", "updated" or "deleted"."""
+    if before.packed is None:
+        return "inserted"
+    return "deleted" if after.packed is None else "updated"
 
 
 def read_state(lookup: Lookup, lineage: History, table: str, key: str) -> RowState:

@@ -22,6 +22,13 @@ from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, make_env
 
 ROWS = [(table, key) for table in ("t", "t2", "locks") for key in ("a", "ab", "b", "é")]
 LIFETIMES_S = (None, None, 86_400, 5 * 365 * 86_400)
+VALUES = (
+    0,
+    {"total": 0},
+    {"total": 7, "state": "paid"},
+    *({"total": total, "state": "new"} for total in (0, 0.0, "0.00", False, 7)),
+)
+"""Maps whose fields differ in value, in type only, or in their presence."""
 
 
 class Cell(NamedTuple):
@@ -54,7 +61,9 @@ class State(NamedTuple):
 class World:
     """A cluster that writes and is restored. `states` includes the states that a restore has undone."""
 
-    def __init__(self, root: Path, seed: int, start_ns: int):
+    def __init__(self, root: Path, seed: int, start_ns: int, values=range(3)):
+        self.values = values
+        self.expiries = set()
         self.root = root
         self.rng = random.Random(seed)
         self.cluster = Cluster.fresh(RealDisk(), str(root), seed, f"{root}/repo/wal")
@@ -101,7 +110,9 @@ class World:
     def content(self, state, row):
         """What a diff compares: the value, and the expiry time as it was written."""
         cell = state.rows.get(row)
-        return cell and (cell.value, cell.seconds and self.times[cell.counted_from] + cell.seconds * SECOND)
+        if cell is None:
+            return None
+        return repr(cell.value), cell.seconds and self.times[cell.counted_from] + cell.seconds * SECOND
 
     def side(self, state, row):
         """The public row and its expiry time, which each later restore has postponed."""
@@ -125,6 +136,7 @@ class World:
             record = neumann.Delete(command.EXPIRY_TABLE, command.expiry_key(*row))
             entry = command.encode(batch_of([record, neumann.Delete(*row, last.rows[row].revision)]))
             effects = {row: None}
+            self.expiries.add(index)
         else:
             plain, effects = self._command(index, last.rows)
             entry = command.with_session(command.encode(plain), self.session, len(self.sent) + 1)
@@ -149,7 +161,7 @@ class World:
                 operations.append(neumann.Extend(*row, cell.revision, seconds))
                 effects[row] = cell._replace(seconds=seconds, counted_from=index)
             else:
-                put = neumann.Put(*row, rng.randrange(3), if_absent=dice > 0.8, expires_in=seconds)
+                put = neumann.Put(*row, rng.choice(self.values), if_absent=dice > 0.8, expires_in=seconds)
                 operations.append(put)
                 effects[row] = Cell(put.value, index, seconds, index)
                 holds &= not (put.if_absent and cell)

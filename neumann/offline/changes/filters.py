@@ -1,0 +1,102 @@
+"""`where` and `only`, which select changes by their content, and the fields that an update changed."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from decimal import Decimal
+from typing import Any
+
+from neumann.client.arguments import text
+from neumann.errors import BadInput
+from neumann.format import values
+from neumann.format.command import pack_value, unpack_value
+from neumann.offline.changes.states import StateChange
+
+KINDS = ("inserted", "updated", "deleted", "expired", "restored")
+
+_DECIMAL_TEXT = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,6})?")
+_EXACT_TYPES = frozenset({str, int, bool, bytes, type(None)})
+"""Two equal values of one of these types are identical. That is not so for -0.0, or for [1] and [1.0]."""
+_ABSENT = object()
+
+
+class Filter:
+    """See `Repository.history`. Raises BadInput if an argument is invalid."""
+
+    def __init__(self, where: Mapping[str, Any] | None = None, only: str | None = None) -> None:
+        if only is not None and only not in KINDS:
+            raise BadInput(f"invalid kind of change {only!r}", remedy=f"use one of {', '.join(KINDS)}")
+        if where is not None and (not isinstance(where, Mapping) or not where):
+            raise BadInput(
+                f"where must map at least one field to its new value, but is {where!r}",
+                remedy='write where={"total": 0}, or leave it out',
+            )
+        if where and only not in (None, "updated"):
+            raise BadInput(
+                f"where selects updates, so no change can also be {only}", remedy="leave out one of the two"
+            )
+        self._kind = "updated" if where else only
+        self._wanted = {text("a field", name): _wanted(value) for name, value in (where or {}).items()}
+
+    def accepts(self, change: StateChange) -> bool:
+        if self._kind not in (None, change.kind):
+            return False
+        if not self._wanted:
+            return True
+        old, new = _values(change)
+        if not isinstance(new, dict):
+            return False
+        if not all(name in new and _matches(new[name], wanted) for name, wanted in self._wanted.items()):
+            return False
+        return self._wanted.keys() <= set(changed_fields(old, new))
+
+
+def fields_of(change: StateChange) -> tuple[str, ...]:
+    """Return the fields that an update changed, and none for any other kind of change."""
+    return changed_fields(*_values(change)) if change.kind == "updated" else ()
+
+
+def changed_fields(old: Any, new: Any) -> tuple[str, ...]:
+    """Return the sorted top-level fields that differ in value or type. Only a map has fields."""
+    old = old if isinstance(old, dict) else {}
+    new = new if isinstance(new, dict) else {}
+    names = [name for name in old if name not in new]
+    for name, value in new.items():
+        earlier = old.get(name, _ABSENT)
+        if type(earlier) is not type(value):
+            is_same = False
+        elif type(value) in _EXACT_TYPES:
+            is_same = earlier == value
+        else:
+            is_same = values.are_identical(earlier, value)
+        if not is_same:
+            names.append(name)
+    return tuple(sorted(map(str, names)))
+
+
+def _values(change: StateChange) -> tuple[Any, Any]:
+    assert change.before.packed is not None
+    assert change.after.packed is not None
+    return unpack_value(change.before.packed), unpack_value(change.after.packed)
+
+
+def _wanted(value: object) -> Decimal | bytes:
+    """A finite number is compared as a decimal, and any other value in its packed form."""
+    number = _number(value)
+    return pack_value(value) if number is None else number
+
+
+def _number(value: object) -> Decimal | None:
+    if isinstance(value, bool) or not isinstance(value, int | float | Decimal):
+        return None
+    number = Decimal(str(value)) if isinstance(value, float) else Decimal(value)
+    return number if number.is_finite() else None
+
+
+def _matches(value: object, wanted: Decimal | bytes) -> bool:
+    if isinstance(wanted, bytes):
+        return values.are_equal(pack_value(value), wanted)
+    if isinstance(value, str):
+        return _DECIMAL_TEXT.fullmatch(value) is not None and Decimal(value) == wanted
+    return _number(value) == wanted

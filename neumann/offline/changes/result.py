@@ -1,0 +1,108 @@
+"""`RowChanges`: the result of a diff or a history.
+
+Both read all that they need before they return. So a gap or corruption is an error before the first
+change is yielded, and the result needs no connection to the repository.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple, Self
+
+from neumann.client.undo.row_change import RowChange
+from neumann.errors import BadInput
+from neumann.offline.changes.bounds import Bound
+from neumann.offline.changes.spool import ChangeList
+from neumann.offline.changes.transactions import Splits, Transactions
+
+
+class Extent(NamedTuple):
+    """The part of the log that was read, and what the user should know about it."""
+
+    since: Bound
+    until: Bound
+    cluster_id: str
+    notes: tuple[str, ...]
+
+
+class Transient(NamedTuple):
+    """The rows of a table that clients created and deleted between the two states of a diff."""
+
+    rows: int
+    keys: tuple[str, ...]
+    """The first few of them."""
+    since: int
+    """The index before the first of their deletes."""
+    until: int
+    """The index of the last of their deletes."""
+
+
+class RowChanges:
+    """An iterator of `RowChange`, made by `Repository.diff` and `Repository.history`.
+
+    It holds disk space in TMPDIR until it is closed or dropped.
+
+    Attributes:
+        since: The state that the earlier bound meant.
+        until: The state that the later bound meant.
+        notes: What you should know, such as a table that has no rows, or a start that was moved.
+        transient: By table, the rows that were created and deleted between the two states of a diff. The
+            diff does not have them, so its revert does not bring them back.
+        is_used_up: Whether it had changes, and all of them were read.
+    """
+
+    def __init__(
+        self,
+        changes: ChangeList,
+        extent: Extent,
+        transactions: Transactions,
+        transient: Mapping[str, Transient],
+    ) -> None:
+        self.since, self.until, self.cluster_id, self.notes = extent
+        self.transient = dict(transient)
+        self.is_used_up = False
+        self._has_yielded = False
+        self._changes: Iterator[RowChange] | None = changes.read(self.cluster_id)
+        self._transactions: Transactions | None = transactions
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> RowChange:
+        if self._changes is None:
+            raise _closed()
+        try:
+            change = next(self._changes)
+        except StopIteration:
+            self.is_used_up = self._has_yielded
+            raise
+        self._has_yielded = True
+        return change
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def split_transactions(self, conflicts: Iterable[RowChange] = ()) -> Splits:
+        """Find the transactions and batches of which a revert of these changes undoes only a part.
+
+        Args:
+            conflicts: The changes that the revert skips.
+
+        Returns:
+            Their number as `entries`, the first few `indexes`, and the writes that stay, by `tables`.
+        """
+        if self._transactions is None:
+            raise _closed()
+        return self._transactions.splits(conflicts)
+
+    def close(self) -> None:
+        """Release the files. May be called twice."""
+        self._changes = None
+        self._transactions = None
+
+
+def _closed() -> BadInput:
+    return BadInput("these changes are closed", remedy="read them inside the `with` block")

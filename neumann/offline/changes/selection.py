@@ -1,0 +1,168 @@
+"""Which rows a diff or a history reads, and what to tell the user if there are no such rows."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterable
+from enum import Enum
+
+from neumann.backup.restore.trace import AppliedEntry
+from neumann.client.arguments import text
+from neumann.errors import BadInput
+from neumann.format import command, tuple_keys
+from neumann.format.command import EXPIRY_TABLE, is_internal_table, row_key, split_row_key
+from neumann.offline.changes.states import read_state, record_address
+from neumann.storage.machine.apply import Rows
+from neumann.storage.store.view import View, scan_range
+
+RowName = tuple[str, str]
+"""A table and a key."""
+
+_RECORDS = row_key(EXPIRY_TABLE, "")
+_TABLES_LISTED = 10
+
+
+class Write(Enum):
+    """What an entry does to a row."""
+
+    PUT = "put"
+    """It writes the value, and not the expiry record."""
+    PUT_EXPIRY = "put expiry"
+    """It writes or removes the expiry record, and perhaps writes the value."""
+    DELETE = "delete"
+    EXPIRE = "expire"
+    """It deletes the row together with its expiry record, which only the leader does."""
+
+
+def written_rows(entry: AppliedEntry) -> dict[RowName, Write]:
+    """Return each row of a user's table whose value or expiry the entry writes."""
+    rows = {}
+    with_record = []
+    for address, (packed, _, _) in entry.written.items():
+        row = split_row_key(address)
+        if not is_internal_table(row[0]):
+            rows[row] = Write.DELETE if packed is None else Write.PUT
+        elif row[0] == EXPIRY_TABLE and (owner := _owner_of_record(entry, address, packed)):
+            with_record.append((owner, packed is None))
+    for row, is_removed in with_record:
+        if rows.get(row) is Write.DELETE:
+            rows[row] = Write.EXPIRE if is_removed else Write.DELETE
+        elif not is_internal_table(row[0]):
+            rows[row] = Write.PUT_EXPIRY
+    return rows
+
+
+def _owner_of_record(entry: AppliedEntry, address: str, packed: bytes | None) -> RowName | None:
+    if record := command.read_expiry_record(packed):
+        return record.table, record.key
+    if (removed := entry.before(address)) and (record := command.read_expiry_record(removed[0])):
+        # The leader also removes the records of rows that were overwritten, which changes no row.
+        row = record.table, record.key
+        if read_state(entry.before, entry.history, *row).expires_ns is not None:
+            return row
+    return None
+
+
+class Selection:
+    """The rows of `tables`, or of all user tables, that have this `key` or this `prefix`."""
+
+    def __init__(self, tables: Iterable[str] | None, prefix: str = "", key: str | None = None) -> None:
+        if isinstance(tables, str) or not isinstance(tables, Iterable | None):
+            raise BadInput(
+                f"tables must be a list of names, not {tables!r}", remedy='write tables=["orders"]'
+            )
+        self.tables = None if tables is None else sorted(set(map(_user_table, tables)))
+        self.key = None if key is None else text("key", key)
+        self._prefix = text("prefix", prefix)
+        self._seen: set[str] = set()
+        if self.tables is None:
+            self._addresses: tuple[str, ...] = ("",)
+        elif key is None:
+            self._addresses = (*(row_key(table, prefix) for table in self.tables), _RECORDS)
+        else:
+            self._addresses = row_key(*self.row), record_address(*self.row)
+
+    @property
+    def row(self) -> RowName:
+        """The one row of a selection with a key."""
+        assert self.tables is not None
+        assert self.key is not None
+        return self.tables[0], self.key
+
+    def is_concerned(self, written: Rows) -> bool:
+        """Whether these writes may include a selected row or its expiry."""
+        if self.key is not None:
+            return any(address in written for address in self._addresses)
+        return any(address.startswith(self._addresses) for address in written)
+
+    def among(self, written: Iterable[RowName]) -> list[RowName]:
+        """Return the selected ones of these written rows, and remember that their tables exist."""
+        rows = [
+            row
+            for row in written
+            if (self.tables is None or row[0] in self.tables)
+            and (row[1].startswith(self._prefix) if self.key is None else row[1] == self.key)
+        ]
+        self._seen.update([table for table, _ in rows])
+        return rows
+
+    def notes(self, end: View) -> list[str]:
+        """Point out each name that matches no row, neither in the log that was read nor in its last state."""
+        if self.tables is None:
+            if self._seen or not self._prefix:
+                return []
+            return self._missing_key(end, _user_tables(end), "any table")
+        notes = []
+        for table in self.tables:
+            if table in self._seen:
+                continue
+            if _first_key(end, table) is None:
+                notes.append(_missing_table(table, _user_tables(end)))
+            else:
+                notes += self._missing_key(end, [table], f"the table {table!r}")
+        return notes
+
+    def _missing_key(self, end: View, tables: list[str], where: str) -> list[str]:
+        given = self._prefix if self.key is None else self.key
+        for table in tables:
+            found = _first_key(end, table, given)
+            if found is not None and self.key in (None, found):
+                return []
+        what, option = ("prefix", "--prefix-json") if self.key is None else ("key", "--key-json")
+        note = f"no row of {where} has the {what} {given!r} in this window"
+        if given.startswith("[") or any(_is_tuple_key(_first_key(end, table)) for table in tables):
+            note += f"; give a tuple {what} as a JSON array to {option}, or in Python as neumann.key(...)"
+        return [note]
+
+
+def _user_table(table: str) -> str:
+    if is_internal_table(text("table", table)):
+        raise BadInput(f"{table} is an internal table", remedy="neumann-admin wal-search lists its writes")
+    return table
+
+
+def _user_tables(rows: View) -> list[str]:
+    return [table for table in rows.tables() if not is_internal_table(table)]
+
+
+def _first_key(rows: View, table: str, prefix: str = "") -> str | None:
+    for address, _ in rows.scan(*scan_range(table, "", "", prefix), limit=1):
+        return split_row_key(address)[1]
+    return None
+
+
+def _is_tuple_key(key: str | None) -> bool:
+    try:
+        return bool(key and tuple_keys.split_key(key))
+    except BadInput:  # an ordinary key
+        return False
+
+
+def _missing_table(table: str, known: list[str]) -> str:
+    note = f"the table {table!r} has no rows in this window"
+    if close := difflib.get_close_matches(table, known, n=1):
+        return f"{note}; did you mean {close[0]!r}?"
+    if not known:
+        return note
+    more = ", ..." if len(known) > _TABLES_LISTED else ""
+    return f"{note}; the tables are {', '.join(map(repr, known[:_TABLES_LISTED]))}{more}"
