@@ -24,6 +24,8 @@ from neumann.release_check import are_files_replaced
 _NICE = 15
 """Writes have priority: with 5, a bulk load on two cores was 7 % slower. Beside a busy program, a helper
 still gets a thirtieth of a core, which is enough for about 10,000 rows per second."""
+_AWAITED_JOBS = frozenset({"restore_latest"})
+"""These keep the normal priority: the node serves nothing until they end."""
 _AGAIN_S = 1.0
 _NO_RESOURCES = frozenset({errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM})
 """Transient lack of descriptors, processes or memory."""
@@ -37,7 +39,7 @@ class RealJobs:
         self._helpers: dict[str, _Helper] = {}
 
     async def run(self, job: str, params: Mapping[str, object], *, is_idle: bool = False) -> dict[str, Any]:
-        helper = self._helpers.setdefault(job, _Helper(is_idle))
+        helper = self._helpers.setdefault(job, _Helper(is_idle, 0 if job in _AWAITED_JOBS else _NICE))
         request = encode_job(job, params)
         async with helper.turn:
             response = await helper.call(request, job)
@@ -76,9 +78,10 @@ class _Helper:
     The process stays referenced until it has been reaped, so `stop` finds it even after a cancellation.
     """
 
-    def __init__(self, is_idle: bool) -> None:
+    def __init__(self, is_idle: bool, nice: int = _NICE) -> None:
         self.turn = asyncio.Lock()
         self._is_idle = is_idle
+        self._nice = nice
         self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None  # only while the process waits for a job
 
@@ -120,7 +123,7 @@ class _Helper:
             await asyncio.sleep(_AGAIN_S)
 
     def _start(self) -> None:
-        code = IDLE_PROGRAM if self._is_idle else f"import os; os.nice({_NICE}); {PROGRAM}"
+        code = IDLE_PROGRAM if self._is_idle else f"import os; os.nice({self._nice}); {PROGRAM}"
         self._process, self._channel = start_helper(code)
         self._channel.setblocking(False)
 
