@@ -71,8 +71,7 @@ def open(
         shared: Let several processes use the store. The node then runs in a process of its own.
         restore_if_missing: First restore an empty or outdated directory from `protect`. A cluster is restored
             only if all `peers` are empty.
-        wait_s: How many seconds to wait for the cluster. The time starts again whenever a restore or a
-            catch-up makes progress. With 0, call `ready` later.
+        wait_s: Seconds to wait for the cluster, renewed while a restore advances. With 0, call `ready` later.
         timeout_s: The time limit of each call. For an in-process store, the default applies to writes only.
         row_cache_bytes: The memory for the rows of a shared store in this process. 0 turns the cache off.
         **settings: Any other keys of the configuration, such as `tls="require"`.
