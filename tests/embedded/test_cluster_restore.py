@@ -67,6 +67,8 @@ def test_open_waits_on_every_member_for_a_restore_that_makes_progress(tmp_path, 
         while not any(key.endswith(".table") for key in [*slow_bucket.downloads]):
             assert time.monotonic() < deadline, "the restore does not begin"
             time.sleep(0.05)
+        with slow_bucket.lock, pytest.raises(Unavailable):  # the link carries nothing
+            open_member("b", 2)
         waiting = [pool.submit(open_member, name, WAIT_S) for name in peers]
         with pytest.raises(Unavailable):
             first.ready(2)
