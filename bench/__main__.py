@@ -51,6 +51,7 @@ def arguments(known: dict[str, Any]) -> argparse.Namespace:
         "--quick", action="store_true", help="two rounds of 2 s, not three of 5 s, and small stores"
     )
     parser.add_argument("--large", action="store_true", help="the largest stores too: minutes more, and disk")
+    parser.add_argument("--megabytes", type=int, metavar="N", help="the size of the store of store_size")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results there as well")
     parser.add_argument("--only", choices=(OURS, THEIRS), help="measure one side, for finding things out")
     parser.add_argument("--profile", type=Path, metavar="DIR", help="cProfile our nodes; slows them")
@@ -72,7 +73,9 @@ def main() -> int:
     rounds, seconds, warmup_s = (2, 2.0, 0.5) if options.quick else (3, 5.0, 1.0)
     sides = (options.only,) if options.only else (OURS, THEIRS)
     profile = options.profile and options.profile.resolve()
-    stage = Stage(root, rounds, seconds, warmup_s, sides, profile, options.quick, options.large)
+    stage = Stage(
+        root, rounds, seconds, warmup_s, sides, profile, options.quick, options.large, options.megabytes
+    )
     try:
         machine = describe(root)
         if machine["file_system"] == "tmpfs":

@@ -26,3 +26,5 @@ class Stage:
     """Also use smaller stores, where a question is about sizes."""
     large: bool = False
     """Also use the largest stores."""
+    megabytes: int | None = None
+    """The size of the store of `store_size`, in place of its default."""

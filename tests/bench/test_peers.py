@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from bench import litestream, shared
+from bench import litestream, shared, store_size
 from bench.harness.load import Missing, require_conda
 from bench.harness.measured import Measured
 from bench.harness.stage import OURS, Stage
@@ -52,3 +52,13 @@ def test_litestream(tmp_path):
         assert len(result.ratio_line().splitlines()) == 5
     else:
         assert result.ratio is None
+
+
+@pytest.mark.slow
+def test_store_size(tmp_path_factory):
+    """The benchmark itself compares the restored and the reverted rows."""
+    root = tmp_path_factory.mktemp("b")
+    result = store_size.measure(Stage(root, rounds=1, sides=(OURS,), megabytes=20))
+    ours = result.to_json()["ours"]
+    assert 1 <= ours["restore_bytes_ratio"] <= 1.15 and ours["safe_bytes_ratio"] <= 1.3
+    assert store_size.measure(Stage(root, large=True, megabytes=20)).ratio > 0

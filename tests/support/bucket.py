@@ -6,12 +6,14 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import sys
 import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from tests.support.remotes import BUCKET, Store
@@ -43,6 +45,11 @@ class Bucket(ThreadingHTTPServer):
     def reset(self) -> None:
         self.downloads.clear()
         self.requests = self.pages = self.peak = self.sent_bytes = 0
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """A client that is killed resets its connections, which is not an error of the server."""
+        if not isinstance(sys.exception(), ConnectionError):
+            super().handle_error(request, client_address)
 
     def wait_for_link(self, size: int) -> None:
         """Count these bytes, and wait until the link has carried them."""

@@ -1,0 +1,163 @@
+"""What a small diff and a restore cost on a store of 2 GB; with --large, a disaster at 10 GB instead."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import statistics
+import subprocess
+import time
+from pathlib import Path
+from unittest import mock
+
+import neumann
+import neumann.sync
+from bench.harness import orders
+from bench.harness.grown_store import TABLE, TIMEOUT_S, GrownStore, grow, open_store, value, wait_until_safe
+from bench.harness.load import Missing
+from bench.harness.measured import Measured, Round, growth, progress, tell
+from bench.harness.stage import OURS, THEIRS, Stage
+from tests.support import bucket as buckets
+
+_MEGABYTES, _QUICK_MEGABYTES, _LARGE_MEGABYTES = 2000, 100, 10_000
+_CHANGES = 5
+_DIFFS = 7
+_MISTAKEN_ROWS = 1000
+_LATENCY_S, _LINK_BYTES_PER_S = 0.03, 50e6
+_MEANINGS = {
+    "diff_cpu_ratio": "CPU time of a small diff over that on a store of a tenth of the size",
+    "restore_bytes_ratio": "bytes that a restore downloads over the backup's size",
+    "safe_bytes_ratio": "the same until the store is SAFE, and its first backup is checked",
+    "restic_rate_ratio": "as fast as restic, automatic restore from a directory",
+    "link_rate_ratio": "the rate of the link, automatic restore from an S3 mock with 30 ms and 50 MB/s",
+}
+
+
+def measure(stage: Stage) -> Measured:
+    """One store serves all figures. Only the restore from a directory has several rounds."""
+    root = stage.root / "store_size"
+    if stage.large:
+        return _disaster(root, stage.megabytes or _LARGE_MEGABYTES)
+    has_peer = THEIRS in stage.sides
+    if has_peer and not shutil.which("restic"):
+        raise Missing("restic is not installed: apt-get install restic")
+    megabytes = stage.megabytes or (_QUICK_MEGABYTES if stage.quick else _MEGABYTES)
+    small_s = _diff_cpu_s(grow(root / "small", max(1, megabytes // 10)))
+    store = grow(root / "large", megabytes)
+    large_s = _diff_cpu_s(store)
+    shutil.rmtree(store.data)
+    diffs = {"diff_cpu_s": large_s, "small_diff_cpu_s": small_s, "diff_cpu_ratio": large_s / small_s}
+    rounds: list[Round] = [{OURS: diffs | {"backup_mb": store.backup_bytes / 1e6} | _from_s3(root, store)}]
+    if has_peer:
+        _restic(root, "init")
+        _restic(root, "backup", "--compression", "off", str(store.backup))
+    for number in range(1, stage.rounds + 1):
+        ours = _from_directory_s(root, store)
+        figures = {OURS: {"restore_s": ours}}
+        if has_peer:
+            figures[THEIRS] = {"restore_s": (theirs := _restic_restore_s(root))}
+            figures[OURS]["restic_rate_ratio"] = theirs / ours
+        rounds.append(figures)
+        tell("store_size", number, stage.rounds, figures)
+    shutil.rmtree(root)
+    return Measured.of_ratios("store_size", _MEANINGS, rounds, "restic")
+
+
+def _diff_cpu_s(store: GrownStore) -> float:
+    with open_store(store.data, store.repo, backup_every=0) as db:
+        since = db.index()
+        for number in range(1, _CHANGES + 1):
+            db.put(TABLE, orders.key(number), "changed")
+        db.wait_protected(TIMEOUT_S)
+    times = []
+    for _ in range(_DIFFS):
+        begin = time.process_time()
+        changes = list(neumann.Repository(store.repo).diff(since))
+        times.append(time.process_time() - begin)
+        assert len(changes) == _CHANGES
+    return statistics.median(times)
+
+
+def _check_last_row(db: neumann.sync.Store, store: GrownStore) -> None:
+    row = db.get(TABLE, orders.key(store.rows - 1))
+    assert row is not None and row.value == value(store.rows - 1)
+
+
+def _from_s3(root: Path, store: GrownStore) -> dict[str, float]:
+    progress("store_size: restoring from the S3 mock")
+    repo = root / "bucket/repo"
+    store.copy_repository(repo, as_bucket=True)
+    with buckets.serving(repo.parent, _LATENCY_S) as bucket, mock.patch.dict(os.environ, bucket.environ):
+        bucket.bytes_per_s = _LINK_BYTES_PER_S
+        begin = time.perf_counter()
+        with open_store(root / "restored", f"{buckets.LOCATION}/repo", restore_if_missing=True) as db:
+            _check_last_row(db, store)
+            seconds, restore_bytes = time.perf_counter() - begin, bucket.sent_bytes
+            wait_until_safe(db, repo, store)
+        safe_bytes = bucket.sent_bytes
+    shutil.rmtree(root / "restored")
+    return {
+        "s3_restore_s": seconds,
+        "restore_bytes_ratio": restore_bytes / store.backup_bytes,
+        "safe_bytes_ratio": safe_bytes / store.backup_bytes,
+        "link_rate_ratio": store.backup_bytes / seconds / _LINK_BYTES_PER_S,
+    }
+
+
+def _from_directory_s(root: Path, store: GrownStore) -> float:
+    """From the call of `open` until the first get has returned."""
+    store.copy_repository(root / "repo")
+    os.sync()
+    begin = time.perf_counter()
+    with open_store(root / "restored", root / "repo", restore_if_missing=True, backup_every=0) as db:
+        _check_last_row(db, store)
+        seconds = time.perf_counter() - begin
+    shutil.rmtree(root / "restored")
+    shutil.rmtree(root / "repo")
+    return seconds
+
+
+def _restic_restore_s(root: Path) -> float:
+    os.sync()
+    begin = time.perf_counter()
+    _restic(root, "restore", "latest", "--target", str(root / "restored"))
+    seconds = time.perf_counter() - begin
+    shutil.rmtree(root / "restored")
+    return seconds
+
+
+def _restic(root: Path, *arguments: str) -> None:
+    options = "--quiet", "--repo", str(root / "restic"), "--cache-dir", str(root / "restic-cache")
+    environ = {"PATH": os.environ["PATH"], "RESTIC_PASSWORD": "benchmark"}
+    subprocess.run(["restic", *options, *arguments], env=environ, check=True, stdout=subprocess.DEVNULL)
+
+
+def _disaster(root: Path, megabytes: int) -> Measured:
+    """Lose all disks, restore from a directory, delete rows by mistake, and revert that."""
+    store = grow(root, megabytes)
+    shutil.rmtree(store.data)
+    progress("store_size: all disks are lost; restoring")
+    figures = {"rows_mb": float(megabytes), "backup_mb": store.backup_bytes / 1e6}
+    begin = time.perf_counter()
+    with open_store(store.data, store.repo, restore_if_missing=True) as db:
+        _check_last_row(db, store)
+        figures["until_first_get_s"] = time.perf_counter() - begin
+        wait_until_safe(db, store.repo, store)
+        figures["until_safe_s"] = time.perf_counter() - begin
+
+        mistaken = range(min(store.rows, _MISTAKEN_ROWS))
+        progress(f"store_size: deleting {len(mistaken):,} rows, and reverting that")
+        since = db.index()
+        db.batch(neumann.Delete(TABLE, orders.key(number)) for number in mistaken)
+        begin = time.perf_counter()
+        db.wait_protected(TIMEOUT_S)
+        db.revert(neumann.Repository(store.repo).diff(since))
+        figures["diff_and_revert_s"] = time.perf_counter() - begin
+        for number in mistaken:
+            row = db.get(TABLE, orders.key(number))
+            assert row is not None and row.value == value(number)
+    shutil.rmtree(root)
+    meaning = f"the time to revert {len(mistaken):,} rows over that of a restore, at {megabytes:,} MB"
+    return Measured(
+        "store_size", meaning, ({OURS: figures},), growth("diff_and_revert_s", "until_first_get_s")
+    )
