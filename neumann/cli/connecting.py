@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 from collections.abc import Mapping
 from typing import Any
@@ -12,8 +13,11 @@ from neumann.cli import settings
 from neumann.cli.call import Call
 from neumann.client import Client, arguments
 from neumann.env import local
+from neumann.env.disk import RealDisk
+from neumann.env.lock import lock_holder
 from neumann.env.tls import Credentials
 from neumann.errors import RefusedByState
+from neumann.format.names import Paths
 from neumann.sync.store import Store
 
 connect_option = click.option(
@@ -31,6 +35,18 @@ def connect(call: Call, addresses: str | None = None) -> Store:
     if call.node.url.startswith("https:"):
         context = call.tls.now.client or ssl.create_default_context()
     return Store(Client(contact, call.timeout_s, Credentials(call.token, context)))
+
+
+def is_stopped_store(call: Call) -> bool:
+    """Whether --data-dir names a store without peers that no process has open."""
+    if call.admin is not None or call.node_dir is None or call.is_local:
+        return False
+    from neumann.node.discovery.decision import look  # A running store needs none of the node's code.
+
+    paths = Paths(settings.absolute(call.node_dir))
+    return (
+        os.path.exists(paths.identity) and not lock_holder(paths.lock) and look(RealDisk(), paths).sole_voter
+    )
 
 
 def _members(status: Mapping[str, Any]) -> list[str]:

@@ -495,20 +495,33 @@ class Store:
         return deletion.count
 
     async def revert(
-        self, changes: Iterable[RowChange], skip_conflicts: bool = False, *, progress: Progress | None = None
+        self,
+        changes: Iterable[RowChange],
+        skip_conflicts: bool = False,
+        *,
+        fields: Iterable[str] | None = None,
+        by_value: bool = False,
+        progress: Progress | None = None,
     ) -> RevertResult:
         """Undo changes: put back each `before` with its expiry time, and keep all later writes.
 
         A row that is no longer `after` is a conflict, unless it already equals `before`. If `before` would
-        have expired by now, the row ends up absent.
+        have expired by now, the row ends up absent. An absent row whose `after` has expired is put back.
+
+        Of several changes of one row, the newest unbroken run is undone as one change. Older ones, which
+        another write separates from that run, are conflicts.
 
         The revert is atomic if it fits one batch. A larger one checks all rows first, and then writes in
-        batches. If it stops, the error's `detail` has `reverted`, and the same call finishes the work.
+        batches. So does one with `fields` or `by_value` whose rows keep changing. If it stops, the error's
+        `detail` has `reverted`, and a revert of the same changes finishes the work.
 
         Args:
-            changes: Changes from `Repository.diff` or `Repository.history`, at most one for each row.
+            changes: Changes from `Repository.diff` or `Repository.history`, in any order.
                 Another thread iterates over them.
             skip_conflicts: Leave the conflicting rows as they are, and revert the others.
+            fields: Put back only these top-level fields, where they still have the value of `after`. The
+                other fields and the expiry stay as they are now. Inserts and deletes are left alone.
+            by_value: Also accept a row that was written again, if it has the value of `after`.
             progress: Gets the rows written and the rows to write after each batch, in another thread.
 
         Returns:
@@ -516,7 +529,7 @@ class Store:
 
         Raises:
             ConditionFailed: There is a conflict. Nothing was written, unless it arose between two batches.
-            BadInput: A change is invalid, or a row has two. Nothing was written.
+            BadInput: A change is invalid or repeated, or the changes were already read. Nothing was written.
             WrongHistory: A change is from another cluster. Nothing was written.
             Unavailable: The store is closed, or cannot write now.
             OutcomeUnknown: The last batch may or may not have taken effect.
@@ -529,7 +542,7 @@ class Store:
         """
         from neumann.client.undo.revert import revert_in_thread  # A store that reverts nothing starts faster.
 
-        return await revert_in_thread(self.transport, changes, skip_conflicts, progress)
+        return await revert_in_thread(self.transport, changes, skip_conflicts, fields, by_value, progress)
 
     async def transact(
         self,

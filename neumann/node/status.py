@@ -239,6 +239,7 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[s
         "commit_index": raft.commit_index,
         "applied_index": replica.applier.applied_index,
         "leader_time": time_text(replica.log_time.now_ns()) if replica.leads else None,
+        "batch_rows_max": replica.config.limits.batch_rows_max if replica.leads else None,
         "voters_wanted": voters_configured(replica),
         "members": member_statuses(replica),
         "archive": {"on": state.archiving.on, "through": state.archiving.through}

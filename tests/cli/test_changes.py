@@ -1,7 +1,11 @@
 """history, diff and revert on a running, encrypted embedded store."""
 
+import gzip
 import json
 import shlex
+import signal
+import subprocess
+import sys
 
 import pytest
 
@@ -116,3 +120,91 @@ def test_a_start_before_the_store_existed_gives_a_command_that_only_reads(admin,
     assert refused.code == BeyondArchive.exit_code
     assert "its value" in admin(*shlex.split(refused.err.rpartition("neumann-admin ")[2])).out
     assert db.get("young", "a key")
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-8-sig", "cp1252"])
+def test_the_input_may_have_the_encodings_of_import(run, db, tmp_path, encoding):
+    since = db.put(encoding, "k", "é")
+    db.delete(encoding, "k")
+    line = run("diff", "--from", since, "--format=json").out
+    (tmp_path / "file").write_bytes(gzip.compress(line.replace("\n", "\r\n").encode(encoding)))
+    revert = "revert", "--input", tmp_path / "file", "--confirm", "--undo-file", tmp_path / "undo"
+    if encoding == "cp1252":
+        assert run(*revert).code == BadInput.exit_code
+        revert += "--encoding", encoding
+    assert run(*revert).code == 0
+    assert db.get(encoding, "k").value == "é"
+
+
+KILLED_REVERT = """
+import os, signal, sys
+from neumann.cli.admin import main
+from neumann.offline.tools.journal import LineJournal
+
+def commit(journal, lines):
+    with open(journal.path, "a") as file:
+        file.write(next(lines) + "\\n" + next(lines)[:50])
+    os.kill(os.getpid(), signal.SIGKILL)
+
+LineJournal.commit = commit
+sys.exit(main())
+"""
+
+
+def test_a_killed_revert_is_undone_with_its_pending_batch(run, db, root, tmp_path):
+    since = db.batch([neumann.Put("killed", key, "good") for key in "abc"])
+    db.batch([neumann.Put("killed", key, "bad") for key in "abc"])
+    undo = tmp_path / "undo"
+    words = "revert", "--from", str(since), "--confirm", "--undo-file", undo, "--data-dir", root / "data"
+    killed = subprocess.run([sys.executable, "-c", KILLED_REVERT, *words], check=False)
+    assert killed.returncode == -signal.SIGKILL
+    assert (tmp_path / "undo.pending").stat().st_mode & 0o777 == 0o600
+    assert db.count("killed") == 3 and db.get("killed", "c").value == "good"
+    assert run("revert", "--input", undo, "--confirm", "--undo-file", tmp_path / "redo").code == 0
+    assert [row.value for row in db.scan("killed")] == ["bad"] * 3
+    assert not (tmp_path / "redo.pending").exists()
+
+
+def test_the_undo_of_a_field_is_exact_and_by_value_repeats_the_revert(admin, run, db, tmp_path):
+    since = db.put("fields", "k", {"total": 70, "state": "new"})
+    until = db.put("fields", "k", {"total": 0, "state": "new"})
+    db.put("fields", "k", {"total": 0, "state": "paid"})
+    window = "revert", "--from", since, "--to", until, "--confirm", "--undo-file"
+    assert run(*window, tmp_path / "undo", "--field", "total").code == 0
+    assert db.get("fields", "k").value == {"total": 70, "state": "paid"}
+    assert (
+        run("revert", "--input", tmp_path / "undo", "--confirm", "--undo-file", tmp_path / "redo").code == 0
+    )
+    assert db.get("fields", "k").value == {"total": 0, "state": "paid"}
+
+    assert "--by-value" not in run(*window, tmp_path / "refused").err
+    db.put("fields", "k", {"state": "new", "total": 0})
+    assert "--by-value" in run(*window, tmp_path / "refused").err
+    assert run(*window, tmp_path / "again", "--by-value").code == 0
+    assert db.get("fields", "k").value == {"total": 70, "state": "new"}
+
+
+def test_a_stopped_store_is_reverted_and_its_next_start_uploads_that(admin, tmp_path):
+    repository = tmp_path / "backups"
+    with neumann.sync.open(tmp_path / "data", protect=repository, timeout_s=60) as store:
+        since = store.put("t", "k", "good")
+        store.delete("t", "k")
+        store.wait_protected(60)
+    words = (
+        "revert",
+        "--from",
+        str(since),
+        "--repo",
+        repository,
+        "--confirm",
+        "--undo-file",
+        tmp_path / "undo",
+    )
+    assert admin(*words, "--data-dir", tmp_path / "mistyped").code != 0
+    assert not (tmp_path / "mistyped").exists()
+    done = admin(*words, "--data-dir", tmp_path / "data")
+    assert done.code == 0, done.err
+    assert list(neumann.Repository(repository).history("t", "k"))[-1].after is None
+    with neumann.sync.open(tmp_path / "data", protect=repository, timeout_s=60) as store:
+        store.wait_protected(60)
+    assert list(neumann.Repository(repository).history("t", "k"))[-1].after.value == "good"

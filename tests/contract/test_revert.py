@@ -78,3 +78,28 @@ def test_a_row_gets_back_its_expiry_time(db, name, damage):
     assert record.time_ns + record.value["seconds"] * 1e9 == pytest.approx(expires_ns, abs=60e9)
     assert db.revert([expiring]) == (0, [])
     assert db.revert(damage[:1], skip_conflicts=True) == (0, damage[:1])
+
+
+def test_fields_are_put_back_beside_later_writes(db, name):
+    db.put(name, "order", {"total": 70, "state": "new"})
+    changes = [change(db, name, "order", {"total": 0, "state": "new", "bug": 1}), change(db, name, "new", {})]
+    db.put(name, "order", {"total": 0, "state": "paid", "bug": 1})
+    for bad in ("total", [], [1]):
+        with pytest.raises(BadInput):
+            db.revert(changes, fields=bad)
+    assert db.revert(changes, fields=["total", "bug"]) == (1, [])
+    assert contents(db, name) == {"order": {"total": 70, "state": "paid"}, "new": {}}
+
+
+def test_by_value_accepts_a_row_that_was_written_again(db, name, damage):
+    db.put(name, "updated", 0)
+    db.put(name, "new", 0.0)
+    assert db.revert(damage, skip_conflicts=True, by_value=True) == (2, damage[2:])
+
+
+def test_an_absent_row_whose_wrong_expiry_has_passed_is_put_back(db, name, damage):
+    db.delete(name, "updated")
+    expiring = damage[0]._replace(after_expires_ns=time.time_ns() + HOUR_NS)
+    assert db.revert([expiring], skip_conflicts=True) == (0, [expiring])
+    assert db.revert([damage[0]._replace(after_expires_ns=time.time_ns() - HOUR_NS)]) == (1, [])
+    assert db.get(name, "updated").value == {1: 2.0}

@@ -1,4 +1,4 @@
-"""Compares the changes of a revert with the rows as they are now."""
+"""Reads the rows of a revert as they are now, with their expiry."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ from typing import NamedTuple
 
 from neumann.client import reads
 from neumann.client.row_cache import Version
-from neumann.client.rows import Row
 from neumann.client.transport import Transport
-from neumann.client.undo.row_change import RowChange
-from neumann.format import command, values
+from neumann.client.undo.packed_change import PackedChange
+from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE
 from neumann.format.times import NS_PER_S
 
@@ -19,13 +18,18 @@ _REVERTED_TO = "reverted_to_ns"
 
 
 class Current(NamedTuple):
-    """A row that exists. If it is permanent, it may still have the expiry record of an earlier write."""
+    """A row that exists. If it is permanent, it may still have the expiry record of an earlier write.
+
+    `expires_ns` is the time as it was written, without what restores have added to it."""
 
     value: bytes
     revision: int
+    time_ns: int
     expires_ns: int | None = None
     record_revision: int | None = None
     reverted_to_ns: int | None = None
+    kept_record: bytes | None = None
+    """The expiry record with which a new value keeps this expiry."""
 
 
 def reverted_record(table: str, key: str, expires_ns: int, now_ns: int) -> bytes:
@@ -38,11 +42,13 @@ def reverted_record(table: str, key: str, expires_ns: int, now_ns: int) -> bytes
     return command.pack_value({**command.unpack_value(packed), _REVERTED_TO: expires_ns})
 
 
-async def read_current(transport: Transport, changes: Sequence[RowChange]) -> list[Current | None]:
+async def read_current(transport: Transport, changes: Sequence[PackedChange]) -> list[Current | None]:
     """Read the rows of these changes, which are in key order."""
     rows: list[Version] = []
     for table, group in groupby(changes, lambda change: change.table):
         rows += await _read_sorted(transport, table, [change.key for change in group])
+    if not any(rows):
+        return [None] * len(rows)
     record_keys = [
         command.expiry_key(change.table, change.key) if row else ""
         for change, row in zip(changes, rows, strict=True)
@@ -68,41 +74,15 @@ async def _read_sorted(transport: Transport, table: str, keys: Sequence[str]) ->
 def _current(row: Version, stored_record: Version) -> Current | None:
     if row is None:
         return None
-    value, revision, _ = row
+    value, revision, time_ns = row
     if stored_record is None:
-        return Current(value, revision)
+        return Current(value, revision, time_ns)
     packed, record_revision, written_ns = stored_record
     record = command.read_expiry_record(packed)
     if record is None or (record.revision or record_revision) != revision:
-        return Current(value, revision, record_revision=record_revision)
+        return Current(value, revision, time_ns, record_revision=record_revision)
     _, start_ns = record.origin or (record_revision, written_ns)
     expires_ns = start_ns + round(record.seconds * NS_PER_S)
     reverted_to_ns = command.unpack_value(packed).get(_REVERTED_TO)
-    return Current(value, revision, expires_ns, record_revision, reverted_to_ns)
-
-
-def is_untouched(current: Current | None, change: RowChange) -> bool:
-    """Whether the row is still `after`."""
-    if current is None or change.after is None:
-        return current is None and change.after is None
-    # `Extend` is a write too, but it leaves the row's revision as it is.
-    has_newer_record = (current.record_revision or 0) > max(change.index, current.revision)
-    if has_newer_record and current.expires_ns != change.after_expires_ns:
-        return False
-    # Two timelines can give one revision to different writes.
-    return current.revision == change.after.revision and _has_value(current, change.after)
-
-
-def equals_before(current: Current | None, change: RowChange) -> bool:
-    """Whether the row exists, and has the value and the expiry time of `before`."""
-    if current is None or change.before is None or not _has_value(current, change.before):
-        return False
-    if current.expires_ns is None or change.before_expires_ns is None:
-        return current.expires_ns == change.before_expires_ns
-    if current.reverted_to_ns == change.before_expires_ns:
-        return True
-    return current.expires_ns == change.before_expires_ns - change.before_postponed_ns
-
-
-def _has_value(current: Current, row: Row) -> bool:
-    return values.are_equal(current.value, command.pack_value(row.value))
+    *_, kept = command.kept_record(record, record_revision, written_ns)
+    return Current(value, revision, time_ns, expires_ns, record_revision, reverted_to_ns, kept)

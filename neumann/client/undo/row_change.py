@@ -58,3 +58,9 @@ class RestoredChange(RowChange):
     @property
     def kind(self) -> str:
         return "restored"
+
+
+class PendingChange(RowChange):
+    """A change that a revert saved before its commit. Its revision is unknown, so it is compared by value."""
+
+    __slots__ = ()

@@ -11,5 +11,6 @@ history.py   every change of a row or a table
 transactions.py  finds the transactions that a revert would split
 result.py    the iterator that both return
 lines.py     writes and reads them as JSON Lines
+exact_numbers.py  protects their numbers from tools that round
 spool.py     keeps intermediate results on disk
 """

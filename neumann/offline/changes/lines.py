@@ -1,20 +1,26 @@
 """Changes as JSON Lines, without loss: what `neumann-admin diff` writes and `revert --input` reads.
 
-Values have the form of format/values.py. Times are text, because many JSON tools round large integers.
+Values have the form of format/values.py. Times are text, because many JSON tools round large integers. For
+the same reason, a value can have `exact_numbers` beside it (exact_numbers.py).
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from typing import Any
 
 from neumann.backup.archive.targets import parse_time
 from neumann.client.rows import Row, row_of
-from neumann.client.undo.row_change import RowChange
+from neumann.client.undo.row_change import PendingChange, RowChange
 from neumann.errors import BadInput
 from neumann.format import values
 from neumann.format.times import time_text
+from neumann.offline.changes import exact_numbers
+
+_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False)
+_time_text = lru_cache(256)(time_text)  # All rows of a batch have one time.
 
 
 def change_line(change: RowChange) -> str:
@@ -26,45 +32,68 @@ def change_line(change: RowChange) -> str:
         "after": _side_json(change.after, change.after_expires_ns),
         "writes": change.writes,
         "index": change.index,
-        "time": time_text(change.time_ns),
+        "time": _time_text(change.time_ns),
         "cluster_id": change.cluster_id,
         "before_postponed_ns": change.before_postponed_ns,
     }
-    return json.dumps(fields, ensure_ascii=False)
+    return _ENCODER.encode(fields)
 
 
-def read_changes(lines: Iterable[bytes], name: str) -> Iterator[RowChange]:
-    """Parse the lines of the file `name`. Raise BadInput at the first invalid one."""
+def pending_line(line: str) -> str:
+    """Mark the line of a change that may not have been committed."""
+    return line.removesuffix("}") + ', "pending": true}'
+
+
+def read_changes(lines: Iterable[bytes], name: str, *, may_be_torn: bool = False) -> Iterator[RowChange]:
+    """Parse the lines of the file `name`. Raise BadInput at the first invalid one.
+
+    With `may_be_torn`, its writer was killed, so an incomplete last line is ignored."""
     for number, line in enumerate(lines, 1):
         if not line.strip():
             continue
         try:
             yield _change(values.parse(line))
         except BadInput as error:
+            if may_be_torn and not line.endswith((b"\n", b"\r")):
+                return
             raise BadInput(
                 f"{name}, line {number}: {error.message}; nothing was written",
-                remedy="each line must be one that neumann-admin diff --format json prints",
+                remedy=error.remedy or "each line must be one that neumann-admin diff --format json prints",
                 detail={"line": number},
             ) from error
+
+
+def with_pending(changes: Iterable[RowChange], pending: Iterable[RowChange]) -> Iterator[RowChange]:
+    """Yield the changes of an undo file, and then those of its pending batch that it lacks."""
+    missing = {(change.table, change.key): change for change in pending}
+    for change in changes:
+        missing.pop((change.table, change.key), None)
+        yield change
+    yield from missing.values()
 
 
 def _side_json(row: Row | None, expires_ns: int | None) -> dict[str, Any] | None:
     if row is None:
         return None
-    return {
-        "value": values.plain(row.value),
+    value = values.plain(row.value)
+    fields = {
+        "value": value,
         "revision": row.revision,
-        "time": time_text(row.time_ns),
+        "time": _time_text(row.time_ns),
         "expires": None if expires_ns is None else time_text(expires_ns),
     }
+    if notes := exact_numbers.notes_of(value):
+        fields["exact_numbers"] = notes
+    return fields
 
 
-def _change(fields: object) -> RowChange:
+def _change(fields: Any) -> RowChange:
     table = _field(fields, "table", str)
     key = _field(fields, "key", str)
     before, before_expires_ns = _side(table, key, _field(fields, "before", dict | None))
     after, after_expires_ns = _side(table, key, _field(fields, "after", dict | None))
-    return RowChange(
+    kind = PendingChange if fields.get("pending") is True else RowChange
+    return kind(
         table,
         key,
         before,
@@ -79,10 +108,11 @@ def _change(fields: object) -> RowChange:
     )
 
 
-def _side(table: str, key: str, fields: object) -> tuple[Row | None, int | None]:
+def _side(table: str, key: str, fields: Any) -> tuple[Row | None, int | None]:
     if fields is None:
         return None, None
-    packed = values.from_json(_field(fields, "value", object))
+    value = _field(fields, "value", object)
+    packed = values.from_json(exact_numbers.repaired(value, fields.get("exact_numbers", [])))
     revision = _field(fields, "revision", int)
     time_ns = parse_time(_field(fields, "time", str))
     expires = _field(fields, "expires", str | None)

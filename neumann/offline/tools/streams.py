@@ -7,12 +7,9 @@ import secrets
 import shutil
 import stat
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import IO, BinaryIO, TextIO
-
-from neumann.env.disk import RealDisk
-from neumann.errors import BadInput
 
 _PRIVATE = 0o640
 """The mode of data files and backups."""
@@ -67,36 +64,3 @@ def private_output(path: str) -> Iterator[TextIO]:
         with suppress(FileNotFoundError):
             os.unlink(temporary)
         raise
-
-
-@contextmanager
-def journal(path: str) -> Iterator[Callable[[Iterable[str]], None]]:
-    """Create a file that only its owner can read, and give the block a function that appends lines durably.
-
-    A failed append leaves no partial line. The file is removed if it stays empty."""
-    try:
-        number = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_EXCL, _OWNER_ONLY)
-    except OSError as error:
-        raise BadInput(
-            f"cannot create {path}: {error.strerror}; nothing was written",
-            remedy="name a new file in a writable directory with --undo-file",
-        ) from error
-
-    def append(lines: Iterable[str]) -> None:
-        size = os.fstat(number).st_size
-        try:
-            with open(number, "a", encoding="utf-8", newline="", closefd=False) as file:
-                file.writelines(f"{line}\n" for line in lines)
-        except OSError:
-            os.ftruncate(number, size)
-            raise
-        os.fsync(number)
-
-    try:
-        RealDisk().sync_dir(os.path.dirname(path))
-        yield append
-    finally:
-        is_empty = not os.fstat(number).st_size
-        os.close(number)
-        if is_empty:
-            os.unlink(path)

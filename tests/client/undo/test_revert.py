@@ -147,3 +147,59 @@ def test_the_event_loop_runs_while_the_changes_block_and_can_cancel(tmp_path):
             assert await db.tables() == []
 
     asyncio.run(main())
+
+
+def updated(db, key, value, **options):
+    before = db.get("t", key)
+    index = db.put("t", key, value, **options)
+    return RowChange("t", key, before, db.get("t", key), None, None, db.status()["cluster_id"], 1, index)
+
+
+@pytest.mark.parametrize(("good", "bad"), [(10, 10.0), (1, True), (0.0, -0.0), ({1: 0}, {1.0: 0})])
+def test_types_are_compared_exactly(db, good, bad):
+    db.put("t", "k", [good])
+    assert db.revert([updated(db, "k", [bad])]) == (1, [])
+    assert repr(db.get("t", "k").value) == repr([good])
+
+
+def test_fields_keep_the_expiry_that_the_row_has_now(db):
+    db.put("t", "k", {"total": 70})
+    change = updated(db, "k", {"total": 0})
+    revision = db.put("t", "k", {"total": 0}, expires_in=3600)
+    written_ns = db.get("t", "k").time_ns
+    assert db.revert([change], fields=["total"]) == (1, [])
+    [record] = db.scan("neumann_expiry")
+    assert record.revision == db.get("t", "k").revision
+    assert (record.value["origin"], record.value["seconds"]) == ([revision, written_ns], 3600)
+
+
+def test_an_extend_between_two_changes_breaks_their_run(db):
+    db.put("t", "k", 0)
+    older = updated(db, "k", 1)
+    newer = updated(db, "k", 2)._replace(before_expires_ns=time.time_ns() + HOUR_NS)
+    assert db.revert([older, newer], skip_conflicts=True) == (1, [older])
+
+
+def test_reverting_whole_rows_with_several_writes_warns(db, caplog):
+    db.put("t", "k", {"n": 0})
+    changes = [updated(db, "k", {"n": 1}), updated(db, "k", {"n": 2})]
+    assert db.revert(changes) == (1, [])
+    assert ["fields" in record.message for record in caplog.records] == [True]
+
+
+def test_busy_rows_neither_starve_a_revert_of_fields_nor_lose_a_write(db, monkeypatch):
+    keys = "abcd"
+    db.batch([neumann.Put("t", key, {"total": 70, "hits": 0}) for key in keys])
+    changes = [updated(db, key, {"total": 0, "hits": 0}) for key in keys]
+    commit = Revert._commit
+    hits = []
+
+    def commit_after_a_write(revert, steps, *arguments):
+        if len(steps) > 1:
+            hits.append(db.update("t", "a", lambda value: {**value, "hits": value["hits"] + 1}))
+        commit(revert, steps, *arguments)
+
+    monkeypatch.setattr(Revert, "_commit", commit_after_a_write)
+    assert db.revert(changes, fields=["total"]) == (len(keys), [])
+    assert [row.value["total"] for row in db.scan("t")] == [70] * len(keys)
+    assert db.get("t", "a").value["hits"] == len(hits) > 1

@@ -1,14 +1,17 @@
 """`diff`, `history` and `revert` agree with a model, over random histories."""
 
+import random
 import time
 
 import pytest
 
 import neumann.sync
 from neumann.backup.restore import replay
-from neumann.errors import ConditionFailed
+from neumann.client.undo.revert import Revert
+from neumann.errors import BadInput, ConditionFailed
 from neumann.offline.changes.lines import change_line, read_changes
 from tests.offline.changes.model import ROWS, World
+from tests.offline.changes.revert_model import CONFLICT, KEYS, Model, Table, exact
 from tests.support.histories import SECOND, T0
 
 USER_ROWS = sorted(row for row in ROWS if row[0] != "locks")
@@ -84,7 +87,11 @@ def expected_revert(world, since, until):
         is_gone = before is None or (expires_ns is not None and expires_ns < time.time_ns())
         if is_gone and row not in now.rows:
             continue
-        if now.rows.get(row) != until.rows.get(row):
+        _, after_expires_ns = world.side(until, row)
+        has_expired = (
+            row not in now.rows and after_expires_ns is not None and after_expires_ns < time.time_ns()
+        )
+        if now.rows.get(row) != until.rows.get(row) and not has_expired:
             conflicts.append(row)
             continue
         reverted += 1
@@ -128,3 +135,84 @@ def test_a_restore_of_the_earlier_state_leaves_nothing_to_revert(world, tmp_path
     world.repo.restore(tmp_path / "data", until_index=since.index)
     with neumann.sync.open(tmp_path / "data", shared=False) as db:
         assert db.revert(read_changes(lines, "diff")) == (0, [])
+
+
+def test_a_file_of_changes_keeps_every_field_and_expiry_time(world):
+    for since, until in pairs(world, 3):
+        changes = list(world.repo.diff(since.bound, until.bound))
+        read = list(read_changes((change_line(change).encode() for change in changes), "diff"))
+        assert read == changes
+        for change in read:
+            row = change.table, change.key
+            assert sides(change) == (world.side(since, row), world.side(until, row))
+
+
+OPTIONS = [(None, False), (None, True), (["x"], False), (["x", "y"], False)] * 4
+
+
+@pytest.fixture(scope="module")
+def tables(tmp_path_factory):
+    """One table with a random history for each of the options, and their repository."""
+    root = tmp_path_factory.mktemp("fields")
+    with neumann.sync.open(root / "data", protect=root / "repo", timeout_s=60) as db:
+        tables = [Table(db, f"t{seed}", random.Random(seed)) for seed in range(len(OPTIONS))]
+        for table in tables:
+            table.write_randomly(30)
+        db.wait_protected(60)
+        yield tables, neumann.Repository(root / "repo")
+
+
+@pytest.mark.parametrize("seed", range(len(OPTIONS)))
+def test_revert_of_some_writes_beside_a_concurrent_writer(tables, seed, monkeypatch):
+    all_tables, repo = tables
+    table = all_tables[seed]
+    db = table.db
+    fields, by_value = OPTIONS[seed]
+    history = [change for key in KEYS for change in repo.history(table.name, key, since=0)]
+    changes = table.rng.sample(history, len(history) * 3 // 4)
+    model = Model({change.index for change in changes}, fields, by_value)
+    table.write_randomly(2)
+    checked = {key: writes[-1] for key, writes in table.writes.items() if writes}
+    write = Revert.write
+
+    def write_after_others(*arguments):
+        table.write_randomly(3)
+        write(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Revert, "write", write_after_others)
+        result = db.revert(changes, skip_conflicts=True, fields=fields, by_value=by_value)
+
+    expected = {key: table.value(key) for key in KEYS}
+    conflicts = []
+    for key, writes in table.writes.items():
+        older, run = model.split(writes)
+        conflicts += [(key, one.entry) for one in older]
+        if not run:
+            continue
+        outcome = model.outcome(run, checked[key])
+        if outcome != CONFLICT:
+            if exact(outcome) == exact(checked[key].after):
+                continue  # The check found nothing to write, so the row is not read again.
+            outcome = model.outcome(run, writes[-1])
+        if outcome == CONFLICT:
+            conflicts.append((key, run[-1].entry))
+        else:
+            expected[key] = outcome
+    rows = {row.key: exact(row.value) for row in db.scan(table.name)}
+    assert rows == {key: exact(value) for key, value in expected.items() if value}
+    assert [(change.key, change.index) for change in result.conflicts] == conflicts
+    assert result.reverted == sum(exact(expected[key]) != exact(table.value(key)) for key in KEYS)
+    unraced = [change for change in changes if checked[change.key] == table.writes[change.key][-1]]
+    assert db.revert(unraced, skip_conflicts=True, fields=fields, by_value=by_value).reverted == 0
+
+
+def test_a_result_that_was_already_read_is_refused(tables):
+    [table, *_], repo = tables
+    changes = repo.diff(0, tables=[table.name])
+    assert list(changes)
+    with pytest.raises(BadInput):
+        table.db.revert(changes)
+    empty = repo.diff(0, tables=[table.name], prefix="no such key")
+    assert not list(empty)
+    assert table.db.revert(empty) == (0, [])

@@ -1,0 +1,56 @@
+"""The files of changes that revert writes and reads."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+from neumann.cli import output, settings
+from neumann.client.undo.revert_batch import Step
+from neumann.client.undo.row_change import RowChange
+from neumann.offline.changes.lines import change_line, pending_line, read_changes, with_pending
+from neumann.offline.tools.import_reader import utf8_lines
+from neumann.offline.tools.journal import PENDING_SUFFIX, LineJournal
+from neumann.offline.tools.streams import rewindable
+
+
+class UndoFile:
+    """The `Journal` of a revert. It encodes each line only once.
+
+    A random number, which is too large for any value, stands for the index until the commit."""
+
+    def __init__(self, journal: LineJournal) -> None:
+        self._journal = journal
+        self._placeholder = 2**128 + secrets.randbits(128)
+        self._lines: list[list[str]] = []
+
+    def prepare(self, steps: list[Step], now_ns: int) -> None:
+        placeholder = str(self._placeholder)
+        changes = (step.own_change(self._placeholder, now_ns) for step in steps)
+        self._lines = [change_line(change).split(placeholder) for change in changes]
+        self._journal.prepare(pending_line("0".join(parts)) for parts in self._lines)
+
+    def commit(self, index: int) -> None:
+        self._journal.commit(map(str(index).join, self._lines))
+
+    def abort(self) -> None:
+        self._journal.abort()
+
+
+def read_input(path: str, encoding: str) -> Iterator[RowChange]:
+    """Yield the changes of --input, with the pending batch of an interrupted revert."""
+    pending_path = path + PENDING_SUFFIX
+    if path == "-" or not os.path.exists(settings.absolute(pending_path)):
+        return _read(path, encoding, may_be_torn=path.endswith(PENDING_SUFFIX))
+    output.remark(f"also reading {pending_path}, the last batch of an interrupted revert")
+    return with_pending(_read(path, encoding, may_be_torn=True), _read(pending_path, "", may_be_torn=True))
+
+
+def _read(path: str, encoding: str, *, may_be_torn: bool) -> Iterator[RowChange]:
+    with ExitStack() as stack:
+        file = sys.stdin.buffer if path == "-" else stack.enter_context(open(settings.absolute(path), "rb"))
+        lines = utf8_lines(stack.enter_context(rewindable(file)), encoding)
+        yield from read_changes(lines, path, may_be_torn=may_be_torn)

@@ -1,0 +1,74 @@
+"""Protects the numbers in a file of changes from JSON tools that compute with doubles, such as jq 1.6.
+
+Such a tool rounds large integers, and turns 5.0 into 5. So each of those numbers gets a note: its path, a
+copy, and its text. A tool changes the copy just as it changes the number, and leaves the text alone. An edit
+of the value leaves the copy alone, so the two can be told apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from neumann.errors import BadInput
+from neumann.format import values
+from neumann.format.command import is_number
+
+_Path = tuple[str | int, ...]
+_EXACT_INTEGER_MAX = 2**53
+
+
+def notes_of(value: Any) -> list[list[object]]:
+    """Return the notes of a value in its JSON form. Most values need none."""
+    return [[path, number, repr(number)] for path, number in _numbers(value, ()) if _is_fragile(number)]
+
+
+def repaired(value: Any, notes: object) -> Any:
+    """Return the value with the numbers that a tool has changed put back. It is changed in place."""
+    rounded = [(path, copy, exact) for path, copy, exact in _parsed(notes) if repr(copy) != repr(exact)]
+    if not rounded:
+        return value
+    try:
+        numbers = {path: repr(number) for path, number in _numbers(value, ())}
+    except RecursionError as error:
+        raise BadInput("this value is nested too deeply") from error
+    texts = set(numbers.values())
+    for path, copy, exact in rounded:
+        if numbers.get(path) == repr(copy):
+            value = _replaced(value, path, exact)
+        elif repr(copy) in texts:  # An edit may have moved it.
+            raise BadInput(
+                f"a JSON tool has changed {exact!r} to {copy!r}, and the value was edited too",
+                remedy="edit the original line with a text editor",
+            )
+    return value
+
+
+def _is_fragile(number: float) -> bool:
+    return number.is_integer() if isinstance(number, float) else abs(number) > _EXACT_INTEGER_MAX
+
+
+def _numbers(value: Any, path: _Path) -> Iterator[tuple[_Path, float]]:
+    if isinstance(value, dict | list):
+        for step, item in value.items() if isinstance(value, dict) else enumerate(value):
+            if not isinstance(item, str):
+                yield from _numbers(item, (*path, step))
+    elif is_number(value):
+        yield path, value
+
+
+def _parsed(notes: Any) -> Iterator[tuple[_Path, object, object]]:
+    for note in notes if isinstance(notes, list) else [notes]:
+        match note:
+            case [[*path], copy, str() as text] if all(type(step) in (str, int) for step in path):
+                if is_number(exact := values.parse(text.encode(errors="replace"))):
+                    yield tuple(note[0]), copy, exact
+                    continue
+        raise BadInput("the field exact_numbers is invalid")
+
+
+def _replaced(value: Any, path: _Path, number: object) -> Any:
+    if not path:
+        return number
+    value[path[0]] = _replaced(value[path[0]], path[1:], number)
+    return value
