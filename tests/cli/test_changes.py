@@ -208,3 +208,43 @@ def test_a_stopped_store_is_reverted_and_its_next_start_uploads_that(admin, tmp_
     with neumann.sync.open(tmp_path / "data", protect=repository, timeout_s=60) as store:
         store.wait_protected(60)
     assert list(neumann.Repository(repository).history("t", "k"))[-1].after.value == "good"
+
+
+def test_where_and_field_repair_a_field_beside_good_writes(run, db, tmp_path):
+    since = db.batch([neumann.Put("zeroed", key, {"total": 70, "state": "new"}) for key in "ab"])
+    db.put("zeroed", "a", {"total": 0, "state": "new"})
+    db.put("zeroed", "a", {"total": 0, "state": "paid"})
+    db.put("zeroed", "b", {"total": 80, "state": "new"})
+    db.put("zeroed", "free", {"total": 0})
+    words = "revert", "--from", since, "--table", "zeroed", "--field", "total", "--format=json"
+    preview = run(*words).json
+    assert (preview["planned"], preview["left_alone"]) == (2, {"inserted": 1})
+    assert (
+        run(*words, "--where", "total=0", "--confirm", "--undo-file", tmp_path / "undo").json["reverted"] == 1
+    )
+    assert [row.value["total"] for row in db.scan("zeroed")] == [70, 80, 0]
+    assert db.get("zeroed", "a").value["state"] == "paid"
+    assert run("revert", "--input", tmp_path / "undo", "--only", "deleted").code == BadInput.exit_code
+
+
+def test_the_preview_leads_to_rows_that_were_created_and_deleted_in_the_window(admin, run, db, tmp_path):
+    since = db.put("customers", "old", 1)
+    db.put("customers", "new", 2)
+    db.delete_all("customers")
+    preview = run("revert", "--from", since, "--table", "customers", "--format=json").json
+    assert (preview["planned"], preview["created_and_deleted"]) == (1, {"customers": 1})
+    [warning] = preview["warnings"]
+    command = shlex.split(warning.splitlines()[-1])[1:]
+    assert admin(*command, "--confirm", "--undo-file", tmp_path / "undo").code == 0
+    assert [row.key for row in db.scan("customers")] == ["new", "old"]
+
+
+def test_the_preview_names_the_tables_of_split_transactions(run, db):
+    since = db.put("balances", "ann", 1000)
+    until = db.batch([neumann.Put("balances", "ann", 700), neumann.Put("transfers", "t1", 300)])
+    window = "revert", "--from", since, "--to", until
+    assert run(*window, "--format=json").json["split_transactions"]["entries"] == 0
+    assert "balances" in run(*window, "--table", "transfers").out
+    db.put("balances", "ann", 600)
+    splits = run(*window, "--skip-conflicts", "--format=json").json["split_transactions"]
+    assert splits == {"entries": 1, "tables": {"balances": 1}, "indexes": [until]}

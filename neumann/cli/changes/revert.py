@@ -18,7 +18,7 @@ from neumann.cli.changes.diff import counted
 from neumann.cli.changes.revert_run import RevertRun
 from neumann.cli.changes.text import bounds_text
 from neumann.cli.changes.undo_file import read_input
-from neumann.cli.changes.window import Window, selection_options, window_options
+from neumann.cli.changes.window import Window, filter_options, selection_options, window_options
 from neumann.cli.connecting import connect, connect_option, is_stopped_store
 from neumann.client.undo.revert import Revert
 from neumann.client.undo.row_change import RowChange
@@ -30,6 +30,7 @@ from neumann.sync.transport import finish
 @subcommand("revert")
 @window_options
 @selection_options
+@filter_options
 @click.option("--input", "path", metavar="FILE", help="Revert these JSON Lines of diff; - is standard input.")
 @click.option("--encoding", default="", metavar="NAME", help="For an --input that is not UTF-8 or UTF-16.")
 @click.option(
@@ -67,10 +68,13 @@ def revert(
     The store keeps running. --data-dir may also name a stopped store without peers; then give --repo too.
 
     Without --confirm this is a preview, which ends with the command to run. Every selected change is undone,
-    good ones too. To choose single rows, run diff --output, delete lines, and give the file to --input.
+    good ones too. --where and --only select single changes, as they do for history. --field puts back only
+    that field, and keeps the rest of the row as it is now. To choose rows by hand, run diff --output, delete
+    lines, and give the file to --input.
 
-    A row that was written again after --to is a conflict, and is never overwritten. With a conflict, the
-    command writes nothing and exits 9, unless you give --skip-conflicts.
+    A row that was written again is a conflict, and is never overwritten. With --field, only another value in
+    that field is one. With a conflict, the command writes nothing and exits 9, unless you give
+    --skip-conflicts. The preview warns if that, or the selection, would undo only a part of a transaction.
 
     A revert that fits one batch is atomic. If a larger one stops, run it again with the same absolute bounds.
     It saves its own changes in a new file with mode 0600. Give that to --input to undo the revert.
@@ -78,6 +82,8 @@ def revert(
     window = Window(**given)
     if path is not None and (window.since is not None or window.until is not None or window.timeline):
         raise BadInput("--input excludes --from, --to and --timeline", remedy="give the file or the bounds")
+    if path is not None and window.is_filtered:
+        raise BadInput("--input excludes --where and --only", remedy="delete the other lines from the file")
     if path is None and window.since is None:
         raise BadInput("no changes are selected", remedy='give --from "15 minutes ago", or --input FILE')
     if call.admin is None and call.config is None and call.node_dir is None:
@@ -92,11 +98,11 @@ def revert(
         run = RevertRun(call, work, limit, is_stopped=is_stopped)
         changes: Iterable[RowChange]
         if path is None:
-            changes = stack.enter_context(window.diff(call, tables, prefix))
-            run.bounds = {"since": str(changes.since), "until": str(changes.until)}
+            changes = run.source = stack.enter_context(window.changes(call, tables, prefix, fields))
             if not call.as_json:
                 output.write(bounds_text(changes))
         else:
+            prefix = window.key_prefix(prefix)
             changes = (
                 change
                 for change in read_input(path, encoding)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from functools import cached_property
 from itertools import islice
 
 from neumann.cli import output
@@ -11,11 +12,14 @@ from neumann.cli.call import Call
 from neumann.cli.changes.command_line import this_command
 from neumann.cli.changes.text import Summary, row_name
 from neumann.cli.changes.undo_file import UndoFile
+from neumann.cli.row_keys import key_text
 from neumann.cli.rows.node_rows import count
 from neumann.client.undo.revert import Revert
 from neumann.client.undo.revert_batch import Step
 from neumann.client.undo.revert_rules import Action
 from neumann.errors import ConditionFailed, NeumannError, OutcomeUnknown, StorageFailed
+from neumann.offline.changes.result import RowChanges, Transient
+from neumann.offline.changes.transactions import Splits
 from neumann.offline.tools.journal import LineJournal, open_journal
 from neumann.progress import no_progress
 
@@ -38,16 +42,16 @@ _REMARKS = {
 }
 _SELECTION = (
     *("since", "until", "timeline", "repo", "key_option"),
-    *("tables", "prefix", "where", "only", "encoding", "skip_conflicts", "by_value"),
+    *("tables", "prefix", "prefix_json", "where", "only", "encoding", "skip_conflicts", "by_value"),
 )
 """The options that an undo leaves out. It keeps --field, so that it keeps later writes to other fields."""
 
 
 class RevertRun:
-    """`bounds` has the absolute form of --from and --to. `is_stopped`: the command has opened the store."""
+    """`source` is None for the changes of a file. With `is_stopped`, the command has opened the store."""
 
     def __init__(self, call: Call, work: Revert, limit: int, *, is_stopped: bool) -> None:
-        self.bounds: dict[str, str] = {}
+        self.source: RowChanges | None = None
         self._call = call
         self._work = work
         self._limit = limit
@@ -55,6 +59,20 @@ class RevertRun:
         self._summary = Summary(list(dict.fromkeys(_KINDS.values())), limit)
         self._checked = 0
         self._counts: Counter[str] = Counter()
+
+    @property
+    def _bounds(self) -> dict[str, str]:
+        """The absolute form of --from and --to."""
+        return {"since": str(self.source.since), "until": str(self.source.until)} if self.source else {}
+
+    @property
+    def _transient(self) -> dict[str, Transient]:
+        return self.source.transient if self.source else {}
+
+    @cached_property
+    def _splits(self) -> Splits | None:
+        """Read it only when the conflicts are complete."""
+        return self.source.split_transactions(self._work.conflicts()) if self.source else None
 
     def check(self) -> None:
         def observe(step: Step, action: Action) -> None:
@@ -77,8 +95,10 @@ class RevertRun:
 
     def preview(self) -> None:
         work = self._work
-        command = this_command(**self.bounds, confirm=True)
+        command = this_command(**self._bounds, confirm=True)
         lines = ["", self._summary.text(), "", *self._conflict_lines(), *self._warnings()]
+        if self.source is None and work.planned:
+            lines.append("A file does not show whether its changes are only a part of their transactions.")
         lines.append("This is a preview; nothing was written.")
         if work.conflict_count and not work.rules.skip_conflicts:
             lines.append("A conflict stops the whole revert, unless you add --skip-conflicts.")
@@ -115,11 +135,11 @@ class RevertRun:
     def _stopped(self, error: NeumannError, journal: LineJournal) -> NeumannError:
         """Add the command that continues. Relative bounds would select other changes by then."""
         if isinstance(error, ConditionFailed):
-            command = this_command(**self.bounds, undo_file=None, skip_conflicts=True)
+            command = this_command(**self._bounds, undo_file=None, skip_conflicts=True)
             causes = ("a preview lists the conflicts", self._by_value_hint())
             remedy = "; ".join(filter(None, (*causes, f"to revert only the other rows, run {command}")))
         else:
-            command = this_command(**self.bounds, undo_file=None)
+            command = this_command(**self._bounds, undo_file=None)
             remedy = "; ".join(filter(None, (error.remedy, f"to continue, run {command}")))
         detail = {**error.detail, "reverted": self._work.reverted, "command": command}
         if not journal.is_empty:
@@ -146,6 +166,10 @@ class RevertRun:
     def _warnings(self) -> Iterator[str]:
         """Yield what this revert leaves behind, and what it may undo wrongly."""
         work = self._work
+        for table, transient in self._transient.items():
+            yield self._transient_warning(table, transient)
+        if self._splits is not None and self._splits.entries:
+            yield self._splits_warning(self._splits)
         if work.unaltered_fields:
             names = output.one_line(", ".join(sorted(work.unaltered_fields)))
             yield f"Warning: no selected update altered these top-level fields: {names}"
@@ -163,13 +187,48 @@ class RevertRun:
                 " A client may have deleted some of them before that time."
             )
 
+    def _transient_warning(self, table: str, transient: Transient) -> str:
+        assert self.source is not None
+        timeline = self.source.until.timeline
+        command = this_command(
+            since=f"{transient.since}@{timeline}",
+            until=f"{transient.until}@{timeline}",
+            tables=table,
+            only="deleted",
+            confirm=None,
+            undo_file=None,
+        )
+        return (
+            f"Warning: this does not bring back {count(transient.rows)} of {output.one_line(table)}, created"
+            f" and deleted inside the window, such as {', '.join(map(key_text, transient.keys))}."
+            f"\nTo preview the revert of those deletes, run:\n  {command}"
+        )
+
+    def _splits_warning(self, splits: Splits) -> str:
+        what = (
+            "1 transaction or batch" if splits.entries == 1 else f"{splits.entries:,} transactions or batches"
+        )
+        condition = "with its conflicts skipped, " if self._work.conflict_count else ""
+        tables = ", ".join(
+            f"{output.one_line(table)} ({writes:,})" for table, writes in splits.tables.items()
+        )
+        indexes = ", ".join(map(str, splits.indexes)) + (
+            ", ..." if splits.entries > len(splits.indexes) else ""
+        )
+        return (
+            f"Warning: {condition}this undoes only a part of {what} (index {indexes})."
+            f" It leaves their other writes in: {tables}."
+            "\nIf those rows belong together, such as both sides of a transfer, select all of them, or repair"
+            " them with a compensating transaction."
+        )
+
     def _show(self, fields: dict[str, object], lines: list[str]) -> None:
         work = self._work
         conflicts = work.conflicts() if self._call.as_json else ()
         body = {
             **fields,
-            "from": self.bounds.get("since"),
-            "to": self.bounds.get("until"),
+            "from": self._bounds.get("since"),
+            "to": self._bounds.get("until"),
             "tables": self._summary.counts,
             "written_more_than_once": self._counts["written_more_than_once"],
             "restored_after_expiry": self._counts["expired"],
@@ -178,6 +237,8 @@ class RevertRun:
             "reverted": work.reverted,
             "conflicts": [{"table": change.table, "key": change.key} for change in conflicts],
             "same_value_conflicts": work.same_value_count,
+            "created_and_deleted": {table: transient.rows for table, transient in self._transient.items()},
+            "split_transactions": self._splits and self._splits._asdict(),
             "warnings": list(self._warnings()),
         }
         self._call.show(body, lambda: "\n".join(lines))

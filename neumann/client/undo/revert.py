@@ -149,7 +149,7 @@ class Revert:
         """Read and validate all changes, and keep them for the block."""
         if isinstance(changes, RowChange) or not isinstance(changes, Iterable):
             raise BadInput(f"changes must be an iterable of RowChange, not {reprlib.repr(changes)}")
-        if getattr(changes, "is_spent", False):
+        if getattr(changes, "is_used_up", False):
             raise BadInput(
                 "these changes have already been read to their end; nothing was written",
                 remedy="keep them in a list to use them twice, or call diff or history again",

@@ -168,7 +168,7 @@ def test_revert_of_some_writes_beside_a_concurrent_writer(tables, seed, monkeypa
     table = all_tables[seed]
     db = table.db
     fields, by_value = OPTIONS[seed]
-    history = [change for key in KEYS for change in repo.history(table.name, key, since=0)]
+    history = list(repo.history(table.name, since=0))
     changes = table.rng.sample(history, len(history) * 3 // 4)
     model = Model({change.index for change in changes}, fields, by_value)
     table.write_randomly(2)
