@@ -1,0 +1,1 @@
+"""Whether the memory of a cluster levels off under a steady, mixed workload with dying clients."""

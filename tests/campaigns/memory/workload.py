@@ -1,0 +1,152 @@
+"""Calls of every feature, each at a fixed rate. The live rows are bounded, so memory should be too."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+from random import Random
+
+import neumann
+from neumann.errors import NeumannError
+from tests.support.cluster import Cluster
+
+_ROWS, _GROUPS, _BATCH_ROWS = 5000, 500, 20
+_BLOBS, _BLOB_BYTES = 100, 32 * 1024
+"""Large values fill the cache of the newest log, whose size is fixed, within ten minutes."""
+
+
+class Workload:
+    """`done` and `failed` count the calls by the name of their step."""
+
+    def __init__(self, db: neumann.Client, cluster: Cluster) -> None:
+        self.done: Counter[str] = Counter()
+        self.failed: Counter[str] = Counter()
+        self._db = db
+        self._cluster = cluster
+        self._random = Random(0)
+        self.intervals_s: dict[Callable[[], Awaitable[None]], float] = {
+            self.put: 0.2,
+            self.get: 0.1,
+            self.put_blob: 0.5,
+            self.batch: 1,
+            self.expire: 1,
+            self.transact: 2,
+            self.scan: 2,
+            self.find: 1,
+            self.query: 3,
+            self.lock: 2,
+            self.enqueue: 1,
+            self.dequeue: 0.5,
+            self.watch: 2,
+            self.http: 2,
+            self.administer: 60,
+        }
+
+    async def fill(self) -> None:
+        """Write all rows, so that the store has its final size from the start."""
+        await self._db.batch([neumann.Put("rows", str(number), self._value()) for number in range(_ROWS)])
+
+    async def repeat(self, step: Callable[[], Awaitable[None]], interval_s: float) -> None:
+        """Run a step until cancelled. On a busy machine the rate falls, and no backlog builds up."""
+        loop = asyncio.get_running_loop()
+        while True:
+            next_s = loop.time() + interval_s
+            try:
+                await step()
+            except (NeumannError, OSError) as error:
+                self.failed[f"{step.__name__}: {type(error).__name__}"] += 1
+            else:
+                self.done[step.__name__] += 1
+            await asyncio.sleep(next_s - loop.time())
+
+    def _key(self) -> str:
+        return str(self._random.randrange(_ROWS))
+
+    def _unique(self) -> str:
+        """A name that is never used again. It exposes any table that is keyed by name and never pruned."""
+        return self._random.randbytes(12).hex()
+
+    def _value(self) -> dict[str, object]:
+        return {"group": self._random.randrange(_GROUPS), "text": self._random.randbytes(100).hex()}
+
+    async def put(self) -> None:
+        await self._db.put("rows", self._key(), self._value())
+
+    async def get(self) -> None:
+        await self._db.get_many("rows", [self._key(), self._unique()], stale=self._random.random() < 0.5)
+
+    async def put_blob(self) -> None:
+        await self._db.put("blobs", str(self._random.randrange(_BLOBS)), self._random.randbytes(_BLOB_BYTES))
+
+    async def batch(self) -> None:
+        puts = [neumann.Put("rows", self._key(), self._value()) for _ in range(_BATCH_ROWS)]
+        await self._db.batch([*puts, neumann.Delete("rows", self._key())])
+
+    async def expire(self) -> None:
+        await self._db.put("sessions", self._unique(), self._value(), expires_in=5)
+        await self._db.increment("counters", self._unique(), expires_in=5)
+
+    async def transact(self) -> None:
+        """The first attempt conflicts, so the second runs on a pinned view."""
+        key, attempts = self._key(), 0
+
+        async def change(transaction: neumann.Transaction) -> None:
+            nonlocal attempts
+            attempts += 1
+            await transaction.get("rows", key)
+            if attempts == 1:
+                await self._db.put("rows", key, self._value())
+            _ = [row async for row in transaction.scan("rows", start=key, limit=3)]
+            transaction.put("rows", key, self._value())
+
+        await self._db.transact(change)
+
+    async def scan(self) -> None:
+        _ = [row async for row in self._db.scan("rows", start=self._key(), limit=50)]
+
+    async def find(self) -> None:
+        where = {"group": self._random.randrange(_GROUPS)}
+        _ = [row async for row in self._db.find("rows", where, order_by="text")]
+        await self._db.count("sessions", where)
+
+    async def query(self) -> None:
+        await self._db.query(
+            f"SELECT key, '{self._unique()}' FROM rows WHERE key >= ? LIMIT 20", [self._key()]
+        )
+
+    async def lock(self) -> None:
+        async with self._db.lock(self._unique()):
+            await self._db.get("rows", self._key())
+
+    async def enqueue(self) -> None:
+        await self._db.queue("jobs").put(self._value(), unique=self._unique(), unique_s=5)
+
+    async def dequeue(self) -> None:
+        queue = self._db.queue("jobs")
+        async with queue.take(wait_s=30):
+            await queue.counts()
+
+    async def watch(self) -> None:
+        async with aclosing(self._db.watch("rows")) as changes:
+            await anext(changes)
+
+    async def http(self) -> None:
+        """Requests to any member, so that followers forward. The last two are refused."""
+        member = self._random.choice(self._cluster.members)
+        for expected, *request in (
+            (200, "PUT", f"/kv/rows/{self._key()}", self._value()),
+            (200, "GET", "/kv/rows?limit=20"),
+            (200, "GET", self._random.choice(("/metrics", "/admin/status"))),
+            (404, "GET", f"/kv/rows/{self._unique()}"),
+            (404, "GET", f"/{self._unique()}"),
+        ):
+            response = await asyncio.to_thread(member.request, *request)
+            if response.status != expected:
+                raise ConnectionError(f"{request[:2]}: {response.status} {response.body}")
+
+    async def administer(self) -> None:
+        await self._db.snapshot()
+        await self._db.restore_point(self._unique())
+        await self._db.wait_protected()
