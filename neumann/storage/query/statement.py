@@ -110,8 +110,9 @@ def _run(
                 _prepare(engine, connection, text, bindings)  # see VirtualTable.BestIndexObject
                 database.watch_fixed_columns()
                 columns, rows = _execute(connection, text, bindings, rows_max)
+                warnings = database.warnings()
             result = QueryResult([_as_written(column) for column in columns], rows, index)
-            if warnings := database.warnings():
+            if warnings:
                 result = _WarnedResult(*result)
                 result.warnings = warnings
             return result
@@ -313,7 +314,13 @@ class _Database:
         connection.authorizer = authorize
         connection.set_progress_handler(self._progress, _CHECK_STEPS)
         with self._connections, closing(connection):
-            yield connection
+            try:
+                yield connection
+            finally:
+                # The tables refer back to this object. That cycle would keep the view, with its copy of the
+                # memtable and its open files, until the next garbage collection.
+                while self._virtual:
+                    self._virtual.pop().drop_indexes()
 
     def watch_fixed_columns(self) -> None:
         """Begin to look for fields that the prepared statement may have meant by key, revision or time: in

@@ -188,6 +188,10 @@ class VirtualTable:
             self._indexes[constraints] = JoinIndex(self._scratch, name, collations, runs, cells)
         return self._indexes.get(constraints)
 
+    def drop_indexes(self) -> None:
+        """Call when the statement has ended. The indexes refer back to this table."""
+        self._indexes.clear()
+
     def watch(self, values: Sequence[bytes | None]) -> None:
         """Look for fields in these values that a watched column hides."""
         if self.watched:
