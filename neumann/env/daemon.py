@@ -13,6 +13,7 @@ import resource
 import signal
 import socket
 import sys
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import NoReturn
@@ -21,6 +22,9 @@ from neumann.config import Config
 
 _OPEN_FILES = 65_536
 GC_THRESHOLDS = (100_000, 50, 100)
+_COLLECTION_INTERVAL_S_MIN = 30.0
+_COLLECTION_SHARE_MAX = 0.0005
+"""The share of the time that timed collections may take. A large heap is collected less often."""
 
 
 def with_open_files(config: Config) -> Config:
@@ -35,10 +39,21 @@ def with_open_files(config: Config) -> Config:
 
 
 def tune_collector() -> None:
-    """Call after the start: long-lived objects are no longer scanned, and collections become rare."""
+    """Call in the running loop after the start. Long-lived objects are no longer scanned, and collections
+    become rare."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
+    asyncio.get_running_loop().call_later(_COLLECTION_INTERVAL_S_MIN, _collect_repeatedly)
+
+
+def _collect_repeatedly() -> None:
+    """The thresholds count objects, not bytes, and almost never reach the oldest generation. Without a timer,
+    the reference cycles of closed connections and failed requests would keep their buffers for days."""
+    began_s = time.thread_time()
+    gc.collect()
+    interval_s = max(_COLLECTION_INTERVAL_S_MIN, (time.thread_time() - began_s) / _COLLECTION_SHARE_MAX)
+    asyncio.get_running_loop().call_later(interval_s, _collect_repeatedly)
 
 
 def on_stop_signals(stop: Callable[[], None]) -> None:

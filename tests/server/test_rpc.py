@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
@@ -19,7 +20,7 @@ from neumann.node.node import Node
 from neumann.server import rpc as rpc_server
 from neumann.storage.machine.outcome import Outcome
 from tests.server.wire import RESPONSE_TIMEOUT_S, Wire
-from tests.support.nodes import config_of, one_node, put, unhandled_errors
+from tests.support.nodes import config_of, one_node, put, unhandled_errors, until
 
 
 @pytest.fixture
@@ -281,3 +282,19 @@ async def test_no_write_overtakes_a_gathered_one(
     wire.send(*requests)
     first, second, third = sorted([await wire.response() for _ in requests])
     assert first[3] < second[3] < third[3]
+
+
+async def test_a_closed_connection_frees_its_buffers_without_a_garbage_collection(dial: Dial) -> None:
+    def decoders() -> int:
+        return sum(type(one) is rpc.RequestDecoder for one in gc.get_objects())
+
+    gc.collect()
+    gc.disable()
+    try:
+        before, wire = decoders(), await dial()
+        wire.send_bytes(rpc.pack((rpc.REQUEST, 1, "write", (bytes(1000),)))[:-1])
+        await until(lambda: decoders() > before, "the node buffers the unfinished request")
+        await wire.close()
+        await until(lambda: decoders() == before, "the buffers are freed")
+    finally:
+        gc.enable()
