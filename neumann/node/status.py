@@ -29,7 +29,7 @@ HELD_REMEDY = f"give it a repository of its own, then run {admin_command('archiv
 
 _WAIT = f"wait: {admin_command('status', '--wait', 300)}"
 _START = "start {}, or check the network; if a disk is lost, start that node with an empty data directory"
-_FREE_SPACE = "free disk space on {}; see neumann-admin aside-list"
+_FREE_SPACE = "free disk space on {}; see neumann-admin aside-list, snapshot-list and archive-check"
 _FIX_COMMAND = "fix the cause that the leader's log shows, then run neumann-admin archive-check"
 _NEW_BASE = "take a base backup: neumann-admin backup, or POST /admin/snapshot and copy that snapshot"
 _REPAIR = (
@@ -148,6 +148,8 @@ def verdict(
     behind = [v for v in voters if v not in silent and replica.membership.is_behind(v)]
     replaced = [v for v in silent if v in replica.peers.successors]
     lost = [v for v in silent if v not in replaced]
+    # A node from 0.6.0 on reports its full disk itself, with what holds the space.
+    unexplained = [v for v in full if all(p.step != "disk-space" for p in replica.peers.problems.get(v, ()))]
     wanted = voters_configured(replica)
     problems = list(protection.problems) if protection is not None else []
     problems += [_contact_problem(replica, lost)] if lost else []
@@ -155,7 +157,7 @@ def verdict(
         Problem(step, cause.format(", ".join(nodes)), remedy.format(", ".join(nodes)))
         for nodes, step, cause, remedy in (
             (replaced, "replacement", "{} lost its disk, and the new one is catching up", _WAIT),
-            (full, "disk-space", "too little disk space on {}", _FREE_SPACE),
+            (unexplained, "disk-space", "too little disk space on {}", _FREE_SPACE),
             (behind, "replication", "{} cannot keep up", "check the disk and the network of {}"),
         )
         if nodes
@@ -200,6 +202,9 @@ def own_problems(replica: Replica) -> list[Problem]:
     if corrupt := replica.repair.corrupt_in_use():
         more = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
         problems.append(Problem("corruption", f"unrepaired corruption on {own}: {corrupt[0]}{more}", _REPAIR))
+    if replica.space.is_short and own in replica.raft.configuration.voters:
+        cause = f"too little disk space on {own}, which has {replica.metrics.usage.describe()}"
+        problems.append(Problem("disk-space", cause, _FREE_SPACE.format(own)))
     holds_writes = replica.store.backlog >= BACKLOG_HOLDS_PROPOSALS
     if (stalled_s := replica.snapshots.stalled_s) > (_HELD_WRITES_S if holds_writes else _STALLED_FLUSH_S):
         remedy = f"check the disk, the CPU load and the helper processes of {own}, or restart it"

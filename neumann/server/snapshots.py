@@ -52,6 +52,7 @@ class SnapshotRoutes:
     async def get_file(self, request: Request, inputs: Inputs) -> Reply:
         """The bytes of its manifest or of one of its tables; accepts a Range."""
         streamed = request.streaming()
+        self._node.host.note_snapshot_use(inputs["id"])
         disk, directory = self._node.env.disk, self._node.paths.snapshots
         opened, size = await self._io_thread.run(
             partial(published.open_file, disk, directory, inputs["id"], inputs["name"])

@@ -57,6 +57,7 @@ class SnapshotCounts:
         """The same, counted by this node."""
         if names.parse_snapshot(snapshot_id) is None:
             raise BadInput(f"invalid snapshot id {snapshot_id!r:.80}", remedy="GET /admin/snapshots")
+        self._host.note_snapshot_use(snapshot_id)
         directory = f"{self._host.paths.snapshots}/{snapshot_id}"
         if not await self._host.io_thread.run(lambda: self._host.env.disk.exists(directory)):
             raise NotFound(f"this node has no snapshot {snapshot_id}", remedy="GET /admin/snapshots")

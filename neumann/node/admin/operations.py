@@ -351,6 +351,7 @@ async def read_snapshot_file(admin: Admin, inputs: Inputs) -> Result:
     """A range of the manifest or of a table file as `data`, and the `size` of the file."""
     if inputs["offset"] < 0:
         raise BadInput(f"offset must not be negative: {inputs['offset']}")
+    admin.host.note_snapshot_use(inputs["id"])
     arguments = (inputs[key] for key in ("id", "name", "offset", "length"))
     data, size = await admin.read_snapshots(published.read, *arguments)
     return {"data": data, "size": size}

@@ -220,6 +220,11 @@ class Host:
             raise self.not_serving()
         return self.replica
 
+    def note_snapshot_use(self, snapshot_id: str) -> None:
+        """This published snapshot is being read, so it stays even if disk space is short."""
+        if self.replica is not None:
+            self.replica.snapshots.pruner.note_use(snapshot_id)
+
     def serving(self, *, is_anonymous: bool = False) -> tuple[bool, str, str]:
         """Return whether it serves, and else why not and what to do.
 

@@ -17,6 +17,7 @@ cold_lookups.py  serves lookups of a text from a scan while their index is being
 archiving.py   the leader's side of the archive
 snapshots.py   takes and publishes snapshots, and drops old log segments
 scrub.py       reads all files to detect corruption; repair.py fetches intact copies from peers
+pruning.py     removes old published snapshots, and does so early if disk space is short
 space.py       watches free disk space
 opening.py     opens a data directory and checks it
 waiters.py     wakes the tasks that wait for a state of the replica

@@ -65,7 +65,7 @@ class Metrics:
         self.snapshot_failures = 0
         self.snapshot_files_missing = 0
         self.compaction_written_bytes = 0
-        self.usage = Usage(0, 0, 0)
+        self.usage = Usage(0, 0, 0, 0, 0)
         self.snapshot_last_success_ns = 0
         self.divergence = 0
         self.index_builds = 0
@@ -115,11 +115,25 @@ class Usage(NamedTuple):
     published: int
     pinned_bytes: int
     aside_bytes: int
+    store_bytes: int
+    log_bytes: int
+
+    def describe(self) -> str:
+        """What holds the disk space, largest first."""
+        parts = {
+            "table files": self.store_bytes,
+            "the log": self.log_bytes,
+            "published snapshots": self.pinned_bytes,
+            "aside/": self.aside_bytes,
+        }
+        largest_first = sorted(parts, key=parts.__getitem__, reverse=True)
+        return ", ".join(f"{parts[name] / 2**20:,.1f} MiB in {name}" for name in largest_first)
 
 
 def usage_of(disk: Disk, paths: Paths) -> Usage:
     """The present disk usage. Raises OSError if a file is removed concurrently."""
     live: set[int] = set()
-    tree_bytes(disk, paths.store, live)
+    store_bytes = tree_bytes(disk, paths.store, live)
     published = sum(names.parse_snapshot(name) is not None for name in disk.list(paths.snapshots))
-    return Usage(published, tree_bytes(disk, paths.snapshots, live), tree_bytes(disk, paths.aside))
+    pinned_bytes, aside_bytes = tree_bytes(disk, paths.snapshots, live), tree_bytes(disk, paths.aside)
+    return Usage(published, pinned_bytes, aside_bytes, store_bytes, tree_bytes(disk, paths.wal))

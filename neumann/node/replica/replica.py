@@ -96,7 +96,6 @@ class Replica(Context):
         self.store = opened.store
         self.state = MachineState.from_manifest(opened.manifest)
         self.io_threads = IoThreads(*(env.io_thread(name) for name in IoThreads._fields))
-        self.space = SpaceWatch(self)
         self.raft = make_core(env, config, opened)
         self.failure: BaseException | None = None
         self._owner = owner
@@ -134,6 +133,7 @@ class Replica(Context):
         self.snapshots = Snapshots(
             self, self.repair, opened.manifest, opened.manifest_digest, opened.published
         )
+        self.space = SpaceWatch(self, self.snapshots.pruner)
         self.retention = LogRetention(self, self.snapshots, lambda: changes.known_after)
         corrupt_files = CorruptFiles(self, self.snapshots, self.retention)
         is_corrupt = bool(opened.skipped_segments) or not self.wal.oldest().is_intact

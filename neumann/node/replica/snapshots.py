@@ -18,9 +18,10 @@ from neumann.format.frame import FrameHeader
 from neumann.format.manifest import Manifest
 from neumann.format.special import Marker, Publish
 from neumann.node.replica.context import Context
+from neumann.node.replica.pruning import Pruner
 from neumann.node.replica.repair import Repair
 from neumann.storage.machine.state import MachineState
-from neumann.storage.snapshot import prune, publish
+from neumann.storage.snapshot import publish
 from neumann.storage.store import pair
 from neumann.storage.store.checkpoint import DISK_FULL_RETRY_S, Checkpointer
 from neumann.storage.store.memtable import FrozenMemtable
@@ -81,7 +82,7 @@ class Snapshots:
         self._io_thread = context.io_threads.io
         self._clock = context.env.clock
         self._metrics = context.metrics
-        self._ages = prune.Ages(manifest.time_ns, self._clock.elapsed_ns())
+        self.pruner = Pruner(context, manifest)
         self.checkpointer = Checkpointer(self._disk, context.env.jobs, self._io_thread, context.store, self)
         self._recent: dict[int, MadeSnapshot] = {manifest.point.index: MadeSnapshot(digest, manifest.time_ns)}
         self._reported: dict[int, bytes] = {}
@@ -222,13 +223,8 @@ class Snapshots:
         if self._stopped:
             return
         publish.publish(self._disk, self._paths, manifest, asked=asked)
-        if manifest.pause is not None:
-            return
-        own = self._context.config.snapshot
-        policy = prune.Policy(own.keep_newest, own.keep_hourly_days, own.keep_age_min_s)
-        removed = prune.prune(self._disk, self._paths, policy, self._ages, self._clock.elapsed_ns())
-        for snapshot_id in removed:
-            log.info("pruned the published snapshot %s", snapshot_id)
+        if manifest.pause is None:
+            self.pruner.prune()
 
     async def audit(self) -> None:
         """Link files again that users deleted from the newest published snapshot, and renew the pair.

@@ -1,24 +1,27 @@
-"""Watches free disk space, so that writes are refused before the disk is full."""
+"""Watches free disk space, so that old snapshots are dropped, and then writes refused, before it is gone."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from functools import partial
 from typing import Any
 
 from neumann.errors import DiskFull, NeumannError
 from neumann.node.replica.context import Context
+from neumann.node.replica.metrics import usage_of
+from neumann.node.replica.pruning import Pruner
 
 log = logging.getLogger("neumann.replica.space")
 
 _INTERVAL_S = 1.0
+_USAGE_INTERVAL_NS = 10 * 1_000_000_000
 
 
 class SpaceWatch:
     """Measures once a second. `refusal` is the error for client writes while there is too little space."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, pruner: Pruner) -> None:
+        self._pruner = pruner
         self._context = context
         self._disk = context.env.disk
         self._root = context.paths.root
@@ -27,12 +30,18 @@ class SpaceWatch:
         self.refusal: NeumannError | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = False
+        self._usage_due_ns: int | None = None
+
+    @property
+    def is_short(self) -> bool:
+        """Whether less than `disk_free_bytes_min` is free."""
+        return self.free_bytes < self._free_bytes_min
 
     def start(self) -> None:
         """Measure now, and then once a second."""
         if not self._stopped:
             self._timer = asyncio.get_running_loop().call_later(_INTERVAL_S, self.start)
-            self._context.io_threads.io.submit(partial(self._disk.free_bytes, self._root), self._measured)
+            self._context.io_threads.io.submit(self._measure, self._measured)
 
     def stop(self) -> None:
         """Stop measuring."""
@@ -40,13 +49,39 @@ class SpaceWatch:
         if self._timer is not None:
             self._timer.cancel()
 
+    def _measure(self) -> int:
+        """Return the free space after reclaiming what is possible. This runs in the I/O thread."""
+        free_bytes = self._disk.free_bytes(self._root)
+        try:
+            if self._pruner.reclaim(free_bytes):
+                free_bytes = self._disk.free_bytes(self._root)
+            if free_bytes < self._free_bytes_min:
+                self._refresh_usage()
+        except FileNotFoundError as error:
+            log.debug("a file was removed while disk usage was measured; trying again: %s", error)
+        except OSError as error:
+            log.warning("cannot measure or reclaim disk space under %s; trying again: %s", self._root, error)
+        return free_bytes
+
+    def _refresh_usage(self) -> None:
+        """The status of a full disk reports the usage, which is otherwise measured only once a minute."""
+        context = self._context
+        now_ns = context.env.clock.elapsed_ns()
+        if self._usage_due_ns is None or now_ns >= self._usage_due_ns:
+            context.metrics.usage = usage_of(self._disk, context.paths)
+            self._usage_due_ns = now_ns + _USAGE_INTERVAL_NS
+
     def _measured(self, free_bytes: Any, error: BaseException | None) -> None:
-        if error is not None:
+        if isinstance(error, OSError):
             log.warning("the free space under %s can't be determined: %s", self._root, error)
+            return
+        if error is not None:
+            self._context.fail(error)
             return
         self.free_bytes = free_bytes
         self.refusal = None
-        if free_bytes < self._free_bytes_min:
+        if self.is_short:
             text = f"{free_bytes} bytes are free under {self._root}, and {self._free_bytes_min} are kept free"
-            self.refusal = DiskFull(text, remedy="free disk space; writes resume automatically")
+            remedy = "free disk space; the status shows what holds it, and writes resume automatically"
+            self.refusal = DiskFull(text, remedy=remedy)
         self._context.changed()

@@ -3,10 +3,13 @@
 These are kept: every snapshot younger than `keep_age_min_s`; one that was requested, for a day; the newest
 `keep_newest`; and the newest of each hour for `keep_hourly_days`. The newest complete one is always kept,
 whatever the settings say. Ages are counted on a clock that never jumps.
+
+When disk space is short, the hourly rule gives up its snapshots early (`expendable`). The other rules hold.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -79,15 +82,46 @@ def choose(
 def prune(
     disk: Disk, paths: Paths, policy: Policy, ages: Ages, now_ns: int, asked: Collection[str] = frozenset()
 ) -> list[str]:
-    """Remove what the policy does not keep; return the ids. A flat copy, which a person made, stays."""
-    own = [p for p in list_published(disk, paths.snapshots) if p.path == f"{paths.snapshots}/{p.id}"]
+    """Remove what the policy does not keep; return the ids."""
+    own = _own(disk, paths)
     gone = choose(own, policy, ages.of(own, now_ns), asked)
     for snapshot_id in gone:
-        _remove(disk, paths, snapshot_id)
+        remove(disk, paths, snapshot_id)
     return gone
 
 
-def _remove(disk: Disk, paths: Paths, snapshot_id: str) -> None:
+def expendable(
+    disk: Disk, paths: Paths, policy: Policy, ages: Ages, now_ns: int, in_use: Collection[str]
+) -> list[tuple[str, int]]:
+    """The snapshots that only the hourly rule keeps, oldest first, up to the last one that frees any space.
+
+    Each id comes with the bytes that its removal frees, once those before it are gone. A table file is freed
+    with its last hard link, so one that the store, a kept snapshot or a local backup shares frees nothing.
+    """
+    own = _own(disk, paths)
+    removed_links: Counter[int] = Counter()
+    candidates = []
+    for snapshot_id in choose(own, policy._replace(keep_hourly_days=0), ages.of(own, now_ns), ()):
+        if snapshot_id in in_use:
+            continue
+        directory, frees_bytes = f"{paths.snapshots}/{snapshot_id}", 0
+        for name in filter(names.parse_table, disk.list(directory)):
+            stat = disk.stat(f"{directory}/{name}")
+            removed_links[stat.inode] += 1
+            if removed_links[stat.inode] == stat.links:
+                frees_bytes += stat.size_bytes
+        candidates.append((snapshot_id, frees_bytes))
+    while candidates and not candidates[-1][1]:
+        candidates.pop()
+    return candidates
+
+
+def _own(disk: Disk, paths: Paths) -> list[Published]:
+    """The snapshots that may be pruned. A flat copy, which a person made, stays."""
+    return [p for p in list_published(disk, paths.snapshots) if p.path == f"{paths.snapshots}/{p.id}"]
+
+
+def remove(disk: Disk, paths: Paths, snapshot_id: str) -> None:
     """Rename it first, so that a half-removed snapshot is never listed."""
     path = f"{paths.snapshots}/{snapshot_id}"
     going = path + names.TEMPORARY

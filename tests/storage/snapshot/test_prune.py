@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 
-from neumann.format.names import Paths
-from neumann.storage.snapshot.prune import Ages, Policy, choose, prune
+from neumann.format.names import Paths, parse_table, table_name
+from neumann.storage.snapshot.prune import Ages, Policy, choose, expendable, prune
 from neumann.storage.snapshot.publish import Published, list_published, publish
 from tests.campaigns.sim.disk import SimDisk
 from tests.storage.snapshot.published import snapshot
@@ -89,3 +89,41 @@ def test_prune_removes_them_and_leaves_what_a_person_put_there() -> None:
         "10-1": paths.snapshots,
         "30-1": f"{paths.snapshots}/30-1",
     }
+
+
+def _hourly(disk: SimDisk, paths: Paths, indexes: range, requested: int = 0) -> None:
+    """Publish a snapshot an hour, up to NOW. Each has table files of its own, which the store has dropped."""
+    for index in indexes:
+        manifest = snapshot(disk, paths, index)._replace(time_ns=NOW - (indexes[-1] - index) * HOUR)
+        publish(disk, paths, manifest, asked=index == requested)
+        for ref in manifest.tables:
+            disk.unlink(f"{paths.store}/{table_name(ref.digest)}")
+
+
+def _expendable(disk: SimDisk, paths: Paths, policy: Policy, *in_use: str) -> dict[str, int]:
+    return dict(expendable(disk, paths, policy, Ages(NOW, 5), 5, in_use))
+
+
+def test_only_the_hourly_rule_yields_to_a_full_disk() -> None:
+    disk, paths = SimDisk(), Paths("/n1")
+    _hourly(disk, paths, range(1, 9), requested=2)
+    assert list(_expendable(disk, paths, DEFAULT, "3-1")) == ["1-1", "4-1", "5-1"]
+    assert list(_expendable(disk, paths, Policy(keep_age_min_s=4.5 * 3600))) == ["1-1", "3-1"]
+    assert list(_expendable(disk, paths, Policy(keep_newest=8))) == []
+
+
+def test_snapshots_whose_files_have_other_links_are_not_dropped_in_vain() -> None:
+    disk, paths = SimDisk(), Paths("/n1")
+    _hourly(disk, paths, range(1, 7))
+    disk.make_dirs("/backups")
+
+    def link_tables(snapshot_id: str, target: str) -> None:
+        for name in filter(parse_table, disk.list(f"{paths.snapshots}/{snapshot_id}")):
+            disk.link(f"{paths.snapshots}/{snapshot_id}/{name}", f"{target}/{name}")
+
+    before = _expendable(disk, paths, DEFAULT)
+    link_tables("1-1", f"{paths.snapshots}/2-1")
+    link_tables("3-1", paths.store)
+    assert _expendable(disk, paths, DEFAULT) == {"1-1": 0, "2-1": before["1-1"] + before["2-1"]}
+    link_tables("2-1", "/backups")
+    assert _expendable(disk, paths, DEFAULT) == {}

@@ -1,0 +1,93 @@
+"""Decides when published snapshots are pruned: after each publication, and when disk space runs short."""
+
+from __future__ import annotations
+
+import logging
+
+from neumann.format import names
+from neumann.format.manifest import Manifest, TableRef
+from neumann.node.replica.context import Context
+from neumann.storage.snapshot import prune
+
+log = logging.getLogger("neumann.replica.snapshots")
+
+_IN_USE_NS = 900 * 1_000_000_000
+"""How long a snapshot counts as in use after a read. A reader that dies sends no notice."""
+_RETRY_NS = 10 * 1_000_000_000
+"""The pause after a pass that could not free enough, because each pass reads all manifests."""
+
+
+class Pruner:
+    """`prune` and `reclaim` block on the disk. They run in the I/O thread that publishes."""
+
+    def __init__(self, context: Context, manifest: Manifest) -> None:
+        self._context = context
+        self._disk = context.env.disk
+        self._paths = context.paths
+        self._clock = context.env.clock
+        self._ages = prune.Ages(manifest.time_ns, self._clock.elapsed_ns())
+        self._used_until_ns: dict[str, int] = {}
+        self._retry_ns: int | None = None
+        self._measured_tables: tuple[TableRef, ...] = ()
+        self._measured_bytes = 0
+
+    def note_use(self, snapshot_id: str) -> None:
+        """A peer or a client reads this snapshot, so `reclaim` must leave it."""
+        if names.parse_snapshot(snapshot_id) is None:
+            return  # the read is refused
+        now_ns = self._clock.elapsed_ns()
+        # A new dictionary, because the I/O thread may be iterating over the old one.
+        self._used_until_ns = self._in_use(now_ns) | {snapshot_id: now_ns + _IN_USE_NS}
+
+    def prune(self) -> None:
+        """Remove the snapshots that the configuration does not keep."""
+        self._retry_ns = None
+        now_ns = self._clock.elapsed_ns()
+        for snapshot_id in prune.prune(self._disk, self._paths, self._policy(), self._ages, now_ns):
+            log.info("pruned the published snapshot %s", snapshot_id)
+
+    def reclaim(self, free_bytes: int) -> bool:
+        """Drop hourly snapshots if free space is short, and return whether any were dropped.
+
+        Twice the store's size leaves space for a merge of all table files while a snapshot holds the old
+        ones. Nothing is dropped during a pause of writes, because an operator may be copying the directory.
+        """
+        context, now_ns = self._context, self._clock.elapsed_ns()
+        is_early = self._retry_ns is not None and now_ns < self._retry_ns
+        if is_early or context.has_ended or context.state.pause is not None:
+            return False
+        wanted_bytes = context.config.store.disk_free_bytes_min + 2 * self._store_bytes()
+        if free_bytes >= wanted_bytes:
+            return False
+        self._retry_ns = now_ns + _RETRY_NS
+        expendable = prune.expendable(
+            self._disk, self._paths, self._policy(), self._ages, now_ns, self._in_use(now_ns)
+        )
+        for snapshot_id, frees_bytes in expendable:
+            prune.remove(self._disk, self._paths, snapshot_id)
+            log.warning(
+                "dropped the hourly snapshot %s early: %d bytes were free under %s, and the store needs %d; "
+                "add disk space, or lower [snapshot] keep_hourly_days",
+                *(snapshot_id, free_bytes, self._paths.root, wanted_bytes),
+            )
+            free_bytes += frees_bytes  # not measured, because some file systems report freed space late
+            if free_bytes >= wanted_bytes:
+                self._retry_ns = None
+                break
+        return bool(expendable)
+
+    def _in_use(self, now_ns: int) -> dict[str, int]:
+        return {used: until_ns for used, until_ns in self._used_until_ns.items() if until_ns > now_ns}
+
+    def _policy(self) -> prune.Policy:
+        own = self._context.config.snapshot
+        return prune.Policy(own.keep_newest, own.keep_hourly_days, own.keep_age_min_s)
+
+    def _store_bytes(self) -> int:
+        """The size of the live table files on disk. It is measured only when they have changed."""
+        tables = self._context.store.manifest.tables
+        if tables != self._measured_tables:
+            paths = (f"{self._paths.store}/{names.table_name(ref.digest)}" for ref in tables)
+            self._measured_bytes = sum(self._disk.stat(path).size_bytes for path in paths)
+            self._measured_tables = tables
+        return self._measured_bytes
