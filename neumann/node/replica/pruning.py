@@ -18,7 +18,7 @@ _RETRY_NS = 10 * 1_000_000_000
 
 
 class Pruner:
-    """`prune` and `reclaim` block on the disk. They run in the I/O thread that publishes."""
+    """`apply_policy` and `reclaim` block on the disk. They run in the I/O thread that publishes."""
 
     def __init__(self, context: Context, manifest: Manifest) -> None:
         self._context = context
@@ -39,7 +39,7 @@ class Pruner:
         # A new dictionary, because the I/O thread may be iterating over the old one.
         self._used_until_ns = self._in_use(now_ns) | {snapshot_id: now_ns + _IN_USE_NS}
 
-    def prune(self) -> None:
+    def apply_policy(self) -> None:
         """Remove the snapshots that the configuration does not keep."""
         self._retry_ns = None
         now_ns = self._clock.elapsed_ns()

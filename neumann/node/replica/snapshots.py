@@ -224,7 +224,7 @@ class Snapshots:
             return
         publish.publish(self._disk, self._paths, manifest, asked=asked)
         if manifest.pause is None:
-            self.pruner.prune()
+            self.pruner.apply_policy()
 
     async def audit(self) -> None:
         """Link files again that users deleted from the newest published snapshot, and renew the pair.
