@@ -247,11 +247,11 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
         repo = configured_repo(call, archive)
         if repo and call.node.get("/admin/status").body["archive"].get("protect"):
             files.repository(repo, call.key_file).check_access()  # first: it names a missing permission
-        directory = find_source(call, files, archive).wal_directory if named else ""
-        if begin and named:
-            _check_no_other_cluster(call, files, directory)
+        if named:
+            _check_destination(call, files, archive, begin)
         reply = call.node.post("/admin/archive/check", params={"begin": begin}).body
         if named:
+            directory = find_source(call, files, archive).wal_directory
             cluster_id = bytes.fromhex(reply["cluster_id"])
             catalog = _catalog(call, files, archive, directory)
             copy = read_back(catalog.read_path, directory, reply["file"], reply["name"], cluster_id)
@@ -265,6 +265,19 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
         "recoverable": window_json(window) if window else None,
     }
     call.show(body, lambda: _check_text(body))
+
+
+def _check_destination(call: Call, files: Files, archive: ArchiveOptions, begin: bool) -> None:
+    """The archive must exist, unless `protect` is about to create it. The leader checks that location."""
+    try:
+        directory = find_source(call, files, archive).wal_directory
+    except NotFound:
+        protect = describe_cluster(call.node.get).body.get("protect") if begin else ""
+        if protect and protect == configured_repo(call, archive):
+            return
+        raise
+    if begin:
+        _check_no_other_cluster(call, files, directory)
 
 
 def _check_no_other_cluster(call: Call, files: Files, directory: str) -> None:
