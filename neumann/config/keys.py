@@ -173,7 +173,10 @@ class SnapshotConfig:
     )
     keep_newest: int = setting(3, "published snapshots to keep, regardless of age", reload=True)
     keep_hourly_days: int = setting(
-        7, "days for which one published snapshot an hour is kept", reload=True, least=0
+        7,
+        "days for which one published snapshot an hour is kept; fewer if disk space is short",
+        reload=True,
+        least=0,
     )
     keep_age_min_s: float = setting(
         900.0, "seconds for which every published snapshot is kept", reload=True, least=0

@@ -10,7 +10,7 @@ import pytest
 import neumann.sync
 from tests.embedded.web_instance import Instance
 from tests.support.apps import until
-from tests.support.cluster import must
+from tests.support.cluster import BIN, must, run
 from tests.support.pages import DOCS, blocks
 
 BLOCKS = {block.section: block.text for block in blocks(DOCS / "guides/applications.md")}
@@ -61,6 +61,27 @@ def test_a_job_continues_without_its_directory(tmp_path):
         output = must(["env", "-C", tmp_path, f"BACKUPS={tmp_path}/backups", sys.executable, script])
         assert output.strip() == run
         shutil.rmtree(tmp_path / "data")
+
+
+def test_a_fresh_repository_keeps_the_rows_and_drops_the_history(tmp_path):
+    _, script = install(JOB, tmp_path).split()
+    old, new, fresh = (tmp_path / name for name in ("old", "new", "fresh"))
+
+    def run_job(repository):
+        output = must(["env", "-C", tmp_path, f"BACKUPS={repository}", sys.executable, script])
+        shutil.rmtree(tmp_path / "data")
+        return int(output)
+
+    assert [run_job(old), run_job(old)] == [1, 2]
+    neumann.Repository(old).restore(fresh, until="latest", as_new_cluster=True)
+    new.mkdir()
+    with neumann.sync.open(fresh, protect=new) as db:
+        begun = run([BIN / "neumann-admin", "archive-check", "--begin", "--data-dir", fresh])
+        assert begun.code in (0, 4), begun.err  # 4: the first backup is still running
+        db.wait_protected()
+    (history,) = new.glob("wal/*.history")
+    assert history.stat().st_size < max(one.stat().st_size for one in old.glob("wal/*.history"))
+    assert run_job(new) == 3
 
 
 def test_the_fixture(tmp_path):
