@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from neumann.backends.router import Backends
 from neumann.backup.archive import search as search_engine
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import exit_code_of
@@ -267,7 +268,7 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
     call.show(body, lambda: _check_text(body))
 
 
-def _check_destination(call: Call, files: Files, archive: ArchiveOptions, begin: bool) -> None:
+def _check_destination(call: Call, files: Backends, archive: ArchiveOptions, begin: bool) -> None:
     """The archive must exist, unless `protect` is about to create it. The leader checks that location."""
     try:
         directory = find_source(call, files, archive).wal_directory

@@ -57,9 +57,9 @@ def test_a_web_application(section, tmp_path):
 
 def test_a_job_continues_without_its_directory(tmp_path):
     _, script = install(JOB, tmp_path).split()
-    for run in "12":
+    for number in "12":
         output = must(["env", "-C", tmp_path, f"BACKUPS={tmp_path}/backups", sys.executable, script])
-        assert output.strip() == run
+        assert output.strip() == number
         shutil.rmtree(tmp_path / "data")
 
 
