@@ -58,7 +58,7 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "resume-writes": ("neumann.cli.rows.data", "$0"),
     },
     "Undo": {
-        "history": ("neumann.cli.changes.diff", '$0 orders 1042 --from "1 day ago"'),
+        "history": ("neumann.cli.changes.history", '$0 orders --from "1 day ago"'),
         "diff": ("neumann.cli.changes.diff", '$0 --from "15 minutes ago" --table orders'),
         "revert": ("neumann.cli.changes.revert", '$0 --from "15 minutes ago" --to "5 minutes ago"'),
     },

@@ -248,3 +248,11 @@ def test_the_preview_names_the_tables_of_split_transactions(run, db):
     db.put("balances", "ann", 600)
     splits = run(*window, "--skip-conflicts", "--format=json").json["split_transactions"]
     assert splits == {"entries": 1, "tables": {"balances": 1}, "indexes": [until]}
+
+
+@pytest.mark.parametrize("words", [(), ("a key", "--from", "1 day ago")])
+def test_a_history_whose_relative_start_is_too_early_begins_at_the_oldest_state(run, db, words):
+    db.put("recent", "a key", "its value")
+    ended = run("history", "recent", *words, "--format=json")
+    assert json.loads(ended.out.splitlines()[-1])["after"]["value"] == "its value"
+    assert "oldest" in ended.err

@@ -14,6 +14,7 @@ from neumann.client.undo.row_change import RowChange
 from neumann.format import values
 from neumann.format.times import time_text
 from neumann.offline.changes.result import RowChanges
+from neumann.offline.changes.summary import TableSummary
 
 _VALUE_CHARACTERS = 100
 _ABSENT = object()
@@ -44,7 +45,7 @@ class Summary:
         return f"{rows}\n\n{output.table(('table', *self._kinds), totals)}"
 
 
-def bounds_text(changes: RowChanges) -> str:
+def bounds_text(changes: RowChanges | TableSummary) -> str:
     """Return one line with the states that the bounds meant."""
     since, until = (
         f"{bound} ({time_text(bound.time_ns, 3) if bound.time_ns else 'the beginning'})"
@@ -55,12 +56,6 @@ def bounds_text(changes: RowChanges) -> str:
 
 def row_name(change: RowChange) -> str:
     return f"{output.one_line(change.table)}/{key_text(change.key)}"
-
-
-def kind_of(change: RowChange) -> str:
-    if change.before is None:
-        return "inserted"
-    return "deleted" if change.after is None else "updated"
 
 
 def describe(change: RowChange) -> str:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 import signal
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import click
@@ -20,19 +19,18 @@ from neumann.cli.changes.command_line import this_command
 from neumann.cli.connecting import connect
 from neumann.cli.options import open_repository, query_cluster, repo_option
 from neumann.cli.row_keys import tuple_key
-from neumann.env.interfaces import Env
 from neumann.errors import BadInput, BeyondArchive, Forbidden, NeumannError, RefusedByState
-from neumann.format import values
 from neumann.offline.changes.bounds import BoundLike
 from neumann.offline.changes.compare import diff
-from neumann.offline.changes.filters import KINDS, Filter
+from neumann.offline.changes.filters import KINDS, Filter, parse_conditions
 from neumann.offline.changes.history import Query, history
 from neumann.offline.changes.result import RowChanges
 from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.summary import TableSummary, summarize
 from neumann.progress import Progress
 from neumann.runtime import file_env
 
-_Result = TypeVar("_Result", bound=RowChanges)
+_Result = TypeVar("_Result", RowChanges, TableSummary)
 
 _INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3})+")
 """After a restore an index has ten digits, so seconds since 1970 need a leading @."""
@@ -123,7 +121,7 @@ class Window(NamedTuple):
         if not self.is_filtered and not fields:
             return self.diff(call, tables, prefix)
         selection = Selection(tables or None, self.key_prefix(prefix))
-        return self._read_history(call, selection, partial(history, reverted_fields=fields))
+        return self._read_history(call, selection, fields)
 
     def diff(self, call: Call, tables: Sequence[str], prefix: str) -> RowChanges:
         prefix = self.key_prefix(prefix)
@@ -138,18 +136,26 @@ class Window(NamedTuple):
         return _noted(changes)
 
     def history(self, call: Call, table: str, key: str | None) -> RowChanges:
-        return self._read_history(call, Selection([table], key=key), history)
+        return self._read_history(call, Selection([table], key=key))
 
-    def _read_history(
-        self,
-        call: Call,
-        selection: Selection,
-        read: Callable[[Env, RepositoryFiles, Query, Progress | None], _Result],
-    ) -> _Result:
-        query = Query(selection, Filter(_new_values(self.where), self.only), *self._bounds(), self.timeline)
+    def summary(self, call: Call, table: str, limit: int) -> TableSummary:
+        where = parse_conditions(self.where)
+        since, until = self._bounds()
         with self._reading(call) as (files, running, progress):
-            result = read(file_env(files.files), files, query._replace(running=running), progress)
-        return _noted(result)
+            window = since, until, self.timeline, running
+            env = file_env(files.files)
+            summary = summarize(
+                env, files, table, *window, progress, where=where, only=self.only, limit=limit
+            )
+        return _noted(summary)
+
+    def _read_history(self, call: Call, selection: Selection, fields: Sequence[str] = ()) -> RowChanges:
+        query = Query(
+            selection, Filter(parse_conditions(self.where), self.only), *self._bounds(), self.timeline
+        )
+        with self._reading(call) as (files, running, progress):
+            changes = history(file_env(files.files), files, query._replace(running=running), progress, fields)
+        return _noted(changes)
 
     def _bounds(self) -> tuple[BoundLike | None, BoundLike]:
         """Call this before the upload, so that the log covers every relative time."""
@@ -208,26 +214,6 @@ def _noted(result: _Result) -> _Result:
     for note in result.notes:
         output.remark(f"note: {note}")
     return result
-
-
-def _new_values(conditions: Sequence[str]) -> dict[str, Any] | None:
-    """Parse each FIELD=VALUE of --where."""
-    wanted: dict[str, Any] = {}
-    for condition in conditions:
-        field, equals, value = condition.partition("=")
-        if not field or not equals or field[-1] in "<>! " or value.startswith("="):
-            raise BadInput(
-                f"invalid --where {condition!r}",
-                remedy="give a field and its new value, as in --where total=0",
-            )
-        if field in wanted:
-            raise BadInput(f"--where names {field!r} twice", remedy="run the command once for each value")
-        try:
-            parsed = values.parse(value.encode(errors="surrogateescape"))
-        except BadInput:  # plain text
-            parsed = value
-        wanted[field] = values.stored(parsed)
-    return wanted or None
 
 
 def _bound(text: str, now_ns: int) -> BoundLike:

@@ -1,16 +1,19 @@
 """What changed between two states in a repository: `Repository.diff` and `Repository.history`.
 
-bounds.py    finds the state that a bound means
-spans.py     replays the log between two states
-skipping.py  leaves out the log in which a row did not change
-states.py    reads a row with its expiry
-selection.py  selects rows by table and key
-filters.py   selects changes by kind and value
-compare.py   the diff of two states
-history.py   every change of a row or a table
-transactions.py  finds the transactions that a revert would split
-result.py    the iterator that both return
-lines.py     writes and reads them as JSON Lines
+bounds.py         finds the state that a bound means
+spans.py          replays the log between two states
+skipping.py       leaves out the log in which a row did not change
+states.py         reads a row with its expiry
+selection.py      selects rows by table and key
+filters.py        selects changes by kind and value
+compare.py        the diff of two states
+history.py        every change of a row or a table
+result.py         the iterator that both return
+transactions.py   finds the transactions that a revert would split
+summary.py        a table's history as a few groups, and as counts over time
+tally.py          counts the changes of each entry for it
+rates.py          splits a group where its rate changes
+lines.py          writes and reads them as JSON Lines
 exact_numbers.py  protects their numbers from tools that round
-spool.py     keeps intermediate results on disk
+spool.py          keeps intermediate results on disk
 """

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -50,6 +51,35 @@ class Filter:
         if not all(name in new and _matches(new[name], wanted) for name, wanted in self._wanted.items()):
             return False
         return self._wanted.keys() <= set(changed_fields(old, new))
+
+
+def parse_conditions(conditions: Sequence[str]) -> dict[str, Any] | None:
+    """Return `where` for the texts of --where. Each is FIELD=VALUE, with JSON or plain text as the value."""
+    wanted: dict[str, Any] = {}
+    for condition in conditions:
+        field, equals, value = condition.partition("=")
+        if not field or not equals or field[-1] in "<>! " or value.startswith("="):
+            raise BadInput(
+                f"invalid --where {condition!r}",
+                remedy="give a field and its new value, as in --where total=0",
+            )
+        if field in wanted:
+            raise BadInput(f"--where names {field!r} twice", remedy="run the command once for each value")
+        wanted[field] = values.stored(_parse_value(value))
+    return wanted or None
+
+
+def condition_text(field: str, value: str | float | None) -> str:
+    """Return the text that `parse_conditions` reads as this field and value."""
+    is_word = isinstance(value, str) and value.isalnum() and _parse_value(value) == value
+    return f"{field}={value if is_word else json.dumps(value, ensure_ascii=False)}"
+
+
+def _parse_value(value: str) -> Any:
+    try:
+        return values.parse(value.encode(errors="surrogateescape"))
+    except BadInput:  # plain text
+        return value
 
 
 def fields_of(change: StateChange) -> tuple[str, ...]:

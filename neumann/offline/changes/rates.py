@@ -1,0 +1,228 @@
+"""Splits a series of log entries where its rate changes sharply. No I/O.
+
+The rate has two factors, the rows of an entry and the time between two entries. Each is taken to be
+exponentially distributed. The span that is likeliest to have another mean than the rest is found in linear
+time, as the largest sum of log-likelihood ratios (Page's CUSUM). If its mean differs enough, and not by
+chance, the series is cut at both ends of the span, and the parts are searched in turn. Unlike a histogram,
+this puts a cut at the very entry at which an incident began.
+"""
+
+from __future__ import annotations
+
+import heapq
+from array import array
+from collections.abc import Iterable, Sequence
+from itertools import pairwise, takewhile
+from math import log
+from typing import NamedTuple
+
+from neumann.format.times import NS_PER_S
+
+_SHARP = 5.0
+"""The factor by which a mean must change."""
+_SEARCHES_MAX = 32
+"""Limits the time for a series that consists of nothing but bursts. The clearest ones are cut first."""
+_GAP_MIN_NS = 100_000
+"""The entries of one frame have the same time."""
+_PAUSE_NS = 2 * NS_PER_S
+"""A shorter delay does not end a job: it may be a slow disk or a garbage collection."""
+_SLOW_ENTRIES_MIN = 8
+"""This many entries show a slower rate, even if they take less time than a pause."""
+_STRAY_ENTRIES_MAX = 3
+"""Other clients may write this many entries between two batches of a job."""
+_RUN_MIN = 16
+_REFINEMENTS_MAX = 5
+_PENALTY_MIN = 4.0
+"""The most that one value counts against a span, unless the means differ by more."""
+
+
+class _Span(NamedTuple):
+    """Values whose mean is `inside`, among others whose mean is `outside`. `gain` is the log-likelihood that
+    two means have over one."""
+
+    start: int
+    stop: int
+    inside: float
+    outside: float
+    gain: float
+
+
+class _Cut(NamedTuple):
+    gain: float
+    positions: list[int]
+
+
+def steady_parts(times_ns: Sequence[int], sizes: Sequence[int], marks: Sequence[int]) -> list[range]:
+    """Divide the positions of entries into steady parts. `sizes` has their numbers of rows. Entries that
+    wrote the same values have the same mark."""
+    series = _Series(times_ns, sizes)
+    edges = {0, len(sizes)}
+    candidates: list[tuple[float, list[int]]] = []
+
+    def search(start: int, stop: int) -> None:
+        if cut := series.best_cut(start, stop):
+            heapq.heappush(candidates, (-cut.gain, [start, *cut.positions, stop]))
+
+    search(0, len(sizes))
+    for _ in range(_SEARCHES_MAX):
+        if not candidates:
+            break
+        _, positions = heapq.heappop(candidates)
+        edges.update(_outside_run(marks, position) for position in positions[1:-1])
+        for start, stop in pairwise(positions):
+            search(start, stop)
+    return [range(start, stop) for start, stop in pairwise(sorted(edges))]
+
+
+def _outside_run(marks: Sequence[int], position: int) -> int:
+    """Time cannot tell whether a late entry still belongs to an incident, but its values can. So a cut near
+    the end of a long run of equal marks moves to that end."""
+    mark = marks[position]
+    before = _leading(mark, reversed(marks[max(0, position - _RUN_MIN) : position]))
+    after = _leading(mark, marks[position : position + _RUN_MIN])
+    if before < after == _RUN_MIN and before < position:
+        return position - before
+    if after < before == _RUN_MIN and position + after < len(marks):
+        return position + after
+    return position
+
+
+def _leading(mark: int, marks: Iterable[int]) -> int:
+    return sum(1 for _ in takewhile(lambda other: other == mark, marks))
+
+
+class _Series:
+    """A cut at position `p` lies between the entries `p - 1` and `p`."""
+
+    def __init__(self, times_ns: Sequence[int], sizes: Sequence[int]) -> None:
+        self._times_ns = times_ns
+        self._sizes = sizes
+        self._gaps = array("q", (max(later - earlier, _GAP_MIN_NS) for earlier, later in pairwise(times_ns)))
+
+    def best_cut(self, start: int, stop: int) -> _Cut | None:
+        """Sizes come first, because they tell a batch from a single write that came just before it."""
+        if stop - start < 2:
+            return None
+        for find in (self._cuts_by_size, self._cuts_by_gap):
+            inner = (
+                _Cut(gain, [position for position in positions if start < position < stop])
+                for gain, positions in find(start, stop)
+            )
+            if cuts := [cut for cut in inner if cut.positions]:
+                return max(cuts)
+        return None
+
+    def _cuts_by_size(self, start: int, stop: int) -> list[_Cut]:
+        sizes = self._sizes[start:stop]
+        if max(sizes) < _SHARP * min(sizes):
+            return []
+        cuts = []
+        for span in _deviations(sizes):
+            if span.gain < _chance(len(sizes)) - 2:  # Sizes vary far less than the model allows.
+                continue
+            first, after = start + span.start, start + span.stop
+            if span.inside > span.outside:
+                cuts.append(_Cut(span.gain, [first, self._end_of_job(after)]))
+            elif first == start:
+                cuts.append(_Cut(span.gain, [after]))
+            elif after == stop or not self._are_strays(first, after):
+                cuts.append(_Cut(span.gain, sorted({self._end_of_job(first), after})))
+        return cuts
+
+    def _are_strays(self, first: int, after: int) -> bool:
+        return (
+            after - first <= _STRAY_ENTRIES_MAX
+            and self._times_ns[after] - self._times_ns[first - 1] < _PAUSE_NS
+        )
+
+    def _end_of_job(self, position: int) -> int:
+        """Move a cut after large batches beyond the job's last batch, which has the remaining rows."""
+        sizes = self._sizes
+        for last in range(position, min(position + _STRAY_ENTRIES_MAX + 1, len(sizes))):
+            ordinary = max([1, *sizes[position:last], *sizes[last + 1 : last + 1 + _SLOW_ENTRIES_MIN]])
+            if self._are_strays(position, last) and sizes[last] >= 2 * ordinary:
+                return last + 1
+        if position < len(sizes) and sizes[position - 1] % 100 == 0:  # One row may remain after a full batch.
+            next_gap = self._gaps[position] if position < len(self._gaps) else _PAUSE_NS
+            if 20 * self._gaps[position - 1] < min(next_gap, _PAUSE_NS):
+                return position + 1
+        return position
+
+    def _cuts_by_gap(self, start: int, stop: int) -> list[_Cut]:
+        gaps = self._gaps[start : stop - 1]
+        if len(gaps) == 1:
+            return [_Cut(0, [start + 1])] if gaps[0] >= _PAUSE_NS else []
+        cuts = []
+        for span in _deviations(gaps):
+            length = span.stop - span.start
+            if span.inside < span.outside:  # A burst has the entries at the ends of its gaps.
+                positions = [start + span.start, start + span.stop + 1]
+                slow = len(gaps) - length
+                is_lasting = slow >= _SLOW_ENTRIES_MIN or slow * span.outside >= _PAUSE_NS
+                is_clear = is_lasting and _stands_out(gaps, span)
+            else:  # A lull leaves them to its faster neighbours.
+                positions = [start + span.start + 1] if span.start else []
+                positions += [start + span.stop] if span.stop < len(gaps) else []
+                if length * span.inside >= _PAUSE_NS:
+                    is_clear = span.gain >= _chance(len(gaps))
+                else:
+                    is_clear = len(positions) == 1 and length >= _SLOW_ENTRIES_MIN and _stands_out(gaps, span)
+            if is_clear:
+                cuts.append(_Cut(span.gain, sorted(set(positions))))
+        return cuts
+
+
+def _chance(count: int) -> float:
+    """A gain that a steady series of this length rarely reaches."""
+    return 4 + 1.5 * log(count)
+
+
+def _stands_out(values: Sequence[int], span: _Span) -> bool:
+    """Traffic that always comes in bursts varies more than the model allows, so it needs a higher gain."""
+    others = values[: span.start], values[span.stop :]
+    squares = sum((value / span.outside - 1) ** 2 for part in others for value in part)
+    dispersion = squares / sum(map(len, others))
+    return span.gain >= _chance(len(values)) * max(1, dispersion)
+
+
+def _deviations(values: Sequence[int]) -> list[_Span]:
+    """Return the likeliest span of larger values and that of smaller ones, if they differ sharply. Each
+    search starts with a guess of the span's mean, and is repeated with the means that it has found."""
+    mean = sum(values) / len(values)
+    spans = []
+    for guess in (mean * _SHARP, mean / _SHARP):
+        span = _likeliest_span(values, guess, mean)
+        for _ in range(_REFINEMENTS_MAX):
+            if span is None:
+                break
+            rough, span = span, _likeliest_span(values, span.inside, span.outside)
+            if span == rough:
+                break
+        if span and max(span.inside, span.outside) >= _SHARP * min(span.inside, span.outside):
+            spans.append(span)
+    return spans
+
+
+def _likeliest_span(values: Sequence[int], inside: float, outside: float) -> _Span | None:
+    """Return the span for which the mean `inside` is likeliest, with its real means. None if that is all or
+    nothing. No single value counts for much against it, so one delay does not cut the end off a burst."""
+    offset = log(outside / inside)
+    slope = 1 / outside - 1 / inside
+    lowest = -max(_PENALTY_MIN, abs(offset))
+    best = score = 0.0
+    start = stop = candidate = 0
+    for position, value in enumerate(values):
+        ratio = offset + slope * value
+        score += ratio if ratio > lowest else lowest
+        if score <= 0:
+            score = 0.0
+            candidate = position + 1
+        elif score > best:
+            best, start, stop = score, candidate, position + 1
+    count, length = len(values), stop - start
+    if length in (0, count):
+        return None
+    total, within = sum(values), sum(values[start:stop])
+    inside, outside = within / length, (total - within) / (count - length)
+    gain = count * log(total / count) - length * log(inside) - (count - length) * log(outside)
+    return _Span(start, stop, inside, outside, gain)
