@@ -18,8 +18,10 @@ from neumann.format.find import Field, Query, make_query, plain_field, position_
 from neumann.format.mistakes import Suspicion, suspicions_of
 
 CURSOR_MARK = "p"
-"""It tells a cursor from those of release 0.5.0, which are hexadecimal."""
+"""It tells a cursor from those of HTTP, which are hexadecimal."""
 _DIGEST_BYTES = 8
+_ENCLOSED = b"\xffcursor:"
+"""It precedes the cursor within an HTTP cursor. Its first byte sorts after any byte of a key."""
 
 Place = tuple[str, bytes] | bytes
 """The key and the packed value of a row, or its position without the prefix."""
@@ -50,13 +52,34 @@ class Search(NamedTuple):
         rest = self._rest(place)
         return CURSOR_MARK + base64.urlsafe_b64encode(self._digest(rest) + rest).decode().rstrip("=")
 
+    def http_cursor_at(self, position: bytes) -> str:
+        """Return the cursor that follows a row, in a form that a node of release 0.5.0 also accepts.
+
+        That node reads hexadecimal as a position. So the cursor is enclosed in a position that lies between
+        the row and the next one."""
+        enclosed = _ENCLOSED + self.cursor_at(position.removeprefix(self.prefix)).encode()
+        if not self.whole.fields:  # Only the key after the last NUL counts.
+            return (b"\0" + enclosed + position).hex()
+        if self.whole.reverse:
+            return (position[:-1] + bytes([position[-1] - 1]) + enclosed).hex()
+        return (position + b"\0" + enclosed).hex()
+
+    def resume_http(self, cursor: str) -> Search:
+        """`resume` that also accepts a cursor of release 0.5.0, which is a bare position in hexadecimal."""
+        with suppress(ValueError):
+            position = bytes.fromhex(cursor)
+            if position and position.startswith(self.prefix) and _ENCLOSED not in position:
+                return self._replace(after=position.removeprefix(self.prefix))
+        return self.resume(cursor)
+
     def resume(self, cursor: str) -> Search:
         """Return the search that continues at a cursor, or raise BadInput. An empty one is the beginning."""
         if not cursor:
             return self
         with suppress(ValueError):
-            rest = base64.urlsafe_b64decode(cursor.removeprefix(CURSOR_MARK) + "==")[_DIGEST_BYTES:]
-            if self.cursor_at(rest) == cursor:
+            bare = cursor if cursor.startswith(CURSOR_MARK) else _enclosed_in(cursor)
+            rest = base64.urlsafe_b64decode(bare.removeprefix(CURSOR_MARK) + "==")[_DIGEST_BYTES:]
+            if self.cursor_at(rest) == bare:
                 return self._replace(after=rest)
         raise BadInput(
             f"the cursor {cursor!r:.40} is invalid, or belongs to another table, where or order_by",
@@ -71,6 +94,11 @@ class Search(NamedTuple):
         fields = [(field.names[0], field.without_coercion().kind) for field in self.whole.fields]
         identity = pack_value([self.whole.table, fields, len(self.order), self.prefix, rest])
         return hashlib.blake2b(identity, digest_size=_DIGEST_BYTES).digest()
+
+
+def _enclosed_in(http_cursor: str) -> str:
+    _, _, enclosed = bytes.fromhex(http_cursor).rpartition(_ENCLOSED)
+    return enclosed.partition(b"\0")[0].decode()
 
 
 def make_search(

@@ -9,7 +9,6 @@ For the next page, repeat the request with its `cursor`, which is null at the en
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -115,10 +114,11 @@ class FindRoutes:
         """One page of the rows whose fields equal `where`. `kinds` compares a field as a `decimal`,
         `datetime`, `uuid`, `number` or `boolean`."""
         order = {name: inputs[name] for name in ("start", "stop", "reverse")}
-        search = _resumed(_search_of(inputs, order_by=inputs["order_by"] or None, **order), inputs["cursor"])
+        search = _search_of(inputs, order_by=inputs["order_by"] or None, **order)
+        search = search.resume_http(inputs["cursor"] or "")
         page = partial(self._node.finding.page, search.query, inputs["limit"], suspicions=search.suspicions)
         rows, position = await _when_ready(search.query, page, inputs)
-        cursor = search.cursor_at(position.removeprefix(search.prefix)) if position else None
+        cursor = search.http_cursor_at(position) if position else None
         return json_response({"rows": listed_rows(rows), "cursor": cursor})
 
     @route("POST", "/count/{table:[^/]+}", "read", body=_COMMON)
@@ -136,14 +136,6 @@ def _search_of(inputs: Inputs, **order: Any) -> Search:
         return Field((name,), kinds.get(name, PLAIN))
 
     return make_search(inputs["table"], inputs["where"] or {}, field_of=field_of, **order)
-
-
-def _resumed(search: Search, cursor: str | None) -> Search:
-    """A node of release 0.5.0 may have served the previous page. Its cursor is a position in hexadecimal."""
-    with suppress(ValueError):
-        if (position := bytes.fromhex(cursor or "")) and position.startswith(search.prefix):
-            return search._replace(after=position.removeprefix(search.prefix))
-    return search.resume(cursor or "")
 
 
 async def _when_ready(query: Query, read: Callable[[Freshness], Awaitable[T]], inputs: Inputs) -> T:

@@ -12,6 +12,7 @@ import shutil
 import sys
 import time
 from datetime import UTC, datetime
+from itertools import cycle, islice, product
 from pathlib import Path
 
 import pydantic
@@ -156,6 +157,26 @@ def test_find_works_beside_a_leader_of_release_0_5(tmp_path, release_of):
                 *users.find(order_by="team", after=rows[-1]),
             ] == []
             assert db.transact(functools.partial(find_and_put, db, [])) == ["a"]
+
+
+@pytest.mark.slow
+def test_http_pages_of_find_alternate_between_release_0_5_and_this_one(tmp_path, release_of):
+    keys = ["a", "a\1", "aa", "b", "é"]
+    with Cluster(tmp_path / "old", ids=["n1"]) as old, Cluster(tmp_path / "new", ids=["n1"]) as new:
+        old.start("--bootstrap", launcher=release_of("0.5.0").launcher)
+        new.start("--bootstrap")
+        for cluster in old, new:
+            with neumann.sync.connect(cluster.contact, timeout_s=60) as db:
+                db.batch([neumann.Put("t", key, {"paid": True, "at": 1}) for key in keys])
+        for query in {}, {"where": {"paid": True}}, {"where": {"paid": True}, "order_by": "at"}:
+            for reverse, clusters in product((False, True), ((old, new), (new, old))):
+                found = []
+                body = {**query, "reverse": reverse, "limit": 1}
+                for cluster in islice(cycle(clusters), len(keys)):
+                    page = cluster["n1"].must_request("POST", "/find/t", body)
+                    found += [row["key"] for row in page["rows"]]
+                    body["cursor"] = page["cursor"]
+                assert found == sorted(keys, reverse=reverse)
 
 
 def upgrade(cluster: Cluster, old: Release, new: Release) -> None:

@@ -50,6 +50,17 @@ async def test_a_cursor_belongs_to_its_query(web: Web) -> None:
     assert [row["key"] for row in page.body["rows"]] == ["c"]
 
 
+async def test_a_cursor_is_also_a_position_as_release_0_5_reads_it(web: Web) -> None:
+    for key in "abc":
+        await web.request("PUT", f"/kv/orders/{key}", {"at": 1})
+    for reverse, rest in (False, "bc"), (True, "ab"):
+        body = {"order_by": "at", "reverse": reverse, "limit": 1}
+        cursor = (await web.request("POST", "/find/orders", body)).body["cursor"]
+        query = make_query("orders", {}, order_by="at", reverse=reverse).after(bytes.fromhex(cursor))
+        assert [key for key in "abc" if query.matches(key, pack_value({"at": 1}))] == list(rest)
+        assert (await web.request("POST", "/find/orders", {**body, "cursor": cursor[:-2]})).status == 400
+
+
 async def test_mistakes_are_refused(web: Web) -> None:
     await web.request("PUT", "/kv/orders/a", {"at": "2026-01-02T12:00:00Z"})
     naive = {"order_by": "at", "stop": "2027-01-01T00:00:00", "kinds": {"at": "datetime"}}
