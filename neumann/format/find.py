@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from neumann.errors import BadInput, Unavailable
 from neumann.format.command import SEPARATOR, pack_value, unpack_value
 from neumann.format.sort_keys import (
+    COERCED_TYPES,
     COERCING,
     INCOMPARABLE,
     KINDS,
@@ -114,6 +115,15 @@ class Query(NamedTuple):
     def without_coercion(self) -> Query:
         """Return the query that compares booleans and numbers as they are stored, as release 0.5.0 does."""
         return self._replace(fields=tuple(field.without_coercion() for field in self.fields))
+
+    def covering_without_coercion(self) -> list[Query]:
+        """Return queries for release 0.5.0 that together select at least the rows of this one."""
+        coerced = [
+            Query(self.table, (field.without_coercion(),), low, high, False)
+            for field in self.fields
+            for low, high in COERCED_TYPES.get(field.kind, ())
+        ]
+        return [self.without_coercion(), *coerced]
 
     def after(self, position: bytes) -> Query:
         """Return the part that follows this position, in the direction of the query."""

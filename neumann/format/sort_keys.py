@@ -36,6 +36,9 @@ INSTANT = b"\x09"
 INCOMPARABLE = b"\x0a"
 """A list, a map, an extension type, or a value that does not parse as its kind."""
 
+COERCED_TYPES = {BOOLEAN: [(_NUMBER, NAIVE)], NUMBER: [(_BOOL, _NUMBER), (_TEXT, NAIVE)]}
+"""For each coercing kind, the ranges of plain sort keys whose values it may read as its own type."""
+
 _BOOLEANS: dict[object, bool] = {
     **dict.fromkeys((0, "0", "off", "f", "false", "n", "no"), False),
     **dict.fromkeys((1, "1", "on", "t", "true", "y", "yes"), True),

@@ -290,7 +290,9 @@ class Attempt:
             except BadInput as error:
                 if not is_from_release_0_5(error):
                     raise
-            spans = [one.without_coercion() if isinstance(one, Query) else one for one in scanned.spans]
+            spans: list[Range] = []
+            for span in scanned.spans:
+                spans += span.covering_without_coercion() if isinstance(span, Query) else [span]
             return await send(Scanned(scanned.since, spans))
 
     def _scanned(self) -> Scanned:

@@ -233,6 +233,7 @@ async def test_a_find_on_a_view_uses_the_index_and_ignores_later_writes(world, _
 async def test_a_leader_without_coercion_checks_a_find_that_a_newer_node_served(world, _):
     class User(pydantic.BaseModel):
         team: int
+        active: bool = True
 
     class BehindOldLeader(SimClient):
         async def send(self, address, method, params):
@@ -241,17 +242,21 @@ async def test_a_leader_without_coercion_checks_a_find_that_a_newer_node_served(
             return await super().send(address, method, params)
 
     db = BehindOldLeader(world, "mixed", timeout_s=30)
-    runs = []
 
-    async def register(tx):
+    async def register(rival, tx):
         users = tx.table("users", User)
-        runs.append([row.key async for row in users.find({"team": 7})])
-        if not runs[-1]:
-            await db.put("users", "rival", {"team": 7})
-        users.put("own", User(team=1))
+        found = [row.key async for row in users.find({"team": 1, "active": True})]
+        if not found:
+            await db.put("users", "rival", rival)
+        users.put("own", User(team=7))
+        return found
 
-    await db.transact(register)
-    assert runs == [[], ["rival"]]
+    rivals = [{"team": team} for team in (1, "1", b"1", True)]
+    rivals += [{"team": 1, "active": active} for active in (1, "yes", b"on")]
+    for rival in rivals:
+        assert await db.transact(partial(register, rival)) == ["rival"]
+        await db.delete("users", "rival")
+    assert await db.transact(partial(register, {"team": 2, "active": True})) == []
 
 
 @simulated
