@@ -15,8 +15,8 @@ from neumann.client.row_cache import Version
 from neumann.client.rows import Row, row_of
 from neumann.client.transactions.attempt import Attempt, Found, Span
 from neumann.client.transactions.pinned import PinnedView
-from neumann.format import command
-from neumann.format.find import Query
+from neumann.format import command, mistakes
+from neumann.format.find import Query, value_of
 from neumann.format.search import Search
 
 _Match = tuple[bytes, str, Version]
@@ -152,6 +152,7 @@ class Find:
 
     async def _filter(self, view: PinnedView) -> list[_Match]:
         """Without an index, one pass over the table collects the rest of the result."""
+        await self._refuse_mistakes(view)
         unread = self._reader.unread
         matches = self._own_in(unread)
         start = ""
@@ -163,6 +164,25 @@ class Find:
                 return matches
             if self._remaining is not None:
                 matches = self._sorted(matches)[: self._remaining]
+
+    async def _refuse_mistakes(self, view: PinnedView) -> None:
+        """Check the suspicions as an index would. One page usually settles those of a correct query."""
+        table = self._query.table
+        fields = self._query.fields
+        suspicions = self.search.suspicions
+        traits = {suspicion.field: 0 for suspicion in suspicions}
+        start = ""
+        while not all(traits[number] & needed for number, needed in suspicions):
+            rows, start = await view.scan(table, start=start, stop="", limit=PAGE_ROWS, reverse=False)
+            self._attempt.check_open()
+            for _, packed, _, _ in rows:
+                value = value_of(packed)
+                for number in traits:
+                    field = fields[number]
+                    traits[number] |= mistakes.traits_in(field, value, field.sort_key_in(value))
+            if not start:
+                break
+        mistakes.check(table, fields, suspicions, lambda number, trait: bool(traits[number] & trait))
 
     def _visible(self, rows: Iterable[StoredRow]) -> list[_Match]:
         """Leave out the stored rows that the transaction had overwritten when this `find` began."""

@@ -230,6 +230,31 @@ async def test_a_find_on_a_view_uses_the_index_and_ignores_later_writes(world, _
 
 
 @simulated
+async def test_a_find_on_a_view_without_an_index_refuses_a_mistake(world, _):
+    class WithoutIndexes(SimClient):
+        async def send(self, address, method, params):
+            if method == "view.find" and isinstance(params[3], int):
+                return []
+            return await super().send(address, method, params)
+
+    db = WithoutIndexes(world, "unindexed", timeout_s=30)
+    await db.batch([Put("u", f"{n:04}", {"a": 1, "b": 1}) for n in range(1000)])
+    await db.put("u", "last", {"b__gt": 1})
+    runs = []
+
+    async def read(tx):
+        runs.append([await tx.get("t", key) for key in "ab"])
+        await db.put("t", "a", 1)
+        if len(runs) > 1:
+            assert [row.key async for row in tx.find("u", {"b__gt": 1})] == ["last"]
+            with pytest.raises(BadInput):
+                await anext(tx.find("u", {"a__gt": 0}), None)
+
+    await db.transact(read)
+    assert len(runs) == 2
+
+
+@simulated
 async def test_a_leader_without_coercion_checks_a_find_that_a_newer_node_served(world, _):
     class User(pydantic.BaseModel):
         team: int
