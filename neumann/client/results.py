@@ -1,13 +1,14 @@
 """What `scan` and `find` return. Each wraps a generator, so nothing happens before the first row is taken.
 
-A bare generator would be true even without rows, so that `if db.find(...)` would always pass.
+A bare generator would be true even without rows, so that `if db.find(...)` would always pass. Earlier
+releases returned one, so these classes keep its methods.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator
 from itertools import islice
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from neumann.client.rows import Row
 from neumann.format.search import Place, Search
@@ -49,13 +50,13 @@ class Bookmark:
         return "" if place is None else search.cursor_at(place)
 
 
-class Rows(AsyncIterator[R]):
+class Rows(AsyncGenerator[R, None]):
     """The rows of a `scan`, for `async for`. A truth test raises TypeError, because it cannot wait."""
 
     def __init__(self, rows: AsyncGenerator[R, None]) -> None:
         self._rows = rows
 
-    def __anext__(self) -> Awaitable[R]:
+    def __anext__(self) -> Coroutine[Any, Any, R]:
         return self._rows.__anext__()
 
     def __bool__(self) -> bool:
@@ -63,12 +64,20 @@ class Rows(AsyncIterator[R]):
             "the result of an async scan or find has no truth value; test `await anext(rows, None)` instead"
         )
 
+    async def asend(self, value: None) -> R:
+        """Return the next row."""
+        return await self._rows.asend(value)
+
+    async def athrow(self, *error: Any) -> R:
+        """End the iteration, and raise the error."""
+        return await self._rows.athrow(*error)
+
     async def aclose(self) -> None:
         """End the iteration."""
         await self._rows.aclose()
 
 
-class SyncRows(Iterator[R]):
+class SyncRows(Generator[R, None, None]):
     """The rows of a `scan`. It is true if there is a next row, which a test reads but does not consume."""
 
     def __init__(self, rows: Iterator[R]) -> None:
@@ -82,6 +91,15 @@ class SyncRows(Iterator[R]):
         if not self._peeked:
             self._peeked += islice(self._rows, 1)
         return bool(self._peeked)
+
+    def send(self, _value: None, /) -> R:
+        """Return the next row."""
+        return next(self)
+
+    def throw(self, *error: Any) -> R:
+        """End the iteration, and raise the error."""
+        self.close()
+        return super().throw(*error)
 
     def close(self) -> None:
         """End the iteration."""

@@ -1,5 +1,6 @@
 """The results of `scan` and `find`: truth tests, laziness and closing."""
 
+from collections.abc import AsyncGenerator, Generator
 from contextlib import aclosing, closing
 from dataclasses import dataclass
 
@@ -66,6 +67,26 @@ def test_a_sync_typed_scan_continues_after_a_row_that_does_not_fit(db):
     with pytest.raises(ModelMismatch):
         next(rows)
     assert next(rows).key == "b"
+
+
+def test_a_sync_result_works_as_the_generator_of_earlier_releases(db):
+    for rows in results(db, "t"):
+        assert isinstance(rows, Generator)
+        assert rows.send(None).key == "a" and rows
+        with pytest.raises(LookupError):
+            rows.throw(LookupError())
+        assert list(rows) == []
+
+
+async def test_an_async_result_works_as_the_generator_of_earlier_releases(tmp_path):
+    async with neumann.open(tmp_path, timeout_s=60) as db:
+        await db.batch([Put("t", key, {"token": "x"}) for key in "ab"])
+        for rows in results(db, "t"):
+            assert isinstance(rows, AsyncGenerator)
+            assert (await rows.asend(None)).key == "a"
+            with pytest.raises(LookupError):
+                await rows.athrow(LookupError())
+            assert await anext(rows, None) is None
 
 
 async def test_an_async_result_refuses_a_truth_test(tmp_path):
