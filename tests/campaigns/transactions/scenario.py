@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 from neumann.config import Config
@@ -23,6 +24,8 @@ from tests.campaigns.transactions.workload import Workload
 
 FAULT_COUNT = 3
 LIMIT_S = 20.0
+NESTING_SEEDS = range(7, 2**63, 8)
+"""These seeds read only nested ranges, which random reads seldom produce."""
 EVENTS = (
     *("committed", "read", "conflicts", "cancelled", "increments"),
     *("completed jobs", "failed jobs", "lost leases"),
@@ -45,7 +48,8 @@ def configure(node_id: str, peers: dict[str, str], random: Random, _: bool) -> C
 
 
 def run(seed: int, *, keep_trace: bool = False) -> Report:
-    return run_script("transactions", _script, EVENTS, seed, keep_trace)
+    script = partial(_script, nests_ranges=seed in NESTING_SEEDS)
+    return run_script("transactions", script, EVENTS, seed, keep_trace)
 
 
 def run_script(
@@ -71,9 +75,9 @@ def run_script(
     return Report(seed, (), world.trace.digest(), world.loop.steps, virtual_s, operations, counts)
 
 
-async def _script(world: World) -> None:
+async def _script(world: World, nests_ranges: bool) -> None:
     await form(world)
-    workload, random = Workload(world), world.random("faults")
+    workload, random = Workload(world, nests_ranges), world.random("faults")
     queueing = workload.queueing
     plain = (*[workload.write] * 4, *[workload.increment] * 2, queueing.put)
     async with asyncio.TaskGroup() as group:

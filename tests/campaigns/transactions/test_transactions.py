@@ -79,8 +79,11 @@ def trust_refusal_of_resent_commit(patch):
     patch.setattr(SimClient, "send", send)
 
 
-FIRST_SEEDS = {check_too_early: 68, shorten_an_enclosing_range: 263}
-"""Few seeds find these bugs, so the search starts at one that did. An outdated entry only costs time."""
+SEEDS_BY_BUG = {
+    # Few seeds find this bug, so the search starts at one that did. An outdated start only costs time.
+    check_too_early: range(68, 68 + SEEDS),
+    shorten_an_enclosing_range: scenario.NESTING_SEEDS[:10],
+}
 
 
 @pytest.mark.parametrize(
@@ -98,9 +101,8 @@ FIRST_SEEDS = {check_too_early: 68, shorten_an_enclosing_range: 263}
 )
 def test_a_planted_bug_is_found(monkeypatch, plant, symptom):
     plant(monkeypatch)
-    first = FIRST_SEEDS.get(plant, 0)
     with pytest.raises(Violation, match=symptom):
-        for seed in range(first, first + SEEDS):
+        for seed in SEEDS_BY_BUG.get(plant, range(SEEDS)):
             scenario.run(seed)
 
 

@@ -40,12 +40,13 @@ class _Abort(Exception):
 
 
 class Workload:
-    """The clients' operations and their results."""
+    """The clients' operations and their results. With `nests_ranges`, every read is a scan within a scan."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, nests_ranges: bool) -> None:
         self.calls: list[Call] = []
         self.queueing = Queueing(world)
         self._world = world
+        self._nests_ranges = nests_ranges
         self._increments: list[int] = []
         self._increments_begun = 0
 
@@ -94,7 +95,10 @@ class Workload:
                 group = random.choice(_GROUPS)
                 if ending != "read" and random.random() < 0.3:
                     steps.append(_write(tx, random, name, group))
-                steps.append(await _read(tx, random, group))
+                if self._nests_ranges:
+                    steps += await _scan_nested(tx, group)
+                else:
+                    steps.append(await _read(tx, random, group))
                 await asyncio.sleep(random.choice(_PAUSES_S))
             if ending != "read":
                 steps.append(_write(tx, random, name, group))
@@ -165,6 +169,18 @@ async def _read(tx: Transaction, random: Random, group: str) -> Step:
         return "scan", (start, stop, limit, reverse), [_plain(row) async for row in scan]
     rows = [_plain(row) async for row in tx.scan(ROWS, prefix=group, limit=limit, reverse=reverse)]
     return "scan", (group, group + "~", limit, reverse), rows
+
+
+async def _scan_nested(tx: Transaction, group: str) -> list[Step]:
+    """Scan a group, and then its first key. Only the enclosing range protects the other keys."""
+    return [
+        (
+            "scan",
+            (start, stop, None, False),
+            [_plain(row) async for row in tx.scan(ROWS, start=start, stop=stop)],
+        )
+        for start, stop in ((group, f"{group}~"), (f"{group}0", f"{group}1"))
+    ]
 
 
 def _plain(row: Row) -> tuple[str, object, int]:
