@@ -196,7 +196,7 @@ class Witness(World):
 
     def isolate(self, name: str, *, cut: bool) -> None:
         """Cut one machine off from the others, or connect it again."""
-        change = self.network.cut if cut else self.network.repair_file
+        change = self.network.cut if cut else self.network.mend
         for other in self.machines:
             if other.name != name:
                 change(name, other.name)

@@ -89,7 +89,7 @@ class Network:
             self._cuts.add((source, target))
             self._iptables(target, "--append", source)
 
-    def repair_file(self, source: str, target: str) -> None:
+    def mend(self, source: str, target: str) -> None:
         """Let them through again."""
         if (source, target) in self._cuts:
             self._cuts.remove((source, target))
@@ -98,7 +98,7 @@ class Network:
     def mend_all(self) -> None:
         """Take back all cuts."""
         for source, target in sorted(self._cuts):
-            self.repair_file(source, target)
+            self.mend(source, target)
 
     def _iptables(self, where: str, action: str, source: str) -> None:
         inside = () if where == CLIENTS else ("nsenter", f"--net=/run/netns/{where}")

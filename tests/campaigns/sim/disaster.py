@@ -97,7 +97,7 @@ async def restore_apart(world: World, random: Random) -> None:
     await process.call(node.snapshot(STARTED_LIMIT_S))
     await asyncio.sleep(random.uniform(0.0, WATCHED_S))
     for way in ways:
-        world.network.repair_file(*way)
+        world.network.mend(*way)
     await world.until(lambda: _has_ended(apart), 2 * STARTED_LIMIT_S, "the restored timeline ends")
     apart.is_apart = False
     world.note("restored apart", apart.name)

@@ -95,7 +95,7 @@ async def _cut_again_and_again(
             world.network.cut(*way)
         await world.rest(random.uniform(0.1, 2.5))
         for way in cuts:
-            world.network.repair_file(*way)
+            world.network.mend(*way)
         world.note("mended", kind)
 
 
@@ -168,7 +168,7 @@ async def stall(world: World, random: Random) -> None:
         world.note("resume", victim.name)
         await world.rest(random.uniform(0.0, 0.5))
         for way in ways:
-            world.network.repair_file(*way)
+            world.network.mend(*way)
 
 
 async def failed_sync(world: World, random: Random) -> None:

@@ -146,14 +146,13 @@ class Network:
         self._cuts[source, target] += 1
 
     def isolate(self, host: str, others: Iterable[str]) -> list[tuple[str, str]]:
-        """Cut both directions between one host and each of the others. Returns the cuts, for
-        `repair_file`."""
+        """Cut both directions between one host and each of the others. Returns the cuts, for `mend`."""
         ways = [way for other in others if other != host for way in ((host, other), (other, host))]
         for way in ways:
             self.cut(*way)
         return ways
 
-    def repair_file(self, source: str, target: str) -> None:
+    def mend(self, source: str, target: str) -> None:
         """Take back one cut of that direction. With the last one, delayed messages arrive."""
         self._cuts[source, target] -= 1
         if self._cuts[source, target] <= 0:

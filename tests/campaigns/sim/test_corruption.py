@@ -37,7 +37,7 @@ async def _end(world: World, machine: Machine, path: str | None, *, asks: bool =
         ways = world.network.isolate(machine.name, [other.name for other in world.machines])
         assert not await process.call(member.repair.repair_file(corruption))
         for way in ways:
-            world.network.repair_file(*way)
+            world.network.mend(*way)
     process.run(node.host.fail, corruption)
     await asyncio.sleep(0.1)
 

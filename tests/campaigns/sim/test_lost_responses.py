@@ -48,7 +48,7 @@ def _counted(seed: str) -> tuple[int, int]:
         world.crash(leading)
         with pytest.raises(OutcomeUnknown):
             await call
-        world.network.repair_file(leading.name, "client")
+        world.network.mend(leading.name, "client")
         await world.start(leading)
 
     async def script() -> None:

@@ -198,7 +198,7 @@ def test_a_call_that_a_cut_held_up_is_not_doubled_either(pair: Pair) -> None:
             pair.network.cut("a", "b")
             call = asyncio.ensure_future(pair.a.net.call("b:7878", "echo", [0], 1.0))
             await asyncio.sleep(0.1)
-            pair.network.repair_file("a", "b")
+            pair.network.mend("a", "b")
             answer: object = (await asyncio.gather(call, return_exceptions=True))[0]
             ended += not isinstance(answer, OutcomeUnknown)
         assert 1 < pair.b.served == ended

@@ -38,7 +38,7 @@ def test_writes_that_wait_for_a_leader_cost_nothing_meanwhile() -> None:
         assert world.loop.steps - began < quiet + WRITES
 
         for way in ways:
-            world.network.repair_file(*way)
+            world.network.mend(*way)
         ended = await asyncio.gather(*(process.call(_end(write)) for write in writes))
         assert not any(isinstance(end, NeumannError) for end in ended), ended[:3]
 

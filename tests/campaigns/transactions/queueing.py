@@ -67,7 +67,7 @@ class Queueing:
             await asyncio.sleep(1.5 * _LEASE_S)
         finally:
             for cut in cuts:
-                self._world.network.repair_file(*cut)
+                self._world.network.mend(*cut)
 
     def is_drained(self) -> bool:
         return not any(
