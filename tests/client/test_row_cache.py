@@ -103,6 +103,13 @@ def test_only_a_write_that_the_last_frame_applied_has_a_stamp():
     assert page.node.stamped(10, 1) == (10, 1)
 
 
+def test_a_frame_with_a_malformed_command_has_no_stamps():
+    """The second entry's stamp would equal the raised state, and stay valid after the third entry."""
+    page = Page()
+    page.node.note([None, command.put("t", "a", b"\x02"), command.put("t", "a", b"\x03")], 9, 60)
+    assert page.node.stamped(10, 0) == (10, 0)
+
+
 def test_a_stamp_from_before_an_invalidation_is_not_valid():
     page = Page()
     cache = filled(page)
