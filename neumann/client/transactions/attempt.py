@@ -199,13 +199,16 @@ class Attempt:
         return not self.is_outdated and await self._commit()
 
     async def check_fences(self, transport: Transport) -> None:
-        """Raise LockLost if a lock or a lease was lost."""
+        """Raise LockLost if a lock or a lease was lost. A blocked event loop loses several at once."""
+        errors = []
         for (table, key, revision), lost in self._fences.items():
             if revision_of(await transport.read(table, key, False)) != revision:
+                errors.append(lost)
                 for claim in self.completed:
-                    # A block that catches this error must not complete its job without these writes.
+                    # A block that catches the error must not complete its job without these writes.
                     claim.has_lapsed |= (claim.lease.table, claim.lease.key) == (table, key)
-                raise lost
+        if errors:
+            raise errors[0]
 
     async def _stop_if_invalid(self) -> None:
         """Reads that contradict each other may keep the function in a loop, so it cannot be left to end."""

@@ -92,6 +92,27 @@ def test_a_job_without_its_lease_is_completed_unless_its_handler_has_seen_that(s
     simulate(script)
 
 
+def test_a_transaction_that_has_lost_two_leases_completes_neither_job():
+    """It raises one LockLost, but the block has seen that none of its writes took effect."""
+
+    async def script(db, queue):
+        async def complete(tx):
+            tx.complete(outer)
+            tx.complete(inner)
+
+        await queue.put(1)
+        await queue.put(2)
+        with pytest.raises(LockLost):
+            async with queue.take() as outer, queue.take() as inner:
+                for job in outer, inner:
+                    await db.delete(LEASES, neumann.key("q", job.id))
+                with pytest.raises(LockLost):
+                    await db.transact(complete)
+        assert (await queue.counts()).delayed == 2
+
+    simulate(script)
+
+
 @pytest.mark.parametrize("suppressed", [(), (asyncio.CancelledError,)])
 def test_a_job_that_exceeds_its_time_limit_uses_an_attempt_once_its_handler_has_ended(suppressed):
     async def script(db, queue):
