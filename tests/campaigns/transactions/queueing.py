@@ -92,6 +92,9 @@ class Queueing:
             elif table == LEASES:
                 is_overwritten = any(old.value and new.value for old, new in pairwise(versions))
                 require(not is_overwritten, f"two workers had the lease {key!r}")
+            elif table == TAKEN:  # An expired lease may be deleted again, but a delivery ends only once.
+                alternates = all(bool(old.value) != bool(new.value) for old, new in pairwise(versions))
+                require(alternates, f"two workers had the job {key!r}")
         for name in self.in_transactions:
             index = rows[COMMITS, name][0].revision if (COMMITS, name) in rows else None
             require(

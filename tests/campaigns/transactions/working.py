@@ -183,6 +183,9 @@ class Working:
             elif table == LEASES:
                 is_overwritten = any(old.value and new.value for old, new in pairwise(versions))
                 require(not is_overwritten, f"two workers had the lease {key!r}")
+            elif table == TAKEN:  # An expired lease may be deleted again, but a delivery ends only once.
+                alternates = all(bool(old.value) != bool(new.value) for old, new in pairwise(versions))
+                require(alternates, f"two workers had the job {key!r}")
         for name, job_id in self._acknowledged:
             require(job_id in added[name], f"{name} was acknowledged with an id that no job has")
         for name, ids in added.items():
