@@ -43,8 +43,8 @@ class Counted(Neumann):
 
     def calls_a_put(self) -> tuple[float, float]:
         """(the leader's, a follower's): from one response to the next. For the leader it is the first decile,
-        because on a busy machine heartbeats and sync marks fall into most puts. A follower's work is not
-        aligned with the responses, so it gets the median."""
+        because on a busy machine heartbeats fall into most puts. A follower's work is not aligned with the
+        responses, so it gets the most frequent count: that of one whole put, without a timer."""
         leader = self.leader()
         host, _, port = self.address(leader).rpartition(":")
         nodes = [leader, *(node_id for node_id in self.node_ids if node_id != leader)]
@@ -60,4 +60,5 @@ class Counted(Neumann):
                 seen.append([counting.read(self._file(node_id)) for node_id in nodes])
         seen = seen[_WARMUP_PUTS:]
         own, *others = ([after[n] - before[n] for before, after in pairwise(seen)] for n in range(len(nodes)))
-        return statistics.quantiles(own, n=10)[0], max(statistics.median(one) for one in others)
+        follower = statistics.mode(calls for one in others for calls in one if calls)
+        return statistics.quantiles(own, n=10)[0], follower

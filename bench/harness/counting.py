@@ -1,7 +1,8 @@
 """Runs `neumann` and counts its function calls in a file: `python -P counting.py FILE [its arguments]`.
 
 The file holds one number, which another process may read at any time. It counts calls of Python and of C
-functions in all threads, but not what the clock of the node does at each tick.
+functions in all threads, but not what the clock of the node does at each tick. The node postpones its
+sync mark, because on a busy machine that timer would fall into every put.
 """
 
 from __future__ import annotations
@@ -51,5 +52,7 @@ def begin(file: Path) -> None:
 if __name__ == "__main__":
     begin(Path(sys.argv.pop(1)))
     from neumann.cli.server import main
+    from neumann.node.replica import durability
 
+    durability.MARK_INTERVAL_S = 3600.0
     main()

@@ -11,7 +11,7 @@ LEADER_CALLS_MAX = 480
 """Some 400, and more if every put lasts longer than the 5 ms for which the other follower waits for its
 frames."""
 FOLLOWER_CALLS_MAX = 270
-"""Some 220. On a busy machine a tick or a sync mark falls into most puts, and adds its calls."""
+"""Some 220, and more if the machine is so busy that a tick wakes the event loop during most puts."""
 
 
 def test_a_put_makes_no_more_calls_than_before(tmp_path: Path) -> None:
