@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import importlib
 import json
 import os
@@ -62,13 +63,24 @@ def arguments(known: dict[str, Any]) -> argparse.Namespace:
     return options
 
 
+def exit_on_signal(number: int, _frame: object) -> None:
+    """Exit with an exception, so that the servers are stopped too.
+
+    An event loop raises it between two callbacks. Elsewhere it could drop the next step of a task, and
+    `asyncio.run` would then wait for that task forever."""
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        sys.exit(128 + number)
+    loop.call_soon_threadsafe(sys.exit, 128 + number)
+
+
 def main() -> int:
     known = questions()
     options = arguments(known)
     # An installed program has its bytecode. Without it, most of a short command's time is compilation.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    # SIGTERM must end the servers too.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    signal.signal(signal.SIGTERM, exit_on_signal)
     root = Path(tempfile.mkdtemp(prefix="neumann-bench-", dir=options.directory))
     rounds, seconds, warmup_s = (2, 2.0, 0.5) if options.quick else (3, 5.0, 1.0)
     sides = (options.only,) if options.only else (OURS, THEIRS)

@@ -1,0 +1,26 @@
+"""How the benchmark command ends on a signal."""
+
+import asyncio
+import signal
+
+import pytest
+
+from bench.__main__ import exit_on_signal
+
+
+def test_a_signal_lets_the_current_step_of_an_event_loop_finish():
+    steps = []
+
+    async def run():
+        exit_on_signal(signal.SIGTERM, None)
+        steps.append("finished")
+        await asyncio.Event().wait()
+
+    with pytest.raises(SystemExit, match="143"):
+        asyncio.run(run())
+    assert steps == ["finished"]
+
+
+def test_a_signal_outside_an_event_loop_exits_immediately():
+    with pytest.raises(SystemExit, match="143"):
+        exit_on_signal(signal.SIGTERM, None)
