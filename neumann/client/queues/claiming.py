@@ -88,7 +88,7 @@ class Claimer:
             rows.release(row)
 
     async def _claim(self, row: Row, job_id: str) -> Job | None:
-        """Take the job of a due row. Return None if its lease ended before the response arrived."""
+        """Take the job of a due row. If its lease ended before the response, put it back and return None."""
         row.value.pop("padding", None)
         job = Job(self._queue, job_id, **row.value)
         job.attempts += 1
@@ -99,6 +99,7 @@ class Claimer:
             await asyncio.wait([claiming])  # A cancellation leaves it running.
             claim = claiming.result()
             if not await claim.lease.confirm(sent_s):
+                await self._undo(claiming, row)
                 return None
         except asyncio.CancelledError:
             undoing = self._context.background.spawn(self._undo(claiming, row))

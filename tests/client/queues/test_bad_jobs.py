@@ -92,6 +92,26 @@ def test_a_job_without_its_lease_is_completed_unless_its_handler_has_seen_that(s
     simulate(script)
 
 
+def test_a_claim_that_expires_before_its_response_is_read_uses_no_attempt():
+    """That happens to one slot while the handler of another one blocks the event loop."""
+
+    async def script(db, queue):
+        async def commit_with_late_response(*arguments):
+            db.transport.commit = commit
+            index = await commit(*arguments)
+            await asyncio.sleep(3)
+            return index
+
+        await queue.put(1)
+        commit = db.transport.commit
+        db.transport.commit = commit_with_late_response
+        async with queue.take(lease_s=1, wait_s=10, attempts_max=1) as job:
+            assert (job.attempts, job.error) == (1, "")
+        assert not any(await queue.counts())
+
+    simulate(script)
+
+
 def test_a_transaction_that_has_lost_two_leases_completes_neither_job():
     """It raises one LockLost, but the block has seen that none of its writes took effect."""
 
