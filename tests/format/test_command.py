@@ -242,3 +242,21 @@ def test_the_short_check_of_a_usual_row_accepts_only_what_the_rules_accept(
 
 def test_the_short_check_takes_a_usual_row() -> None:
     assert command._is_usual_row("t", "k", b"\x01", Limits())
+
+
+@pytest.mark.parametrize(
+    ("key_bytes", "value_bytes", "setting", "can_be_raised"),
+    [
+        (41, 1, "key_bytes_max", True),
+        (limits.KEY_BYTES_MAX + 1, 1, "key_bytes_max", False),
+        (1, 201, "value_bytes_max", True),
+        (1, limits.VALUE_BYTES_MAX + 1, "value_bytes_max", False),
+        (1, limits.COMMAND_BYTES_MAX + 1, "value_bytes_max", False),
+    ],
+)
+def test_a_large_key_or_value_names_its_setting(key_bytes, value_bytes, setting, can_be_raised):
+    with pytest.raises(TooLarge) as refusal:
+        value = command.pack_value("v" * value_bytes)
+        command.check(command.encode((command.PUT, "t", "k" * key_bytes, None, 0, 0, value)), OWN)
+    assert f"limits.{setting}" in refusal.value.remedy
+    assert ("raise" in refusal.value.remedy) == can_be_raised
