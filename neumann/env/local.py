@@ -30,6 +30,7 @@ ATTACHED_LOCK, RESTART_LOCK = "attached.lock", "restart.lock"
 SCHEME = "unix:"
 """`unix:DATA_DIR` is the address of that directory's RPC socket."""
 _PATH_BYTES_MAX = 103  # 107 on Linux
+_TEMPORARY_BYTES_MAX = _PATH_BYTES_MAX - len("/neumann-12345678/run/control")
 _BACKLOG = 1024
 _DESCRIPTORS = "/proc/self/fd"
 
@@ -118,18 +119,44 @@ def _new_socket() -> Iterator[socket.socket]:
 
 @contextlib.contextmanager
 def _short_path(data_dir: str, name: str) -> Iterator[str]:
-    """A socket's path is limited to about 100 bytes. Linux can shorten it through a directory descriptor."""
+    """A socket's path is limited to about 100 bytes, so a longer one goes through an alias of its directory.
+    The socket itself is always in the run directory, where every process looks for it."""
     directory = run_directory(data_dir)
     if len(os.fsencode(f"{directory}/{name}")) <= _PATH_BYTES_MAX:
         yield f"{directory}/{name}"
         return
-    if not os.path.isdir(_DESCRIPTORS):
-        raise ConfigError(
-            f"{data_dir} is too long a path for a Unix socket",
-            remedy="open it through a shorter symbolic link",
-        )
+    alias = _through_descriptor if os.path.isdir(_DESCRIPTORS) else _through_link
+    with alias(directory) as short:
+        yield f"{short}/{name}"
+
+
+@contextlib.contextmanager
+def _through_descriptor(directory: str) -> Iterator[str]:
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        yield f"{_DESCRIPTORS}/{fd}/{name}"
+        yield f"{_DESCRIPTORS}/{fd}"
     finally:
         os.close(fd)
+
+
+@contextlib.contextmanager
+def _through_link(directory: str) -> Iterator[str]:
+    """For systems without /proc, such as macOS. The link is in a private directory, so no other user can
+    redirect it. Changing the working directory instead would affect the application's other threads."""
+    import tempfile  # only these systems pay for the import
+
+    with contextlib.ExitStack() as cleanup:
+        try:
+            parent = tempfile.gettempdir()
+            if len(os.fsencode(parent)) > _TEMPORARY_BYTES_MAX:
+                parent = "/tmp"
+            private = tempfile.mkdtemp(prefix="neumann-", dir=parent)
+            cleanup.callback(os.rmdir, private)
+            os.symlink(os.path.abspath(directory), link := f"{private}/run")
+            cleanup.callback(os.unlink, link)
+        except OSError as error:  # callers would take an OSError to mean that no process listens
+            raise ConfigError(
+                f"{directory} is too long a path for a Unix socket, and no link to it can be made: {error}",
+                remedy="set TMPDIR to a writable directory with a short path",
+            ) from error
+        yield link

@@ -139,7 +139,8 @@ for module, names in (
 ):
     for name in names.split():
         delattr(module, name)
-import neumann.env.child as child
+import neumann.env.child as child, neumann.env.local as local
+local._DESCRIPTORS = "/no/proc"
 command = child.python_command
 child.python_command = lambda code: command(f"exec({LIKE_MACOS!r}, {{'LIKE_MACOS': {LIKE_MACOS!r}}}); {code}")
 """
@@ -160,6 +161,21 @@ print(neumann.Repository("backups").restore("restored", until="latest").rows)
 """
     (tmp_path / "backups").mkdir()
     assert run(code, cwd=tmp_path).stdout == "1\n2\n2\n"
+
+
+def test_a_shared_store_has_a_long_path_on_macos(tmp_path):
+    """Bug: without /proc, the path was limited to 90 bytes, which pytest's tmp_path exceeds on a Mac."""
+    long = tmp_path / ("x" * 120)
+    long.mkdir()
+    code = f"""
+exec({LIKE_MACOS!r}, {{"LIKE_MACOS": {LIKE_MACOS!r}}})
+import os, neumann.sync
+os.environ["TMPDIR"] = os.getcwd()
+with neumann.sync.open("data", shared=True) as db, neumann.sync.open("data") as script:
+    db.put("t", "k", 1)
+    print(script.get("t", "k").value)
+"""
+    assert run(code, cwd=long).stdout == "1\n"
 
 
 @pytest.mark.parametrize(("failure", "fallbacks"), [(0, 0), (errno.ENOTSUP, 2), (errno.EIO, None)])
