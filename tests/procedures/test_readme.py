@@ -55,6 +55,16 @@ def test_the_two_commands_are_there() -> None:
     assert {"scripts/drill", "scripts/test"} <= set(commands())
 
 
+@pytest.mark.parametrize("script", ["scripts/drill", "scripts/test"])
+def test_on_a_mac_the_script_names_a_container(script: str, tmp_path: Path) -> None:
+    (tmp_path / "uname").write_text("#!/bin/sh\necho Darwin\n")
+    (tmp_path / "uname").chmod(0o755)
+    ended = run(["env", f"PATH={tmp_path}:/usr/bin:/bin", ROOT / script, "--help"])
+    [line] = ended.err.splitlines()
+    assert (ended.code, ended.out) == (2, "")
+    assert script in line.partition("docker run")[2]
+
+
 @pytest.mark.parametrize("section", ELSEWHERE)
 def test_the_script_executes_the_section(section: str) -> None:
     assert readme.block(section, "sh")
