@@ -17,6 +17,7 @@ nav:
   - Applications:
       - guides/embedding.md
       - guides/applications.md
+      - guides/without-a-volume.md
       - guides/frameworks.md
       - guides/http.md
   - Backups:

@@ -1,4 +1,4 @@
-"""Each program of docs/guides/applications.md, under the command that its first line names."""
+"""Each program of applications.md and without-a-volume.md, under the command that its first line names."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from tests.support.apps import until
 from tests.support.cluster import BIN, must, run
 from tests.support.pages import DOCS, blocks
 
-BLOCKS = {block.section: block.text for block in blocks(DOCS / "guides/applications.md")}
+PAGES = DOCS / "guides/applications.md", DOCS / "guides/without-a-volume.md"
+BLOCKS = {block.section: block.text for page in PAGES for block in blocks(page)}
 SERVERS = {
     "FastAPI": "--port {port}",
     "Flask": "--bind 127.0.0.1:{port}",
     "Django": "--bind 127.0.0.1:{port}",
 }
-JOB = "A container without a volume"
+JOB = "A job in a container"
 DJANGO_PROJECT = """
 from pathlib import Path
 from django.conf import settings
