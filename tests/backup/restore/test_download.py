@@ -10,13 +10,17 @@ import pytest
 
 import neumann
 import neumann.sync
+from neumann.backends.keys import create_key_file
+from neumann.backends.router import Backends
 from neumann.backup.automatic_restore import restore_latest
 from neumann.backup.restore import download
 from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.config.by_name import encode_config
+from neumann.env.disk import RealDisk
 from neumann.env.worker import run_here
 from neumann.errors import Corrupt
 from neumann.runtime import file_env
+from neumann.storage.store.table_reader import Table
 from tests.support import bucket as buckets
 
 ROWS = {f"{number:03}": os.urandom(10_000) for number in range(200)}
@@ -142,3 +146,15 @@ def test_only_the_first_check_after_a_restore_reads_the_nodes_copies(repo, tmp_p
     assert stored.name in check_as_leader(repo, root, backup), "the note serves once"
     os.utime(stored, ns=(before.st_atime_ns, before.st_mtime_ns + 1))
     assert stored.name in check_with_note(), "the version has changed"
+
+
+def test_several_threads_download_an_encrypted_file(repo, backed_up, tmp_path):
+    source = largest_table(repo / "snapshots" / backed_up[1][1])
+    disk, location, key_file = RealDisk(), tmp_path / "encrypted", str(tmp_path / "key")
+    location.mkdir()
+    create_key_file(key_file)
+    files = Backends(disk)
+    files.repository(str(location), key_file).write(f"tables/{source.name}", source.read_bytes())
+    originals = download.locate(files, f"{location}/tables", [Table(disk, str(source), None).ref])
+    download.download(files, originals, disk, str(tmp_path), jobs=4)
+    assert (tmp_path / source.name).read_bytes() == source.read_bytes()
