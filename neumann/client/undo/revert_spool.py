@@ -12,7 +12,7 @@ import msgpack
 from neumann.client.undo.packed_change import PackedChange
 from neumann.client.undo.revert_batch import Step
 from neumann.client.undo.revert_check import Current
-from neumann.errors import StorageFailed
+from neumann.errors import BadInput, StorageFailed
 from neumann.format.command import pack_value
 
 _SCHEMA = """
@@ -39,15 +39,16 @@ class RevertSpool:
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
+        self._packer = msgpack.Packer()  # Creating one costs more than packing a change.
 
     def add(self, changes: Iterable[PackedChange]) -> None:
-        self._database.executemany("INSERT INTO changes VALUES (?, ?, ?, ?)", map(_columns, changes))
+        self._database.executemany("INSERT INTO changes VALUES (?, ?, ?, ?)", map(self._columns, changes))
 
     def add_steps(self, steps: Sequence[Step]) -> None:
         self._database.execute("INSERT INTO steps VALUES (?)", (pack_value(steps),))
 
     def add_conflict(self, change: PackedChange) -> None:
-        self._database.execute("INSERT INTO conflicts VALUES (?, ?, ?, ?)", _columns(change))
+        self._database.execute("INSERT INTO conflicts VALUES (?, ?, ?, ?)", self._columns(change))
 
     def changes(self) -> Iterator[PackedChange]:
         """Yield the changes in key order, and the newest of each row first."""
@@ -68,9 +69,11 @@ class RevertSpool:
         for (packed,) in self._database.execute(query):
             yield PackedChange._make(_unpack(packed))
 
-
-def _columns(change: PackedChange) -> tuple[str, str, int, bytes]:
-    return change.table, change.key, change.index, pack_value(change)
+    def _columns(self, change: PackedChange) -> tuple[str, str, int, bytes]:
+        try:
+            return change.table, change.key, change.index, self._packer.pack(change)
+        except (TypeError, ValueError, OverflowError) as error:
+            raise BadInput(f"the change of {change.table}/{change.key} is invalid: {error}") from error
 
 
 def _unpack(packed: bytes) -> Any:

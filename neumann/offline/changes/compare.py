@@ -10,6 +10,7 @@ from neumann.backup.restore.plan import Plan
 from neumann.backup.restore.trace import AppliedEntry, Observer
 from neumann.client.arguments import text
 from neumann.env.interfaces import Env
+from neumann.format.command import EXPIRY_TABLE, row_key, table_end
 from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
 from neumann.offline.changes.result import Extent, RowChanges, Transient
 from neumann.offline.changes.selection import Selection, Write, written_rows
@@ -20,6 +21,8 @@ from neumann.offline.changes.transactions import Transactions
 from neumann.progress import Progress
 
 _KEYS_LISTED = 5
+_ROWS_WORTH_A_SCAN = 2000
+"""After so many rows, one scan finds out whether the others need a lookup of their expiry."""
 
 
 def diff(
@@ -86,9 +89,13 @@ class Comparison:
     def __iter__(self) -> Iterator[tuple[StateChange, int]]:
         """Yield each selected row that was written, even if it ended as it began. With it comes the index at
         which a client deleted a value that was put between the states, or 0."""
-        for table, key, writes, index, time_ns, deleted_at in self._touched:
-            before = read_state(self._old.get, self._start.history, table, key)
-            after = read_state(self.new.get, self._end.history, table, key)
+        may_expire = True
+        for number, (table, key, writes, index, time_ns, deleted_at) in enumerate(self._touched):
+            if number == _ROWS_WORTH_A_SCAN:
+                records = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
+                may_expire = any(view.scan(*records, limit=1) for view in (self._old, self.new))
+            before = read_state(self._old.get, self._start.history, table, key, may_expire)
+            after = read_state(self.new.get, self._end.history, table, key, may_expire)
             kind = kind_between(before, after)
             yield StateChange(table, key, before, after, kind, writes, index, time_ns), deleted_at
 

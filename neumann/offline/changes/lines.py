@@ -19,24 +19,20 @@ from neumann.format import values
 from neumann.format.times import time_text
 from neumann.offline.changes import exact_numbers
 
-_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False)
+_encode = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
 _time_text = lru_cache(256)(time_text)  # All rows of a batch have one time.
 
 
 def change_line(change: RowChange) -> str:
     """Return the line of a change, without the line break."""
-    fields = {
-        "table": change.table,
-        "key": change.key,
-        "before": _side_json(change.before, change.before_expires_ns),
-        "after": _side_json(change.after, change.after_expires_ns),
-        "writes": change.writes,
-        "index": change.index,
-        "time": _time_text(change.time_ns),
-        "cluster_id": change.cluster_id,
-        "before_postponed_ns": change.before_postponed_ns,
-    }
-    return _ENCODER.encode(fields)
+    # A template is faster than encoding a dict, and a revert writes one line for each row.
+    return (
+        f'{{"table": {_encode(change.table)}, "key": {_encode(change.key)},'
+        f' "before": {_side_text(change.before, change.before_expires_ns)},'
+        f' "after": {_side_text(change.after, change.after_expires_ns)},'
+        f' "writes": {change.writes}, "index": {change.index}, "time": "{_time_text(change.time_ns)}",'
+        f' "cluster_id": {_encode(change.cluster_id)}, "before_postponed_ns": {change.before_postponed_ns}}}'
+    )
 
 
 def pending_line(line: str) -> str:
@@ -72,19 +68,17 @@ def with_pending(changes: Iterable[RowChange], pending: Iterable[RowChange]) -> 
     yield from missing.values()
 
 
-def _side_json(row: Row | None, expires_ns: int | None) -> dict[str, Any] | None:
+def _side_text(row: Row | None, expires_ns: int | None) -> str:
     if row is None:
-        return None
+        return "null"
     value = values.plain(row.value)
-    fields = {
-        "value": value,
-        "revision": row.revision,
-        "time": _time_text(row.time_ns),
-        "expires": None if expires_ns is None else time_text(expires_ns),
-    }
-    if notes := exact_numbers.notes_of(value):
-        fields["exact_numbers"] = notes
-    return fields
+    expires = "null" if expires_ns is None else f'"{time_text(expires_ns)}"'
+    notes = exact_numbers.notes_of(value)
+    exact = f', "exact_numbers": {_encode(notes)}' if notes else ""
+    return (
+        f'{{"value": {_encode(value)}, "revision": {row.revision}, "time": "{_time_text(row.time_ns)}",'
+        f' "expires": {expires}{exact}}}'
+    )
 
 
 def _change(fields: Any) -> RowChange:
@@ -123,6 +117,6 @@ def _field(fields: object, name: str, kind: Any) -> Any:
     """No field has a default: a missing `before` would otherwise delete the row."""
     if not isinstance(fields, dict) or name not in fields:
         raise BadInput(f"the field {name} is missing")
-    if not isinstance(fields[name], kind):
+    if not isinstance(fields[name], kind) or (kind is int and isinstance(fields[name], bool)):
         raise BadInput(f"the field {name} has the wrong type")
     return fields[name]

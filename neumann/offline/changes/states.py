@@ -86,11 +86,13 @@ def kind_between(before: RowState, after: RowState) -> str:
     return "deleted" if after.packed is None else "updated"
 
 
-def read_state(lookup: Lookup, lineage: History, table: str, key: str) -> RowState:
-    """Look up a row and its expiry record."""
+def read_state(lookup: Lookup, lineage: History, table: str, key: str, may_expire: bool = True) -> RowState:
+    """Look up a row, and its expiry record if it `may_expire`."""
     packed, revision, time_ns = lookup(row_key(table, key)) or (None, 0, 0)
     if packed is None:
         return RowState()
+    if not may_expire:
+        return RowState(packed, revision, time_ns)
     stored, record_revision, written_ns = lookup(record_address(table, key)) or (None, 0, 0)
     record = command.read_expiry_record(stored) if stored else None
     if record is None or (record.revision or record_revision) != revision:

@@ -9,6 +9,7 @@ import neumann.sync
 from neumann.backup.restore import replay
 from neumann.client.undo.revert import Revert
 from neumann.errors import BadInput, ConditionFailed
+from neumann.offline.changes import compare
 from neumann.offline.changes.lines import change_line, read_changes
 from tests.offline.changes.model import ROWS, World
 from tests.offline.changes.revert_model import CONFLICT, KEYS, Model, Table, exact
@@ -216,3 +217,11 @@ def test_a_result_that_was_already_read_is_refused(tables):
     empty = repo.diff(0, tables=[table.name], prefix="no such key")
     assert not list(empty)
     assert table.db.revert(empty) == (0, [])
+
+
+def test_a_diff_that_scans_for_expiry_records_finds_the_same_changes(world, monkeypatch):
+    for since, until in pairs(world, 2):
+        expected = list(world.repo.diff(since.bound, until.bound))
+        with monkeypatch.context() as patch:
+            patch.setattr(compare, "_ROWS_WORTH_A_SCAN", 0)
+            assert list(world.repo.diff(since.bound, until.bound)) == expected
