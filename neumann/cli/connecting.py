@@ -13,8 +13,6 @@ from neumann.cli import settings
 from neumann.cli.call import Call
 from neumann.client import Client, arguments
 from neumann.env import local
-from neumann.env.disk import RealDisk
-from neumann.env.lock import lock_holder
 from neumann.env.tls import Credentials
 from neumann.errors import RefusedByState
 from neumann.format.names import Paths
@@ -41,7 +39,10 @@ def is_stopped_store(call: Call) -> bool:
     """Whether --data-dir names a store without peers that no process has open."""
     if call.admin is not None or call.node_dir is None or call.is_local:
         return False
-    from neumann.node.discovery.decision import look  # A running store needs none of the node's code.
+    # A client needs none of these, and cannot load them on Windows.
+    from neumann.env.disk import RealDisk
+    from neumann.env.lock import lock_holder
+    from neumann.node.discovery.decision import look
 
     paths = Paths(settings.absolute(call.node_dir))
     return (

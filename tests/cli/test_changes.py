@@ -91,6 +91,7 @@ def test_an_edited_diff_is_reverted_without_loss(run, db, tmp_path):
     file.write_bytes(line + line.replace(b'"before"', b'"typo"'))
     assert json.loads(run(*revert).err)["detail"] == {"line": 2}
     file.write_bytes(line)
+    assert "carts" in run("revert", "--input", file, "--table", "cart").err
     assert run(*revert).json["reverted"] == 1
     assert contents(db, "carts") == {key: pack_value(ODD), "good": pack_value(1)}
 

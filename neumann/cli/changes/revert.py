@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
@@ -102,12 +102,7 @@ def revert(
             if not call.as_json:
                 output.write(bounds_text(changes))
         else:
-            prefix = window.key_prefix(prefix)
-            changes = (
-                change
-                for change in read_input(path, encoding)
-                if (not tables or change.table in tables) and change.key.startswith(prefix)
-            )
+            changes = _selected(read_input(path, encoding), tables, window.key_prefix(prefix))
         stack.enter_context(work.spooled(counted(changes, quiet=call.quiet)))
         run.check()
         if confirm:
@@ -115,6 +110,21 @@ def revert(
             run.write(settings.absolute(undo_file or f"revert-{stamp}.jsonl"))
         else:
             run.preview()
+
+
+def _selected(changes: Iterable[RowChange], tables: tuple[str, ...], prefix: str) -> Iterator[RowChange]:
+    """Apply --table and --prefix to the changes of a file, and report a selection that matches none."""
+    seen = set()
+    has_match = False
+    for change in changes:
+        seen.add(change.table)
+        if (not tables or change.table in tables) and change.key.startswith(prefix):
+            has_match = True
+            yield change
+    if missing := ", ".join(sorted(set(tables) - seen)):
+        output.remark(f"note: the file has no change of {missing}; its tables are: {', '.join(sorted(seen))}")
+    elif seen and not has_match:
+        output.remark("note: no key in the file has this prefix; for tuple keys, use --prefix-json")
 
 
 def _open_stopped(call: Call) -> neumann.sync.Store:
