@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from neumann.backends.location import resolve
 from neumann.backup import copy, expire, listing, manage, verify
-from neumann.backup.archive.targets import Target, datetime_text, parse_target, parse_time
+from neumann.backup.archive.targets import Target, TargetKind, datetime_text, parse_target, parse_time
 from neumann.backup.files.access import opened
 from neumann.backup.planning import planned, planned_in_scratch
 from neumann.backup.restore.adopt import stored_node_id
@@ -21,10 +21,10 @@ from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.interfaces import Env
 from neumann.env.owner import PathLike, absolute_path, check_links, give_to_owner, path_text
 from neumann.errors import BadInput
+from neumann.offline.changes.bounds import Bound, BoundLike, target_of
 from neumann.progress import Progress
 
 if TYPE_CHECKING:
-    from neumann.offline.changes.bounds import Bound
     from neumann.offline.changes.result import RowChanges
     from neumann.offline.past import PastState
 
@@ -103,7 +103,7 @@ class Repository:
         self,
         path: PathLike,
         *,
-        until: datetime | str | None = None,
+        until: datetime | int | str | Bound | None = None,
         until_index: int | None = None,
         until_name: str | None = None,
         exclusive: bool = False,
@@ -120,7 +120,9 @@ class Repository:
 
         Args:
             path: The data directory. Its existing state is moved to `aside/`.
-            until: "latest" or an aware datetime. Pass exactly one of the three targets.
+            until: "latest", an aware datetime, an index, a name, or a bound of a diff or a history. An index
+                or a name is found on the lineage of "latest", and a bound on its own timeline. Pass exactly
+                one of the three targets.
             until_index: The index of the last log entry to include.
             until_name: The name of a restore point, or the name or id of a backup.
             exclusive: Stop just before the target.
@@ -143,7 +145,7 @@ class Repository:
             check_links(root)
             node_id = node_id or stored_node_id(env.disk, root) or _EMBEDDED
             config = Config(node=NodeConfig(id=node_id, data_dir=root))
-            target = _target(env, until, until_index, until_name, exclusive)
+            target, timeline = _target(env, until, until_index, until_name, exclusive, timeline)
             request = Request.of(
                 target, config, timeline=timeline, as_new_cluster=as_new_cluster, again=again
             )
@@ -163,7 +165,7 @@ class Repository:
 
     def open_at(
         self,
-        until: datetime | str | None = None,
+        until: datetime | int | str | Bound | None = None,
         *,
         until_index: int | None = None,
         until_name: str | None = None,
@@ -175,7 +177,9 @@ class Repository:
         """Read the rows as they were at a recovery target, without changing any store.
 
         Args:
-            until: "latest" or an aware datetime. Pass exactly one of the three targets.
+            until: "latest", an aware datetime, an index, a name, or a bound of a diff or a history. An index
+                or a name is found on the lineage of "latest", and a bound on its own timeline. Pass exactly
+                one of the three targets.
             until_index: The index of the last log entry to include.
             until_name: The name of a restore point, or the name or id of a backup.
             exclusive: Stop just before the target.
@@ -197,7 +201,7 @@ class Repository:
         from neumann.offline.past import open_planned
 
         with opened(self.location, self._key_file) as (env, files):
-            target = _target(env, until, until_index, until_name, exclusive)
+            target, timeline = _target(env, until, until_index, until_name, exclusive, timeline)
             with planned_in_scratch(env, target, files, timeline=timeline, in_place=not download) as plan:
                 return open_planned(env, plan, progress)
 
@@ -420,8 +424,9 @@ def _noted(changes: RowChanges) -> RowChanges:
 
 
 def _target(
-    env: Env, until: datetime | str | None, index: int | None, name: str | None, exclusive: bool
-) -> Target:
+    env: Env, until: BoundLike | None, index: int | None, name: str | None, exclusive: bool, timeline: str
+) -> tuple[Target, str]:
+    """Return the recovery target, and the timeline on which to find it."""
     if [until, index, name].count(None) != 2:
         raise BadInput(
             "name exactly one recovery target",
@@ -429,5 +434,13 @@ def _target(
         )
     if not isinstance(index, int | None) or not isinstance(name, str | None):
         raise BadInput("until_index must be an int, and until_name a str")
-    text = until if isinstance(until, str | None) else datetime_text(until)
-    return parse_target(text, index, name, exclusive, now_ns=env.clock.wall_ns())
+    if until is None:
+        return parse_target(None, index, name, exclusive), timeline
+    target, own_timeline = target_of(until, env.clock.wall_ns())
+    if target.kind is TargetKind.LATEST:
+        return parse_target("latest", exclusive=exclusive), timeline
+    if own_timeline and not own_timeline.startswith(timeline):
+        raise BadInput(
+            f"the bound {until} is not on the timeline {timeline}", remedy="leave `timeline` out for a bound"
+        )
+    return target._replace(exclusive=exclusive), own_timeline or timeline

@@ -169,7 +169,9 @@ def test_a_dry_run_and_a_repetition_change_nothing(history, tmp_path: Path) -> N
     [
         ({}, errors.BadInput),
         ({"until": datetime(2024, 1, 15)}, errors.BadInput),
-        ({"until": 5}, errors.BadInput),
+        ({"until": 5.0}, errors.BadInput),
+        ({"until": True}, errors.BadInput),
+        ({"until": "six"}, errors.BeyondArchive),
         ({"until": "latest", "until_index": 3}, errors.BadInput),
         ({"until_name": "five", "exclusive": True}, errors.BadInput),
         ({"until_name": "six"}, errors.BeyondArchive),

@@ -85,7 +85,8 @@ class Planner(ExitStack):
         try:
             first = self._plan_start(since, last)
         except BeyondArchive as refusal:
-            if "oldest" not in refusal.detail or not self._target(since).is_relative:
+            target, _ = target_of(since, self._now_ns)
+            if "oldest" not in refusal.detail or not target.is_relative:
                 raise
             first = self.at(end.cut.history, refusal.detail["oldest"])
             return first, [f"the history starts at the oldest restorable state, because {refusal.message}"]
@@ -94,9 +95,9 @@ class Planner(ExitStack):
 
     def plan(self, bound: BoundLike) -> Plan:
         """Plan one bound. Unlike the target of a restore, it may name an entry that a restore has undone."""
-        if isinstance(bound, Bound | str) and (exact := _EXACT.fullmatch(str(bound))):
-            return self._plan(parse_target(until_index=int(exact[1])), exact[2])
-        target = self._target(bound)
+        target, timeline = target_of(bound, self._now_ns)
+        if timeline:
+            return self._plan(target, timeline)
         try:
             return self._plan(target, self._timeline)
         except (BadInput, BeyondArchive) as refusal:
@@ -130,7 +131,8 @@ class Planner(ExitStack):
         try:
             return self.plan(since)
         except BeyondArchive as refusal:
-            if isinstance(since, Bound) or (target := self._target(since)).kind is not TargetKind.TIME:
+            target, _ = target_of(since, self._now_ns)
+            if target.kind is not TargetKind.TIME:
                 raise
             oldest = self._oldest_state(last)
             created_ns = last.path.cut.history.records[0].time_ns
@@ -157,22 +159,26 @@ class Planner(ExitStack):
         self._catalog = plan.catalog
         return plan
 
-    def _target(self, bound: object) -> Target:
-        match bound:
-            case Target():
-                return bound
-            case datetime():
-                return parse_target(datetime_text(bound))
-            case int() if not isinstance(bound, bool):
-                return parse_target(until_index=bound)
-            case str() if bound == "latest" or is_time(bound):
-                return parse_target(bound, now_ns=self._now_ns)
-            case str() if bound:
-                return parse_target(until_name=bound)
-        raise BadInput(
-            f"invalid bound {bound!r}",
-            remedy='use an aware datetime, an index, the name of a restore point, or "latest"',
-        )
+
+def target_of(bound: object, now_ns: int) -> tuple[Target, str]:
+    """Return the recovery target that a bound means, and its timeline if it carries one, or ""."""
+    if isinstance(bound, Bound | str) and (exact := _EXACT.fullmatch(str(bound))):
+        return parse_target(until_index=int(exact[1])), exact[2]
+    match bound:
+        case Target():
+            return bound, ""
+        case datetime():
+            return parse_target(datetime_text(bound)), ""
+        case int() if not isinstance(bound, bool):
+            return parse_target(until_index=bound), ""
+        case str() if bound == "latest" or is_time(bound):
+            return parse_target(bound, now_ns=now_ns), ""
+        case str() if bound:
+            return parse_target(until_name=bound), ""
+    raise BadInput(
+        f"invalid bound {bound!r}",
+        remedy='use an aware datetime, an index, the name of a restore point, or "latest"',
+    )
 
 
 def _check_order(first: Plan, last: Plan) -> None:

@@ -1,0 +1,32 @@
+"""`open_at` and `restore` take the bounds of a diff as `until`."""
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.errors import BadInput
+
+
+def test_an_index_a_name_and_a_bound_on_a_timeline_that_a_restore_replaced(tmp_path):
+    data, repo = tmp_path / "data", neumann.Repository(tmp_path / "backups")
+    with neumann.sync.open(data, protect=repo.location) as db:
+        kept = db.put("t", "k", "kept")
+        db.restore_point("good")
+        undone = db.put("t", "k", "undone")
+    bound = repo.diff(kept, undone).until
+    assert repo.restore(data, until="good").rows == 1
+    with neumann.sync.open(data, protect=repo.location) as db:
+        newest = db.put("t", "k", "newest")
+
+    def value_at(until, **options):
+        with repo.open_at(until, **options) as past:
+            return past.get("t", "k").value
+
+    assert value_at(kept) == value_at("good") == value_at(bound, exclusive=True) == "kept"
+    assert value_at(newest) == "newest"
+    assert value_at(bound) == value_at(str(bound)) == "undone"
+    assert repo.restore(tmp_path / "copy", until=bound, as_new_cluster=True).index == undone
+    with pytest.raises(BadInput):
+        repo.restore(tmp_path / "other", until=undone)  # It is not on the lineage of "latest".
+    with pytest.raises(BadInput):
+        repo.open_at(bound, timeline=repo.diff(newest).until.timeline)
