@@ -88,7 +88,7 @@ class Planner(ExitStack):
             target, _ = target_of(since, self._now_ns)
             if "oldest" not in refusal.detail or not target.is_relative:
                 raise
-            first = self.at(end.cut.history, refusal.detail["oldest"])
+            first = self.oldest(last)
             return first, [f"the history starts at the oldest restorable state, because {refusal.message}"]
         _check_order(first, last)
         return first, []
