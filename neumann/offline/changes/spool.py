@@ -74,16 +74,17 @@ class ChangeList(Spool):
     """Changes, which are read back in the order in which they were added."""
 
     def __init__(self) -> None:
-        super().__init__("CREATE TABLE changes (change)")
+        super().__init__("CREATE TABLE changes (pickled)")
 
     def extend(self, changes: Iterable[StateChange]) -> None:
         """`changes` may read the repository, whose errors are not those of the temporary file."""
         remaining = iter(changes)
-        while pickled := [(pickle.dumps(change.plain()),) for change in islice(remaining, _CHANGES_AT_ONCE)]:
+        while group := [change.plain() for change in islice(remaining, _CHANGES_AT_ONCE)]:
             with scratch_errors():
-                self._db.executemany("INSERT INTO changes VALUES (?)", pickled)
+                self._db.execute("INSERT INTO changes VALUES (?)", (pickle.dumps(group),))
 
     def read(self, cluster_id: str) -> Iterator[RowChange]:
         with scratch_errors():
-            for (pickled,) in self._db.execute("SELECT change FROM changes ORDER BY rowid"):
-                yield public_change(pickle.loads(pickled), cluster_id)
+            for (pickled,) in self._db.execute("SELECT pickled FROM changes ORDER BY rowid"):
+                for plain in pickle.loads(pickled):
+                    yield public_change(plain, cluster_id)

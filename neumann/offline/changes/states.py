@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from neumann.client.rows import Row
+from neumann.client.rows import Row, row_of
 from neumann.client.undo.row_change import ExpiredChange, RestoredChange, RowChange
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE, row_key
@@ -36,9 +36,10 @@ class RowState(NamedTuple):
 
     def row(self, table: str, key: str) -> Row | None:
         """Return the public form."""
-        if self.packed is None:
-            return None
-        return Row(table, key, command.unpack_value(self.packed), self.revision, self.time_ns)
+        return None if self.packed is None else row_of(table, key, self[:3])
+
+
+_ABSENT = RowState()
 
 
 class StateChange(NamedTuple):
@@ -62,8 +63,8 @@ class StateChange(NamedTuple):
 def public_change(plain: tuple[Any, ...], cluster_id: str) -> RowChange:
     """Return the public form of what `StateChange.plain` returned."""
     table, key, old, new, kind, writes, index, time_ns = plain
-    before = RowState(*old)
-    after = RowState(*new)
+    before = RowState._make(old)
+    after = _ABSENT if new == _ABSENT else RowState._make(new)
     return _CLASSES.get(kind, RowChange)(
         table,
         key,
@@ -90,7 +91,7 @@ def read_state(lookup: Lookup, lineage: History, table: str, key: str, may_expir
     """Look up a row, and its expiry record if it `may_expire`."""
     packed, revision, time_ns = lookup(row_key(table, key)) or (None, 0, 0)
     if packed is None:
-        return RowState()
+        return _ABSENT
     if not may_expire:
         return RowState(packed, revision, time_ns)
     stored, record_revision, written_ns = lookup(record_address(table, key)) or (None, 0, 0)
