@@ -38,6 +38,7 @@ class Filter:
                 f"where selects updates, so no change can also be {only}", remedy="leave out one of the two"
             )
         self._kind = "updated" if where else only
+        self.accepts_all = self._kind is None
         self._wanted = {text("a field", name): _wanted(value) for name, value in (where or {}).items()}
 
     def accepts(self, change: StateChange) -> bool:
@@ -45,7 +46,7 @@ class Filter:
             return False
         if not self._wanted:
             return True
-        old, new = _values(change)
+        old, new = values_of(change)
         if not isinstance(new, dict):
             return False
         if not all(name in new and _matches(new[name], wanted) for name, wanted in self._wanted.items()):
@@ -84,7 +85,7 @@ def _parse_value(value: str) -> Any:
 
 def fields_of(change: StateChange) -> tuple[str, ...]:
     """Return the fields that an update changed, and none for any other kind of change."""
-    return changed_fields(*_values(change)) if change.kind == "updated" else ()
+    return changed_fields(*values_of(change)) if change.kind == "updated" else ()
 
 
 def changed_fields(old: Any, new: Any) -> tuple[str, ...]:
@@ -105,7 +106,8 @@ def changed_fields(old: Any, new: Any) -> tuple[str, ...]:
     return tuple(sorted(map(str, names)))
 
 
-def _values(change: StateChange) -> tuple[Any, Any]:
+def values_of(change: StateChange) -> tuple[Any, Any]:
+    """Return the old and the new value of an update."""
     assert change.before.packed is not None
     assert change.after.packed is not None
     return unpack_value(change.before.packed), unpack_value(change.after.packed)

@@ -134,6 +134,9 @@ class _Tracer:
             self.offer(changes, [table for table, _ in written])
 
     def offer(self, changes: list[StateChange], others: list[str]) -> None:
+        if self._filter.accepts_all:
+            self._consume(changes, others)
+            return
         selected = []
         for change in changes:
             if self._filter.accepts(change):

@@ -55,9 +55,9 @@ class StateChange(NamedTuple):
     time_ns: int
 
     def plain(self) -> tuple[Any, ...]:
-        """Return built-in types only, which are much faster to pickle."""
-        table, key, before, after, *rest = self
-        return table, key, tuple(before), tuple(after), *rest
+        """Return built-in types only, which are much faster to serialize."""
+        table, key, before, after, kind, writes, index, time_ns = self
+        return table, key, before[:], after[:], kind, writes, index, time_ns
 
 
 def public_change(plain: tuple[Any, ...], cluster_id: str) -> RowChange:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import pickle
+import marshal
 from array import array
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
@@ -12,8 +12,7 @@ from operator import itemgetter
 from typing import NamedTuple, TypeVar
 
 from neumann.client.undo.row_change import RowChange
-from neumann.format.command import unpack_value
-from neumann.offline.changes.filters import fields_of
+from neumann.offline.changes.filters import changed_fields, values_of
 from neumann.offline.changes.spool import Spool, scratch_errors
 from neumann.offline.changes.states import StateChange, public_change
 
@@ -47,14 +46,16 @@ class Tally(Spool):
 
     def add(self, changes: list[StateChange], others: list[str]) -> None:
         """A `history.Consumer`."""
-        alike: dict[tuple[str, tuple[str, ...]], list[StateChange]] = {}
+        tables = _text_of(tuple(sorted(set(others)))) if others else "[]"
+        alike: dict[tuple[str, tuple[str, ...]], tuple[object, list[StateChange]]] = {}
         for change in changes:
-            alike.setdefault((change.kind, fields_of(change)), []).append(change)
-        tables = _text_of(tuple(sorted(set(others))))
-        for (kind, fields), group in alike.items():
-            samples = pickle.dumps([change.plain() for change in spread(group, _SAMPLES_PER_ENTRY)])
+            old, new = values_of(change) if change.kind == "updated" else (None, None)
+            _, group = alike.setdefault((change.kind, changed_fields(old, new)), (new, []))
+            group.append(change)
+        for (kind, fields), (new, group) in alike.items():
+            samples = marshal.dumps([change.plain() for change in spread(group, _SAMPLES_PER_ENTRY)])
+            mark = hash(repr([new.get(field) for field in fields])) if isinstance(new, dict) else 0
             index, time_ns = group[0].index, group[0].time_ns
-            mark = _mark_of(group[0], fields)
             self._pending.append((kind, _text_of(fields), index, time_ns, len(group), mark, tables, samples))
         if len(self._pending) >= _ENTRIES_AT_ONCE:
             self.finish()
@@ -91,11 +92,11 @@ class Tally(Spool):
         """Return the samples of these entries of a series."""
         changes = []
         for index in indexes:
-            [(pickled,)] = self._db.execute(
+            [(samples,)] = self._db.execute(
                 "SELECT samples FROM counts WHERE kind = ? AND fields = ? AND entry = ?",
                 (kind, _text_of(fields), index),
             )
-            changes += [public_change(plain, cluster_id) for plain in pickle.loads(pickled)]
+            changes += [public_change(plain, cluster_id) for plain in marshal.loads(samples)]
         return changes
 
     @scratch_errors()
@@ -128,13 +129,6 @@ def spread(items: Sequence[_Item], count: int) -> Sequence[_Item]:
     if len(items) <= count:
         return items
     return [items[number * (len(items) - 1) // (count - 1)] for number in range(count)]
-
-
-def _mark_of(change: StateChange, fields: tuple[str, ...]) -> int:
-    if not fields or change.after.packed is None:
-        return 0
-    row = unpack_value(change.after.packed)
-    return hash(repr([row.get(field) for field in fields])) if isinstance(row, dict) else 0
 
 
 @lru_cache(256)
