@@ -76,8 +76,9 @@ def revert(
     that field is one. With a conflict, the command writes nothing and exits 9, unless you give
     --skip-conflicts. The preview warns if that, or the selection, would undo only a part of a transaction.
 
-    A revert that fits one batch is atomic. If a larger one stops, run it again with the same absolute bounds.
-    It saves its own changes in a new file with mode 0600. Give that to --input to undo the revert.
+    A revert that fits one batch is atomic, unless --field or --by-value meets rows that keep changing. If a
+    revert stops halfway, run it again with the same absolute bounds. It saves its own changes in a new file
+    with mode 0600. Give that to --input to undo the revert.
     """
     window = Window(**given)
     if path is not None and (window.since is not None or window.until is not None or window.timeline):
