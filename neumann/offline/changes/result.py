@@ -48,7 +48,6 @@ class RowChanges:
         notes: What you should know, such as a table that has no rows, or a start that was moved.
         transient: By table, the rows that were created and deleted between the two states of a diff. The
             diff does not have them, so its revert does not bring them back.
-        is_used_up: Whether it had changes, and all of them were read.
     """
 
     def __init__(
@@ -60,10 +59,15 @@ class RowChanges:
     ) -> None:
         self.since, self.until, self.cluster_id, self.notes = extent
         self.transient = dict(transient)
-        self.is_used_up = False
-        self._has_yielded = False
+        self._count = changes.count
+        self._yielded = 0
         self._changes: Iterator[RowChange] | None = changes.read(self.cluster_id)
         self._transactions: Transactions | None = transactions
+
+    @property
+    def is_used_up(self) -> bool:
+        """Whether it had changes, and all of them were read."""
+        return 0 < self._count == self._yielded
 
     def __iter__(self) -> Self:
         return self
@@ -71,12 +75,8 @@ class RowChanges:
     def __next__(self) -> RowChange:
         if self._changes is None:
             raise _closed()
-        try:
-            change = next(self._changes)
-        except StopIteration:
-            self.is_used_up = self._has_yielded
-            raise
-        self._has_yielded = True
+        change = next(self._changes)
+        self._yielded += 1
         return change
 
     def __enter__(self) -> Self:

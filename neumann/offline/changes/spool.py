@@ -75,6 +75,7 @@ class ChangeList(Spool):
 
     def __init__(self) -> None:
         super().__init__("CREATE TABLE changes (pickled)")
+        self.count = 0
 
     def extend(self, changes: Iterable[StateChange]) -> None:
         """`changes` may read the repository, whose errors are not those of the temporary file."""
@@ -82,6 +83,7 @@ class ChangeList(Spool):
         while group := [change.plain() for change in islice(remaining, _CHANGES_AT_ONCE)]:
             with scratch_errors():
                 self._db.execute("INSERT INTO changes VALUES (?)", (pickle.dumps(group),))
+            self.count += len(group)
 
     def read(self, cluster_id: str) -> Iterator[RowChange]:
         with scratch_errors():

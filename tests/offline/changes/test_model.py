@@ -2,6 +2,7 @@
 
 import random
 import time
+from itertools import islice
 
 import pytest
 
@@ -208,10 +209,12 @@ def test_revert_of_some_writes_beside_a_concurrent_writer(tables, seed, monkeypa
     assert db.revert(unraced, skip_conflicts=True, fields=fields, by_value=by_value).reverted == 0
 
 
-def test_a_result_that_was_already_read_is_refused(tables):
+@pytest.mark.parametrize("reads_past_the_end", [True, False])
+def test_a_result_that_was_already_read_is_refused(tables, reads_past_the_end):
     [table, *_], repo = tables
+    count = len(list(repo.diff(0, tables=[table.name])))
     changes = repo.diff(0, tables=[table.name])
-    assert list(changes)
+    assert list(islice(changes, count + reads_past_the_end))
     with pytest.raises(BadInput):
         table.db.revert(changes)
     empty = repo.diff(0, tables=[table.name], prefix="no such key")
