@@ -1,4 +1,4 @@
-"""A bad deployment is reverted under write load, and the leader is killed during the revert."""
+"""Mistakes are reverted under write load: two at unknown times, and one while the leader is killed."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import neumann
 import neumann.sync
-from tests.procedures.drill import protect
+from tests.procedures.drill import incidents, protect
 from tests.procedures.drill.stage import DrillFailed, Row, Stage
 
-_TABLE = "orders"
+_TABLE = "old_orders"
 _KEYS = [f"{number:05}" for number in range(12_000)]  # They need more than one batch.
 _BATCH_ROWS = 1000
 _TIMEOUT_S = 120
@@ -27,6 +27,7 @@ def run(stage: Stage, row: Row) -> None:
     racing: Orders = dict.fromkeys(_KEYS[-30:], "written during the revert")
     unselected: Orders = {"new": "written after the rollback"}
     with neumann.sync.connect(cluster.contact, timeout_s=_TIMEOUT_S, **cluster.access) as db:
+        incidents.run(stage, db)
         with stage.users.trickle():
             deployed = _write(db, good)
             rolled_back = _write(db, bad)

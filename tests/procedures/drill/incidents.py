@@ -1,0 +1,139 @@
+"""Two incidents in a busy shop, repaired by an operator who knows only what `history` prints."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import random
+import re
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import neumann
+import neumann.sync
+from tests.procedures.drill.stage import DrillFailed, Stage
+
+_TABLES = ("orders", "customers")
+_ROWS = 730
+_ZEROED_ROWS = 600
+_BATCH_ROWS = 150
+_STEP_PAUSE_S = 0.1
+_BATCH_GROUP = re.compile(r"--from (\d+) --to (\d+) +(.+) \(in \w+ batch(?:es)?\)")
+
+
+def run(stage: Stage, db: neumann.sync.Store) -> None:
+    shop = Shop(db)
+    with shop.trading():
+        stage.say("a deployment sets the total of orders to 0")
+        shop.zero_totals()
+        _repair(stage, "orders", "updated total=0", "--where", "total=0", "--field", "total")
+        stage.say("a job deletes all customers")
+        shop.delete_customers()
+        _repair(stage, "customers", "deleted", "--only", "deleted")
+    for table, expected in shop.expected.items():
+        found = {row.key: row.value for row in db.scan(table)}
+        if wrong := [key for key in expected | found if expected.get(key) != found.get(key)]:
+            shown = "; ".join(
+                f"{key}: expected {expected.get(key)}, found {found.get(key)}" for key in wrong[:3]
+            )
+            raise DrillFailed(f"{len(wrong)} {table} are wrong after the repair, such as {shown}")
+        db.delete_all(table)  # The record knows only the cities.
+
+
+def _repair(stage: Stage, table: str, symptom: str, *selection: str) -> None:
+    """Run three commands: the summary, the preview, and the revert."""
+    member = stage.cluster.members[0]
+    summary = member.must_admin("history", table)
+    # A machine that stalls splits an incident into several groups.
+    groups = [group for group in _BATCH_GROUP.finditer(summary) if group[3] == symptom]
+    if not groups:
+        raise DrillFailed(f"the history of {table} does not show the incident:\n{summary}")
+    revert = ["revert", "--from", groups[0][1], "--to", groups[-1][2], "--table", table, *selection]
+    stage.say(f"neumann-admin {' '.join(revert)}")
+    if "--skip-conflicts" in member.must_admin(*revert):
+        revert.append("--skip-conflicts")
+    member.must_admin(*revert, "--confirm", "--undo-file", stage.root / f"revert-{table}.jsonl")
+
+
+class Shop:
+    """Writes to the tables. `expected` has the rows as they would be without the incidents."""
+
+    def __init__(self, db: neumann.sync.Store) -> None:
+        self.expected: dict[str, dict[str, dict[str, Any]]] = {table: {} for table in _TABLES}
+        self._db = db
+        self._numbers = itertools.count(1)
+        self._lock = (
+            threading.Lock()
+        )  # It keeps `expected` in the order of the writes. The repair ignores it.
+        self._present = {table: self._insert(table, _ROWS) for table in _TABLES}
+
+    @contextlib.contextmanager
+    def trading(self) -> Iterator[None]:
+        """Inside the `with`, rows are inserted, updated and deleted all the time."""
+        ending = threading.Event()
+
+        def trade() -> None:
+            while not ending.wait(_STEP_PAUSE_S):
+                self._trade(1)
+
+        with ThreadPoolExecutor(1) as pool:
+            trader: Future[None] = pool.submit(trade)
+            try:
+                yield
+            finally:
+                ending.set()
+            trader.result()
+
+    def zero_totals(self) -> None:
+        """Good writes change the same rows, and set some totals to 0 before and after the incident."""
+        self._trade(random.randint(5, 20))
+        self._correct_totals()
+        keys = self._present["orders"][-_ZEROED_ROWS:]
+        for at in range(0, len(keys), _BATCH_ROWS):
+            with self._lock:
+                rows = (self._db.get("orders", key) for key in keys[at : at + _BATCH_ROWS])
+                self._db.batch(
+                    [neumann.Put("orders", row.key, row.value | {"total": 0}) for row in rows if row]
+                )
+            self._trade(2)
+        self._correct_totals()
+        self._trade(random.randint(5, 20))
+
+    def delete_customers(self) -> None:
+        """Ordinary deletes come just before and just after the incident."""
+        self._trade(random.randint(5, 20))
+        with self._lock:
+            self._db.delete_all("customers")
+            self._present["customers"] = self._insert("customers", 3)
+        self._trade(random.randint(5, 20))
+
+    def _trade(self, steps: int) -> None:
+        for _, table in itertools.product(range(steps), _TABLES):
+            with self._lock:
+                keys = self._present[table]
+                keys += self._insert(table, 1)
+                self._set(table, random.choice(keys), visited=next(self._numbers))
+                key = keys.pop(random.randrange(len(keys)))
+                self._db.delete(table, key)
+                del self.expected[table][key]
+
+    def _correct_totals(self) -> None:
+        """The oldest orders, which the incident does not touch, become free. Others get a new total."""
+        with self._lock:
+            keys = self._present["orders"]
+            for key in random.sample(keys[:20], 3):
+                self._set("orders", key, total=0)
+            for key in random.sample(keys[20:], 8):
+                self._set("orders", key, total=next(self._numbers))
+
+    def _insert(self, table: str, count: int) -> list[str]:
+        rows = {f"{number:06}": {"total": number} for number in itertools.islice(self._numbers, count)}
+        self._db.batch([neumann.Put(table, key, value) for key, value in rows.items()])
+        self.expected[table] |= rows
+        return list(rows)
+
+    def _set(self, table: str, key: str, **fields: int) -> None:
+        self._db.update(table, key, lambda value: value | fields)
+        self.expected[table][key] |= fields
