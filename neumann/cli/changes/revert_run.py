@@ -100,11 +100,13 @@ class RevertRun:
         if self.source is None and work.planned:
             lines.append("A file does not show whether its changes are only a part of their transactions.")
         lines.append("This is a preview; nothing was written.")
-        if work.conflict_count and not work.rules.skip_conflicts:
+        is_blocked = work.conflict_count and not work.rules.skip_conflicts
+        if is_blocked:
             lines.append("A conflict stops the whole revert, unless you add --skip-conflicts.")
         if work.planned:
             lines.append("A revert undoes every selected change, including good writes inside the window.")
-            lines.append(f"To revert {count(work.planned)}, run:\n  {command}")
+            action = "add --skip-conflicts to this command" if is_blocked else "run"
+            lines.append(f"To revert {count(work.planned)}, {action}:\n  {command}")
         self._show({"confirmed": False, "command": command}, lines)
 
     def write(self, undo_path: str) -> None:
