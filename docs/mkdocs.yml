@@ -22,6 +22,7 @@ nav:
       - guides/http.md
   - Backups:
       - guides/backup-and-restore.md
+      - guides/undo.md
       - guides/repositories.md
       - guides/standard-tools.md
       - guides/import-and-export.md

@@ -153,7 +153,10 @@ def test_with_its_extras_it_runs_the_readme(origin: str, source: Path, built: Pa
         for block in readme.blocks("python")
         if block.section != "A cluster"
     }
-    assert printed == {"Survive a lost disk": "{'country': 'DE'}\n", "Undo a mistake": "[70, 15]\n"}
+    assert printed == {
+        "Survive a lost disk": "{'country': 'DE'}\n",
+        "Undo a mistake": "{'total': 70, 'status': 'paid'}\n",
+    }
 
     repository = f"s3://{remotes.BUCKET}/app"
     assert run_readme_cluster(python, tmp_path, repository) == ["{'country': 'DE'}\n"] * 3

@@ -14,6 +14,7 @@ EXECUTED = {
     "guides/import-and-export.md": {"console"},  # test_import_page.py
     "guides/standard-tools.md": {"console", "toml"},  # test_procedures_page.py
     "guides/repositories.md": {"sh", "toml"},  # test_repositories_page.py
+    "guides/undo.md": {"console", "python"},  # test_undo_page.py
     "runbook.md": {"console", "python"},  # test_runbook_page.py
     "internals/performance.md": {"sh"},  # tests/bench/test_page.py
     "guides/python.md": {"python"},  # test_python.py

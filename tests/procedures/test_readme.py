@@ -48,7 +48,7 @@ def test_the_undo_keeps_the_good_write(tmp_path: Path) -> None:
     for section in ("Survive a lost disk", "Undo a mistake"):
         ended = run(["env", "-C", tmp_path, sys.executable, "-c", readme.block(section, "python")])
         assert (ended.code, ended.err) == (0, "")
-    assert ended.out == "[70, 15]\n"
+    assert ended.out == "{'total': 70, 'status': 'paid'}\n"
 
 
 def test_the_two_commands_are_there() -> None:

@@ -1,0 +1,115 @@
+"""Stages the incidents of docs/guides/undo.md in a running store, and repairs them as the page does."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+import neumann
+import neumann.sync
+from tests.support.cluster import BIN, must
+from tests.support.pages import DOCS, blocks
+
+PAGE = DOCS / "guides/undo.md"
+BOUNDS = re.compile(r"--from \d+ --to \d+")
+VARYING = re.compile(r"\d[\w:.,@-]*")
+"""Counts, indexes, times and timelines."""
+
+
+@pytest.fixture
+def db(tmp_path: Path) -> Iterator[neumann.sync.Store]:
+    with neumann.sync.open(tmp_path / "data", protect=str(tmp_path / "backups"), timeout_s=120) as store:
+        yield store
+
+
+def shape(line: str) -> list[str]:
+    return VARYING.sub("N", line.replace(" --data-dir data", "")).split()
+
+
+def follow(section: str, directory: Path, since: int, until: int) -> None:
+    """Run the blocks of a section with these bounds. Each line of output on the page must be printed."""
+    for block in blocks(PAGE):
+        if block.section == section and block.language == "python":
+            must(["env", "-C", directory, sys.executable, "-c", block.text])
+        if block.section == section and block.language == "console":
+            for step in block.text.split("$ neumann-admin ")[1:]:
+                command, *shown = step.splitlines()
+                words = shlex.split(BOUNDS.sub(f"--from {since} --to {until}", command))
+                printed = must(["env", "-C", directory, BIN / "neumann-admin", *words, "--data-dir", "data"])
+                shapes = [shape(line) for line in printed.splitlines()]
+                missing = [line for line in shown if line not in ("", "...") and shape(line) not in shapes]
+                assert not missing, printed
+
+
+def values(db: neumann.sync.Store, table: str) -> dict[str, object]:
+    return {row.key: row.value for row in db.scan(table)}
+
+
+def test_a_field_was_overwritten(db: neumann.sync.Store, tmp_path: Path) -> None:
+    orders = {str(1000 + number): {"total": 20 + number % 90, "status": "new"} for number in range(1000)}
+    since = db.batch([neumann.Put("orders", key, order) for key, order in orders.items()])
+    for number, key in enumerate(list(orders)[:600]):
+        until = db.put("orders", key, orders[key] | {"total": 0})
+        if number % 2:
+            orders[key]["status"] = "paid"
+            db.put("orders", key, orders[key] | {"total": 0})
+    orders["1042"] |= {"total": 65}
+    db.put("orders", "1042", orders["1042"])
+
+    follow("A field was overwritten", tmp_path, since, until)
+    assert values(db, "orders") == orders
+
+
+def test_rows_were_deleted(db: neumann.sync.Store, tmp_path: Path) -> None:
+    customers = {f"c{number:03}": {"country": "DE"} for number in range(450)}
+    db.batch([neumann.Put("customers", key, customer) for key, customer in customers.items()])
+    for key in list(customers)[:18]:
+        del customers[key]
+        db.delete("customers", key)
+    since = db.put("settings", "cleanup", "started")
+    db.delete_all("customers")
+    until = db.put("settings", "cleanup", "finished")
+    for number in range(450, 490):
+        customers[f"c{number}"] = {"country": "CH"}
+        db.put("customers", f"c{number}", {"country": "CH"})
+    for key in list(customers)[-9:]:
+        del customers[key]
+        db.delete("customers", key)
+
+    follow("Rows were deleted", tmp_path, since, until)
+    assert values(db, "customers") == customers
+
+
+def transfer(tx: neumann.SyncTransaction, key: str, source: str, target: str, amount: int, by: str) -> None:
+    tx.put("accounts", source, {"balance": tx.get("accounts", source).value["balance"] - amount})
+    tx.put("accounts", target, {"balance": tx.get("accounts", target).value["balance"] + amount})
+    tx.put("transfers", key, {"source": source, "target": target, "amount": amount, "by": by})
+
+
+def test_transactions_were_wrong(db: neumann.sync.Store, tmp_path: Path) -> None:
+    since = db.batch(
+        [neumann.Put("accounts", name, {"balance": 100}) for name in ("ann", "bob", "eve", "fees")]
+    )
+    for key, source in (("t1", "ann"), ("t2", "bob")):
+        db.transact(partial(transfer, key=key, source=source, target="fees", amount=30, by="billing"))
+    until = db.get("transfers", "t2").revision
+    db.transact(partial(transfer, key="t3", source="ann", target="eve", amount=5, by="web"))
+
+    follow("Transactions were wrong", tmp_path, since, until)
+    [program] = [block.text for block in blocks(PAGE) if "db.transact" in block.text]
+    must(["env", "-C", tmp_path, sys.executable, "-c", program])  # The page says that it may run again.
+    balances = {row.key: row.value["balance"] for row in db.scan("accounts")}
+    assert balances == {"ann": 95, "bob": 100, "eve": 105, "fees": 100}
+    assert db.count("transfers") == 5
+
+
+def test_from_python(tmp_path: Path) -> None:
+    """The program has its own assertions."""
+    [program] = [block.text for block in blocks(PAGE) if block.section == "From Python"]
+    must(["env", "-C", tmp_path, sys.executable, "-W", "error", "-c", program])
