@@ -25,6 +25,8 @@ class AppliedEntry(NamedTuple):
     history: History
     written: Rows
     before: Lookup
+    start: View
+    """The rows before the first entry that this replay reports."""
 
     def after(self, row: str) -> Version | None:
         """Look up a row in the state after this entry."""
@@ -82,7 +84,8 @@ class TracedReplay(Replay):
             for index, own in _entries_of(header, commands, set(skipped)):
                 if index > self._start_index:
                     self._start = self._start or self.view()
-                    self._observer.observe(AppliedEntry(index, header.time_ns, history, own, lookup))
+                    entry = AppliedEntry(index, header.time_ns, history, own, lookup, self._start)
+                    self._observer.observe(entry)
                 rows.update(own)
         self._unflushed_rows = len(rows)
 

@@ -14,7 +14,7 @@ from neumann.backup.restore.trace import AppliedEntry, Observer
 from neumann.client.arguments import text
 from neumann.env.interfaces import Env
 from neumann.errors import BadInput
-from neumann.format.command import row_key
+from neumann.format.command import EXPIRY_TABLE, row_key, table_end
 from neumann.format.history import HistoryRecord
 from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
 from neumann.offline.changes.compare import Comparison
@@ -31,6 +31,9 @@ from neumann.progress import Progress
 Consumer = Callable[[list[StateChange], list[str]], None]
 """Gets the selected changes of one entry, and the table of each other row that it wrote. A restore has no
 limit on its size, so each of its changes comes alone."""
+
+_RECORDS = row_key(EXPIRY_TABLE, "")
+_ROWS_WORTH_A_SCAN = 1000
 
 
 class Query(NamedTuple):
@@ -115,14 +118,17 @@ class _Tracer:
         self._selection = query.selection
         self._filter = query.filter
         self._consume = consume
+        self._records = _ExpiryRecords()
 
     def observe(self, entry: AppliedEntry) -> None:
         written = written_rows(entry)
+        # The history of one row skips parts of the log, so it does not see every record.
+        may_expire = self._selection.key is not None or self._records.may_exist(entry)
         changes = []
         for row in sorted(self._selection.among(written)):
             table, key = row
             write = written.pop(row)
-            before = read_state(entry.before, entry.history, table, key)
+            before = read_state(entry.before, entry.history, table, key, may_expire)
             if write is Write.PUT_EXPIRY:
                 after = read_state(entry.after, entry.history, table, key)
             else:
@@ -147,6 +153,29 @@ class _Tracer:
         if selected:
             self.accepted += len(selected)
             self._consume(selected, others)
+
+
+class _ExpiryRecords:
+    """Finds out whether rows need a lookup of their expiry, which costs as much as that of their value."""
+
+    def __init__(self) -> None:
+        self._rows = 0
+        self._exist: bool | None = None
+
+    def may_exist(self, entry: AppliedEntry) -> bool:
+        """Call this for each entry of one replay that writes a selected row or any expiry record."""
+        if self._exist:
+            return True
+        for address in entry.written:
+            if address.startswith(_RECORDS):
+                self._exist = True
+                return True
+        if self._exist is None:
+            self._rows += len(entry.written)
+            if self._rows < _ROWS_WORTH_A_SCAN:
+                return True
+            self._exist = bool(entry.start.scan(_RECORDS, table_end(EXPIRY_TABLE), limit=1))
+        return self._exist
 
 
 def _differ(before: RowState, after: RowState) -> bool:
