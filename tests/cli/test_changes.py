@@ -6,6 +6,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -94,6 +95,26 @@ def test_an_edited_diff_is_reverted_without_loss(run, db, tmp_path):
     assert "carts" in run("revert", "--input", file, "--table", "cart").err
     assert run(*revert).json["reverted"] == 1
     assert contents(db, "carts") == {key: pack_value(ODD), "good": pack_value(1)}
+
+
+def test_the_lines_of_a_history_tell_an_expiry_from_a_delete(run, db, tmp_path):
+    db.put("sessions", "deleted", 1, expires_in=3600)
+    since = db.put("sessions", "expired", 2, expires_in=0.05)
+    while db.get("sessions", "expired"):
+        time.sleep(0.01)
+    db.delete("sessions", "deleted")
+    history = run("history", "sessions", "--from", since, "--format=json")
+    lines = [json.loads(line) for line in history.out.splitlines()]
+    assert [(one["key"], one["kind"]) for one in lines] == [("expired", "expired"), ("deleted", "deleted")]
+
+    file = tmp_path / "changes.jsonl"
+    without_kind = [{name: one[name] for name in one if name != "kind"} for one in lines]  # as of 0.5.0
+    for number, changes in enumerate((lines, without_kind)):
+        file.write_text("\n".join(map(json.dumps, changes)))
+        revert = "revert", "--input", file, "--confirm", "--undo-file", tmp_path / f"undo-{number}"
+        assert run(*revert, "--format=json").json["reverted"] == 1
+        assert contents(db, "sessions") == {"deleted": pack_value(1)}
+        db.delete("sessions", "deleted")
 
 
 def test_ten_digits_are_an_index_as_after_a_restore(admin, tmp_path):

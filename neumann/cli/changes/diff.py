@@ -31,7 +31,7 @@ def diff(
     The states come from the repository. A running store uploads its log first. This needs disk space in
     TMPDIR for the log since the last backup, and for the changes.
 
-    --format json prints every change as a line with table, key, before, after, writes, index, time,
+    --format json prints every change as a line with table, key, kind, before, after, writes, index, time,
     cluster_id and before_postponed_ns. Both before and after are null, or have value, revision, time and
     expires. Values have the same form as in export.
     """

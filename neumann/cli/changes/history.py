@@ -52,7 +52,7 @@ def history(
     from N-1 to N.
 
     A running store uploads its log first. --format json prints every change, oldest first, in the same lines
-    as diff does.
+    as diff does. Their kind may also be expired or restored.
     """
     window = Window(**given)
     key = None if key is None and key_json is None else key_of(key, key_json)

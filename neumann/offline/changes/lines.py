@@ -13,7 +13,7 @@ from typing import Any
 
 from neumann.backup.archive.targets import parse_time
 from neumann.client.rows import Row, row_of
-from neumann.client.undo.row_change import PendingChange, RowChange
+from neumann.client.undo.row_change import ExpiredChange, PendingChange, RestoredChange, RowChange
 from neumann.errors import BadInput
 from neumann.format import values
 from neumann.format.times import time_text
@@ -27,7 +27,7 @@ def change_line(change: RowChange) -> str:
     """Return the line of a change, without the line break."""
     # A template is faster than encoding a dict, and a revert writes one line for each row.
     return (
-        f'{{"table": {_encode(change.table)}, "key": {_encode(change.key)},'
+        f'{{"table": {_encode(change.table)}, "key": {_encode(change.key)}, "kind": "{change.kind}",'
         f' "before": {_side_text(change.before, change.before_expires_ns)},'
         f' "after": {_side_text(change.after, change.after_expires_ns)},'
         f' "writes": {change.writes}, "index": {change.index}, "time": "{_time_text(change.time_ns)}",'
@@ -86,8 +86,7 @@ def _change(fields: Any) -> RowChange:
     key = _field(fields, "key", str)
     before, before_expires_ns = _side(table, key, _field(fields, "before", dict | None))
     after, after_expires_ns = _side(table, key, _field(fields, "after", dict | None))
-    kind = PendingChange if fields.get("pending") is True else RowChange
-    return kind(
+    return _class_of(fields)(
         table,
         key,
         before,
@@ -100,6 +99,18 @@ def _change(fields: Any) -> RowChange:
         time_ns=parse_time(_field(fields, "time", str)),
         before_postponed_ns=_field(fields, "before_postponed_ns", int),
     )
+
+
+def _class_of(fields: dict[str, Any]) -> type[RowChange]:
+    """Files of 0.5.0 have no `kind`. The other kinds follow from `before` and `after`, even after an edit."""
+    match fields:
+        case {"pending": True}:
+            return PendingChange
+        case {"kind": "expired", "after": None}:
+            return ExpiredChange
+        case {"kind": "restored"}:
+            return RestoredChange
+    return RowChange
 
 
 def _side(table: str, key: str, fields: Any) -> tuple[Row | None, int | None]:

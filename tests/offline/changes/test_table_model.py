@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 
 from neumann.backup.restore import replay
+from neumann.offline.changes.lines import change_line, read_changes
 from tests.offline.changes.model import ROWS, VALUES, World
 from tests.support.histories import T0
 
@@ -80,6 +81,13 @@ def test_the_history_of_a_table(world, monkeypatch):
     for since, until in windows(world, 5):
         changes = world.repo.history("t", since=since.bound, until=until.bound)
         assert observed(changes) == list(modelled(world, "t", since, until))
+
+
+def test_the_lines_of_a_history_keep_its_kinds(world):
+    since, until = world.states[0], world.states[-1]
+    changes = world.repo.history("t", since=since.bound, until=until.bound)
+    lines = [change_line(change).encode() for change in changes]
+    assert observed(read_changes(lines, "history")) == list(modelled(world, "t", since, until))
 
 
 def test_only(world):
