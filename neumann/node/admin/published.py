@@ -15,14 +15,21 @@ _REMEDY = "check this node's disk; neumann-admin verify-checksums lists the unre
 
 
 def snapshots(disk: Disk, directory: str) -> list[Published]:
-    """All published snapshots, newest first."""
+    """All published snapshots, newest first. Their manifests lack the sessions."""
     with _read_errors(directory):
-        return list_published(disk, directory)
+        return list_published(disk, directory, with_sessions=False)
 
 
 def find(disk: Disk, directory: str, snapshot_id: str) -> Published:
     """The snapshot with this id, or NotFound."""
-    for snapshot in snapshots(disk, directory):
+    if names.parse_snapshot(snapshot_id):  # a backup asks for each range, so avoid reading all manifests
+        with _read_errors(directory):
+            for snapshot in list_published(disk, directory, [snapshot_id]):
+                if snapshot.id == snapshot_id and snapshot.complete:
+                    return snapshot
+    with _read_errors(directory):
+        listed = list_published(disk, directory)
+    for snapshot in listed:
         if snapshot.id == snapshot_id:
             return snapshot
     raise NotFound(f"this node has no snapshot {snapshot_id}", remedy="GET /admin/snapshots lists them")

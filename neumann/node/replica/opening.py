@@ -202,14 +202,14 @@ def _newest_published(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) ->
 
     The directory may also have snapshots that users put there: older, newer, or of other timelines.
     """
-    for published in publish.list_published(disk, paths.snapshots):
+    for published in publish.list_published(disk, paths.snapshots, with_sessions=False):
         candidate = published.manifest
         if published.path != f"{paths.snapshots}/{published.id}" or not published.complete:
             continue
         if candidate is None or candidate.history != manifest.history or candidate.point > manifest.point:
             continue
         if wal.end_at(candidate.point.index) == candidate.point:
-            return candidate
+            return publish.open_published(disk, published.path)
     return None
 
 

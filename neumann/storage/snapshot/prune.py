@@ -118,7 +118,8 @@ def expendable(
 
 def _own(disk: Disk, paths: Paths) -> list[Published]:
     """The snapshots that may be pruned. A flat copy, which a person made, stays."""
-    return [p for p in list_published(disk, paths.snapshots) if p.path == f"{paths.snapshots}/{p.id}"]
+    listed = list_published(disk, paths.snapshots, with_sessions=False)
+    return [p for p in listed if p.path == f"{paths.snapshots}/{p.id}"]
 
 
 def remove(disk: Disk, paths: Paths, snapshot_id: str) -> None:

@@ -82,15 +82,25 @@ def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False
     return final
 
 
-def list_published(disk: Files, directory: str, only: Sequence[str] | None = None) -> list[Published]:
+def list_published(
+    disk: Files, directory: str, only: Sequence[str] | None = None, *, with_sessions: bool = True
+) -> list[Published]:
     """Every snapshot in that directory, newest first. If one is there twice, it is listed once. `only` limits
-    that to some names of the directory's listing."""
+    that to some names of the directory's listing.
+
+    The sessions can take megabytes in each manifest. Without them, a manifest only describes its snapshot:
+    use `open_published` to get one that can be stored, sent or compared."""
     by_id: dict[str, Published] = {}
     pool = _pool(directory)
     pooled = frozenset(disk.list(pool))
-    for published in read_each(
-        disk, directory, lambda path: _look_at(disk, path, pool, pooled), _candidates(disk, directory, only)
-    ):
+
+    def look_at(path: str) -> Published:
+        published = _look_at(disk, path, pool, pooled)
+        if with_sessions or published.manifest is None:
+            return published
+        return published._replace(manifest=published.manifest._replace(sessions=()))
+
+    for published in read_each(disk, directory, look_at, _candidates(disk, directory, only)):
         known = by_id.get(published.id)
         if known is None or (published.complete and not known.complete):
             by_id[published.id] = published

@@ -35,7 +35,7 @@ def describe(
     """
     own = [
         p
-        for p in publish.list_published(disk, paths.snapshots)
+        for p in publish.list_published(disk, paths.snapshots, with_sessions=False)
         if p.complete and p.manifest is not None and p.manifest.history == history
         if p.path == f"{paths.snapshots}/{p.id}"
     ]
@@ -52,7 +52,7 @@ def describe(
         needed = [s for s in segments if s.sealed and through < s.last_index <= index]
     return {
         "id": chosen.id,
-        "manifest": manifest_format.encode(chosen.manifest),
+        "manifest": manifest_format.encode(publish.open_published(disk, chosen.path)),
         "tables": tables,
         "segments": [[s.name, s.bytes] for s in needed],
     }
