@@ -6,6 +6,7 @@ too long, and too short by a small part of itself.
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left
 
 _SAMPLE_NS = 200_000_000
@@ -16,8 +17,8 @@ class EntryAges:
     """The entries that were applied since the start of this replica."""
 
     def __init__(self) -> None:
-        self._last_indexes: list[int] = []
-        self._times_ns: list[int] = []
+        self._last_indexes = array("Q")
+        self._times_ns = array("q")
         self._begun_ns = 0
 
     def note(self, last_index: int, now_ns: int) -> None:

@@ -37,7 +37,8 @@ _ENTRIES_PER_TURN = 20_000
 _READ_BACK_BYTES_MAX = 4 * 1024 * 1024
 _READ_BACK_FRAMES_MAX = 4096
 _LAG_SAMPLE_NS = 200_000_000
-_LAG_SAMPLES_MAX = 100_000
+_LAG_SAMPLES_MAX = 20_000
+"""Over an hour of samples, in about 3 MiB. A node that does not archive reaches this limit."""
 
 
 class Applier:
@@ -439,15 +440,18 @@ class ArchiveLag:
         for segment in segments:
             if segment.last_index == through:
                 self.archived_time_ns = segment.last_time_ns
+        self._forget_samples(through)  # a follower may never be asked for its lag
+
+    def _forget_samples(self, through: int) -> None:
+        while self._samples and self._samples[0].through <= through:
+            self._samples.popleft()
 
     def age_after_ns(self, index: int, wall_ns: int, monotonic_ns: int) -> int:
         """Age of the oldest client entry after `index`; 0 if there is none. Forgets earlier entries."""
-        samples = self._samples
-        while samples and samples[0].through <= index:
-            samples.popleft()
-        if not samples:
+        self._forget_samples(index)
+        if not self._samples:
             return 0
-        oldest = samples[0]
+        oldest = self._samples[0]
         oldest.applied_ns = oldest.applied_ns or monotonic_ns - max(0, wall_ns - oldest.time_ns)
         return monotonic_ns - oldest.applied_ns
 

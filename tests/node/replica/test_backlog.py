@@ -181,6 +181,16 @@ def test_entries_are_counted_from_the_start_of_a_long_outage(monkeypatch: pytest
     assert samples.entries_after(2) == 49
 
 
+def test_archived_samples_are_dropped_although_nobody_asks_for_the_lag() -> None:
+    """Bug: a follower whose status was never read kept five samples a second."""
+    samples = ArchiveLag()
+    for index in range(1, 101):
+        samples.note(FrameHeader(index, index, 1, Kind.DATA, index * SECOND, 0, 0, 0, 0), index * SECOND)
+    samples.archived([], 99)
+    assert len(samples._samples) == 1
+    assert samples.age_after_ns(99, 0, 103 * SECOND) == 3 * SECOND
+
+
 def test_the_lag_of_entries_from_before_this_start_begins_with_their_age() -> None:
     samples = ArchiveLag()
     samples.note(FrameHeader(1, 1, 1, Kind.DATA, 5 * SECOND, 0, 0, 0, 0))
