@@ -86,7 +86,8 @@ class AiohttpRequest(Request):
                 return await self._read()
         except TimeoutError:
             raise BadInput(f"the body did not arrive within {BODY_S:g} s; nothing was done") from None
-        except (RuntimeError, web.RequestPayloadError) as error:  # the first one for a client that has gone
+        except (ConnectionError, RuntimeError, web.RequestPayloadError) as error:
+            # The first two mean that the client has gone: during the read, or before it.
             raise BadInput(f"the body is incomplete: {error}") from None
 
     async def _read(self) -> bytes:

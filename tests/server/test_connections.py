@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 
@@ -85,6 +86,23 @@ async def test_headers_and_bodies_have_a_time_limit(
             client.url, b"PUT /kv/t/k HTTP/1.1\r\nHost: n\r\nContent-Length: 3\r\n\r\n1"
         )
         assert b"the body did not arrive within" in await reader.readuntil(b"done")
+
+
+async def test_a_client_that_leaves_during_its_body_is_not_a_server_error(
+    node_config: Config, connect: Connect
+) -> None:
+    """Bug: it was logged with a traceback, and counted as status 500."""
+    async with serving(node_config) as client, asyncio.timeout(20):
+        head = b"PUT /kv/t/k HTTP/1.1\r\nHost: n\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n"
+        reader, writer = await connect(client.url, head)
+        await reader.readuntil(b"Continue")
+        await client.request("GET", "/health")  # by now the node waits for the body
+        writer.close()
+        codes: list[str] = []
+        while not codes:
+            metrics = (await client.request("GET", "/metrics")).body
+            codes = re.findall(r'code="(\d+)",route="/kv/', str(metrics))
+        assert codes == ["400"]
 
 
 async def test_a_silent_rpc_connection_ends(
