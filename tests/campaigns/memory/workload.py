@@ -8,13 +8,19 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from random import Random
 
+import aiohttp
+
 import neumann
 from neumann.errors import NeumannError
+from neumann.format.limits import SESSIONS_MAX
+from neumann.server.events import _SHARED_MAX
 from tests.support.cluster import Cluster
 
 _ROWS, _GROUPS, _BATCH_ROWS = 5000, 500, 20
 _BLOBS, _BLOB_BYTES = 100, 32 * 1024
 """Large values fill the cache of the newest log, whose size is fixed, within ten minutes."""
+_CLIENTS_AT_ONCE, _WRITES_PER_SESSION = 32, 8
+"""A dying client writes about as often, so its session replaces one of the same size."""
 
 
 class Workload:
@@ -45,8 +51,27 @@ class Workload:
         }
 
     async def fill(self) -> None:
-        """Write all rows, so that the store has its final size from the start."""
-        await self._db.batch([neumann.Put("rows", str(number), self._value()) for number in range(_ROWS)])
+        """Fill what is bounded, but would take the steps up to 85 minutes: the table of sessions, the rows,
+        and each server's cache of HTTP events."""
+        for _ in range(SESSIONS_MAX // _CLIENTS_AT_ONCE):
+            await asyncio.gather(*(self._leave_session() for _ in range(_CLIENTS_AT_ONCE)))
+        rows = [neumann.Put("rows", str(number), self._value()) for number in range(_ROWS)]
+        await self._db.batch(rows)
+        for member in self._cluster.members:
+            await self._stream_events(member.admin_url, rows[:_SHARED_MAX])
+
+    async def _leave_session(self) -> None:
+        async with neumann.connect(self._cluster.contact, timeout_s=60) as db:
+            await asyncio.gather(*(db.put("rows", self._key(), {}) for _ in range(_WRITES_PER_SESSION)))
+
+    async def _stream_events(self, url: str, rows: list[neumann.Put]) -> None:
+        async with aiohttp.ClientSession() as session, session.get(f"{url}/kv/rows?watch=true") as stream:
+            stream.raise_for_status()
+            await self._db.batch(rows)
+            for _ in rows:
+                while (line := await stream.content.readline()) != b"event: put\n":
+                    if not line:
+                        raise ConnectionError(f"the stream of {url} ended early")
 
     async def repeat(self, step: Callable[[], Awaitable[None]], interval_s: float) -> None:
         """Run a step until cancelled. On a busy machine the rate falls, and no backlog builds up."""
