@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 from neumann.format import names
-from neumann.format.manifest import Manifest, TableRef
+from neumann.format.manifest import Manifest
 from neumann.node.replica.context import Context
 from neumann.storage.snapshot import prune
 
@@ -28,8 +28,6 @@ class Pruner:
         self._ages = prune.Ages(manifest.time_ns, self._clock.elapsed_ns())
         self._used_until_ns: dict[str, int] = {}
         self._retry_ns: int | None = None
-        self._measured_tables: tuple[TableRef, ...] = ()
-        self._measured_bytes = 0
 
     def note_use(self, snapshot_id: str) -> None:
         """A peer or a client reads this snapshot, so `reclaim` must leave it."""
@@ -56,7 +54,7 @@ class Pruner:
         is_early = self._retry_ns is not None and now_ns < self._retry_ns
         if is_early or context.has_ended or context.state.pause is not None:
             return False
-        wanted_bytes = context.config.store.disk_free_bytes_min + 2 * self._store_bytes()
+        wanted_bytes = context.config.store.disk_free_bytes_min + 2 * context.store.disk_bytes
         if free_bytes >= wanted_bytes:
             return False
         self._retry_ns = now_ns + _RETRY_NS
@@ -82,12 +80,3 @@ class Pruner:
     def _policy(self) -> prune.Policy:
         own = self._context.config.snapshot
         return prune.Policy(own.keep_newest, own.keep_hourly_days, own.keep_age_min_s)
-
-    def _store_bytes(self) -> int:
-        """The size of the live table files on disk. It is measured only when they have changed."""
-        tables = self._context.store.manifest.tables
-        if tables != self._measured_tables:
-            paths = (f"{self._paths.store}/{names.table_name(ref.digest)}" for ref in tables)
-            self._measured_bytes = sum(self._disk.stat(path).size_bytes for path in paths)
-            self._measured_tables = tables
-        return self._measured_bytes
