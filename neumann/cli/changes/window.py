@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import signal
 import time
 from collections.abc import Iterator, Sequence
@@ -11,7 +10,6 @@ from typing import Any, NamedTuple, TypeVar
 
 import click
 
-from neumann.backup.archive.targets import is_time, parse_target
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.cli import output
 from neumann.cli.call import Call
@@ -20,7 +18,7 @@ from neumann.cli.connecting import connect
 from neumann.cli.options import open_repository, query_cluster, repo_option
 from neumann.cli.row_keys import tuple_key
 from neumann.errors import BadInput, BeyondArchive, Forbidden, NeumannError, RefusedByState
-from neumann.offline.changes.bounds import BoundLike
+from neumann.offline.changes.bounds import BoundLike, parse_bound
 from neumann.offline.changes.compare import diff
 from neumann.offline.changes.filters import KINDS, Filter, parse_conditions
 from neumann.offline.changes.history import Query, history
@@ -32,8 +30,6 @@ from neumann.runtime import file_env
 
 _Result = TypeVar("_Result", RowChanges, TableSummary)
 
-_INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3})+")
-"""After a restore an index has ten digits, so seconds since 1970 need a leading @."""
 _WINDOW_OPTIONS = (
     click.option(
         "--from",
@@ -160,8 +156,8 @@ class Window(NamedTuple):
     def _bounds(self) -> tuple[BoundLike | None, BoundLike]:
         """Call this before the upload, so that the log covers every relative time."""
         now_ns = time.time_ns()
-        since = None if self.since is None else _bound(self.since, now_ns)
-        return since, "latest" if self.until is None else _bound(self.until, now_ns)
+        since = None if self.since is None else parse_bound(self.since, now_ns)
+        return since, "latest" if self.until is None else parse_bound(self.until, now_ns)
 
     @contextmanager
     def _reading(self, call: Call) -> Iterator[tuple[RepositoryFiles, str, Progress | None]]:
@@ -214,12 +210,6 @@ def _noted(result: _Result) -> _Result:
     for note in result.notes:
         output.remark(f"note: {note}")
     return result
-
-
-def _bound(text: str, now_ns: int) -> BoundLike:
-    if _INDEX.fullmatch(text):
-        return int(text.replace(",", ""))
-    return parse_target(text, now_ns=now_ns) if is_time(text) else text
 
 
 def _upload(call: Call) -> None:

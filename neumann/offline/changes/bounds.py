@@ -21,6 +21,8 @@ from neumann.format.manifest import Manifest
 from neumann.format.times import NS_PER_S, time_text
 
 _DAY_NS = 86_400 * NS_PER_S
+_INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3})+")
+"""After a restore an index has ten digits, so seconds since 1970 need a leading @."""
 _EXACT = re.compile(r"([0-9]{1,20})@([0-9]+-[0-9a-f]*)")
 
 
@@ -38,6 +40,13 @@ class Bound:
 
 
 BoundLike = datetime | int | str | Bound | Target
+
+
+def parse_bound(text: str, now_ns: int) -> BoundLike:
+    """Parse a bound as an operator types it. Unlike in the library, digits are an index."""
+    if _INDEX.fullmatch(text):
+        return int(text.replace(",", ""))
+    return parse_target(text, now_ns=now_ns) if is_time(text) else text
 
 
 def bound_of(cut: CutPoint) -> Bound:
