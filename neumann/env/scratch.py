@@ -26,6 +26,11 @@ def scratch_file() -> IO[bytes]:
     return tempfile.TemporaryFile(buffering=0, dir=_root())
 
 
+def use_for_scratch(directory: str) -> None:
+    """Keep all temporary files of this process in `directory`. Only for a helper that does a single job."""
+    os.environ["TMPDIR"] = directory
+
+
 def _root() -> str:
     """Not /tmp, which is often held in memory."""
     return os.environ.get("TMPDIR") or "/var/tmp"

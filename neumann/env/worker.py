@@ -43,6 +43,7 @@ _JOBS = {
     "verify_backup": ("neumann.node.protection.helper_jobs", "verify_backup"),
     "expire_backups": ("neumann.node.protection.helper_jobs", "expire_backups"),
     "list_backups": ("neumann.node.protection.helper_jobs", "list_backups"),
+    "summarize_changes": ("neumann.offline.changes.helper_jobs", "summarize_changes"),
 }
 """The name of a job -> the module and the function that do it."""
 _LEGACY_NAMES = {

@@ -17,6 +17,6 @@ routes.py             how a route declares its inputs and response
 request.py, http.py   requests; responses, errors and counters
 connections.py        which connection is closed to admit a new one
 
-Its routes are in kv.py, find.py, events.py, query.py, operations.py, snapshots.py, backups.py, reload.py,
-metrics.py, openapi.py and page.py (the web console, from console/).
+Its routes are in kv.py, find.py, events.py, query.py, operations.py, snapshots.py, backups.py, changes.py,
+reload.py, metrics.py, openapi.py and page.py (the web console, from console/).
 """

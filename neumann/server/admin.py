@@ -23,6 +23,7 @@ from neumann.node.replica.responses import End, end_all
 from neumann.server import connections, openapi
 from neumann.server.access import Access
 from neumann.server.backups import BackupRoutes
+from neumann.server.changes import ChangeRoutes
 from neumann.server.connections import Connections
 from neumann.server.dispatch import Dispatch
 from neumann.server.find import FindRoutes
@@ -113,6 +114,7 @@ HANDLERS = (
     AdminRoutes,
     OperationRoutes,
     BackupRoutes,
+    ChangeRoutes,
     SnapshotRoutes,
     PageRoutes,
 )
@@ -149,7 +151,7 @@ async def serve(
     reload = reload or Reload(node, config)
     query, snapshots = QueryRoutes(node), SnapshotRoutes(node)
     admin = AdminRoutes(node, counters, reload)
-    backups = BackupRoutes(node)
+    backups, changes = BackupRoutes(node), ChangeRoutes(node)
     owners = (
         KvRoutes(node),
         FindRoutes(node),
@@ -157,6 +159,7 @@ async def serve(
         admin,
         OperationRoutes(node),
         backups,
+        changes,
         snapshots,
         PageRoutes(),
     )
@@ -184,6 +187,7 @@ async def serve(
         query.close,
         admin.close,
         backups.close,
+        changes.close,
         snapshots.close,
     )
     server = AdminServer(routes, limits, listener, *ends)

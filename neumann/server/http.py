@@ -2,7 +2,7 @@
 
 The rules: a failure is never a 2xx. Every error is `{"error", "code", "remedy"}`, some with `detail`, and has
 the status of its class. 503 (with Retry-After) means that nothing was done, 504 that the outcome is unknown.
-The node finishes a request even if the client goes away, except a query.
+The node finishes a request even if the client goes away, except a query or a summary of changes.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ ROUTE_ROLES = by_name(
         "backup": """POST /admin/snapshot, GET /admin/snapshots/{id}, GET /admin/snapshots/{id}/content,
             GET /admin/snapshots/{id}/files/{name}, POST /admin/writes/pause, POST /admin/writes/resume,
             POST /admin/restore-points, POST /admin/archive/flush, POST /admin/archive/check,
-            POST /admin/backup, GET /admin/log/points/{id}""",
+            POST /admin/backup, GET /admin/log/points/{id}, GET /admin/changes""",
         "operate": """POST /admin/verify, POST /admin/archive/stop, POST /admin/reload, POST /admin/members,
             DELETE /admin/members/{id}, POST /admin/members/{id}/promote, POST /admin/leader/transfer,
             POST /admin/rejoin""",

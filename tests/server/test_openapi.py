@@ -185,6 +185,7 @@ EXAMPLES: tuple[tuple[str, str, Any, int], ...] = (
     ("GET", "/admin/archive", None, 200),
     ("GET", "/admin/log/points/1-1-1", None, 200),
     ("GET", "/admin/backups", None, 200),
+    ("GET", "/admin/changes?table=cities&since=1", None, 409),
     ("GET", "/admin/verify", None, 200),
     ("POST", "/admin/verify", {}, 202),
     ("POST", "/admin/snapshot", {"timeout_s": 30}, 200),

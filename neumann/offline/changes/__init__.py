@@ -16,4 +16,5 @@ rates.py          splits a group where its rate changes
 lines.py          writes and reads them as JSON Lines
 exact_numbers.py  protects their numbers from tools that round
 spool.py          keeps intermediate results on disk
+helper_jobs.py    the summary for the web console, made in a helper process
 """

@@ -1,0 +1,84 @@
+"""GET /admin/changes: the summary of `neumann-admin history TABLE`, for the web console.
+
+A helper process replays the repository's log (offline/changes/helper_jobs.py). Requests take turns, and the
+helper is killed when its caller disconnects. Nothing is written, so unlike the command, the route does not
+flush the archive first: the summary ends where the repository's log ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack
+from typing import Any
+
+from neumann.env.scratch import scratch_directory
+from neumann.errors import BadInput, RefusedByState, StorageFailed
+from neumann.node.admin.inputs import Inputs, Text
+from neumann.node.node import Node
+from neumann.server.http import Response
+from neumann.server.request import Request, while_connected
+from neumann.server.routes import route
+
+SUMMARIZE_CHANGES = "summarize_changes"
+
+
+class ChangeRoutes:
+    """The handler, and a thread that removes scratch files: large ones would block the event loop."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._turn = asyncio.Lock()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._io_thread = node.env.io_thread("changes")
+
+    async def close(self) -> None:
+        """End the summary in progress and those that wait, and remove their files."""
+        for task in self._tasks:
+            if not task.cancelling():
+                task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._io_thread.close()
+
+    @route(
+        "GET",
+        "/admin/changes",
+        "backup",
+        query=[Text("table", needed=True), Text("since", filled=True), Text("until", filled=True)],
+    )
+    async def get_changes(self, request: Request, inputs: Inputs) -> Response:
+        """The summary of neumann-admin history TABLE, with counts over time and sample rows. `since` and
+        `until` are bounds, like --from and --to. It reads only the repository, for one request at a time."""
+        if not inputs["table"]:
+            raise BadInput("the parameter table is missing", remedy="add ?table=NAME")
+        if not self._node.config.backup.repo:
+            raise RefusedByState(
+                "this store has no repository, which is where its history is kept",
+                remedy="set [backup] protect, or pass protect= to neumann.open; "
+                "with an archive_command, set [backup] repo to the location of the archive",
+            )
+        summary = await while_connected(request, self._summarize(inputs))
+        return Response(summary)
+
+    async def _summarize(self, inputs: Inputs) -> bytes:
+        """The scratch directory belongs to the node, because a helper that is killed removes nothing."""
+        task = asyncio.current_task()
+        assert task is not None
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        async with self._turn:
+            files = ExitStack()
+            try:
+                scratch = await self._io_thread.run(lambda: files.enter_context(scratch_directory()))
+                params = {**inputs, **self._repository(), "scratch": scratch}
+                result = await self._node.env.jobs.run(SUMMARIZE_CHANGES, params, is_idle=True)
+            except OSError as error:
+                raise StorageFailed(f"cannot summarize the changes: {error}") from error
+            finally:
+                await self._io_thread.run(files.close)
+        return bytes(result["summary"])
+
+    def _repository(self) -> dict[str, str]:
+        """Where the helper finds the log, and the timeline that "latest" means."""
+        config, replica = self._node.config.backup, self._node.replica
+        running = "" if replica is None else str(replica.identity.timeline)
+        return {"location": config.repo, "key_file": config.encryption_key_file, "running": running}
