@@ -15,7 +15,7 @@ from neumann.server.http import Response
 from neumann.server.request import Request
 from neumann.server.routes import HTML, route
 
-_SCRIPTS = ("common.js", "timeline.js", "data.js", "queues.js", "overview.js")
+_SCRIPTS = ("common.js", "timeline.js", "data.js", "changes.js", "queues.js", "overview.js")
 """They form one module, in this order."""
 
 
@@ -33,7 +33,7 @@ class PageRoutes:
 
     @route("GET", "/", "anybody", returns=HTML)
     async def get_page(self, request: Request, inputs: Inputs) -> Response:
-        """The web console: status, recovery timeline, backups and a read-only view of the data."""
+        """The web console: status, recovery timeline, backups, and read-only views of data and changes."""
         headers = {"Content-Security-Policy": self._policy}
         return Response(self._document, "text/html; charset=utf-8", headers=headers)
 

@@ -111,6 +111,19 @@ class Browser:
         for kind in ("mousePressed", "mouseReleased"):
             self._devtools("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
 
+    def drag(self, selector: str, start: float, end: float) -> None:
+        """Drag horizontally across this element, between two fractions of its width."""
+        left, width, y = self.run(
+            """const element = document.querySelector(arguments[0]);
+            element.scrollIntoView({block: "center"});
+            const box = element.getBoundingClientRect();
+            return [box.x, box.width, box.y + box.height / 2]""",
+            selector,
+        )
+        for kind, share in (("mousePressed", start), ("mouseMoved", end), ("mouseReleased", end)):
+            x = left + share * width
+            self._devtools("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+
     def type(self, selector: str, text: str) -> None:
         """Type into an element. "\\ue007" is Enter."""
         self._request("POST", f"/element/{self._find(selector)}/value", {"text": text})

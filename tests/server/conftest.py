@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,6 +20,7 @@ from neumann.server import admin
 from neumann.server.http import Response, json_response
 from neumann.server.request import Request
 from neumann.server.routes import route
+from tests.server.browser import Browser
 
 
 class Reply(NamedTuple):
@@ -63,6 +64,13 @@ class Planted:
     async def post_planted(self, request: Request, inputs: Inputs) -> Response:
         """Nothing."""
         return json_response({})
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    """One tab for all tests of a module."""
+    with Browser(tmp_path_factory.mktemp("profile")) as running:
+        yield running
 
 
 @pytest.fixture

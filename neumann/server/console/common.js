@@ -12,10 +12,17 @@ const count = (number) => (number == null ? "-" : Math.round(number).toLocaleStr
 const ms = (time) => (time ? Date.parse(time.replace(/(\.\d{3})\d+/, "$1")) : NaN); // a Date has no nanoseconds
 const utc = (time) => new Date(time).toISOString().replace(/\.\d+/, "");
 const ago = (time) => `${duration(now - ms(time))} ago`;
-const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
 const escaped = (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`;
 // Control characters would hide or reorder what follows them.
 const visible = (text) => text.replace(INVISIBLE, (found) => (found === "\n" ? "\\n" : escaped(found)));
+
+// One word of a shell command. Control characters become escapes, because a terminal would act on them when pasted.
+function quoted(word) {
+  if (/^(?!=)[\w@%+=:,./-]+$/.test(word)) return word; // zsh expands a leading =
+  if (word.search(INVISIBLE) < 0) return `'${word.replaceAll("'", `'\\''`)}'`;
+  const octal = (text) => [...new TextEncoder().encode(text)].map((byte) => `\\${byte.toString(8).padStart(3, "0")}`).join("");
+  return `$'${word.replace(/['\\!]/g, octal).replace(INVISIBLE, octal)}'`;
+}
 
 // An embedded store has no configuration file, so a command finds it by its directory.
 function forThisStore(command) {
@@ -64,8 +71,8 @@ function fill(body, rows) {
   update(body, rows.map((cells) => element("tr", {}, ...cells.map(cell))));
 }
 
-async function request(path, body, reviver) {
-  const options = { headers: token ? { Authorization: `Bearer ${token}` } : {} };
+async function request(path, body, reviver, signal) {
+  const options = { signal, headers: token ? { Authorization: `Bearer ${token}` } : {} };
   if (body) Object.assign(options, { method: "POST", body: JSON.stringify(body) });
   const response = await fetch(path, options), text = await response.text();
   now = Date.parse(response.headers.get("Date")) || Date.now();

@@ -220,13 +220,15 @@ async function act(trigger, path, body, describe) {
 }
 
 function showView() {
-  const view = location.hash === "#data" ? "#data" : "#overview";
+  const view = ["#data", "#changes"].includes(location.hash) ? location.hash : "#overview";
   for (const link of at("tabs").children) {
     link.setAttribute("aria-current", link.hash === view);
     at(`${link.hash.slice(1)}-view`).hidden = link.hash !== view;
   }
+  if (view !== "#changes") cancelSummary();
   if (at("main").hidden) return;
   if (view === "#data") showTables();
+  else if (view === "#changes") showChanges();
   else draw();
 }
 

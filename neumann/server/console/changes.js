@@ -1,0 +1,326 @@
+// What happened to a table, and the revert command that undoes a part of it. This view never writes.
+
+const KINDS = ["updated", "inserted", "expired", "restored", "deleted"]; // stacked from the bottom
+const NOT_REVERTED = {
+  expired: "There is no command for these rows, because they would expire again.",
+  restored: "A restore made these changes. To undo it, revert the diff from a time before the restore.",
+};
+const PLOT = { left: 52, right: 14, top: 10, floor: 160, barMax: 48, barMin: 2 }; // pixels
+const GROUP_FIELDS_SHOWN = 4, LAG_NOTED_S = 5;
+
+let zooms = []; // summaries: the one that was requested, then each range that was zoomed into
+let selection = null; // { first, last } are bucket numbers; a group also has `group`
+let dragStart = null, summaryRequest = null;
+
+const shownSummary = () => zooms.at(-1);
+const plural = (number, noun, nouns = `${noun}s`) => `${count(number)} ${number === 1 ? noun : nouns}`;
+const withoutFractions = (text) => text.replace(/(T\d\d:\d\d:\d\d)\.\d+Z/g, "$1Z");
+const changesIn = (buckets, kinds = KINDS) => (
+  buckets.reduce((sum, { counts }) => kinds.reduce((more, kind) => more + (counts[kind] ?? 0), sum), 0));
+const swatch = (kind) => element("i", { className: `swatch ${kind}` });
+
+function dayAndTime(time) {
+  return utc(ms(time)).slice(0, -1).split("T");
+}
+
+function period(first, last) {
+  const [firstDay, start] = dayAndTime(first), [lastDay, end] = dayAndTime(last);
+  if (firstDay !== lastDay) return `${firstDay} ${start} to ${lastDay} ${end} UTC`;
+  return `${firstDay} ${start}${start === end ? "" : ` to ${end}`} UTC`;
+}
+
+// A time without its day, if the whole chart is of one day.
+function clockTime(time) {
+  const { buckets } = shownSummary(), [day, clock] = dayAndTime(time);
+  const isOneDay = dayAndTime(buckets[0].start_time)[0] === dayAndTime(buckets.at(-1).end_time)[0];
+  return isOneDay ? clock : `${day.slice(5)} ${clock}`;
+}
+
+// --- requests ------------------------------------------------------------------------------------
+
+// Closing the connection ends the node's work.
+function cancelSummary() {
+  summaryRequest?.abort();
+}
+
+// Resolves to the summary, or to null after showing in `note` why there is none.
+async function requestSummary(query, note) {
+  cancelSummary();
+  const own = summaryRequest = new AbortController();
+  note.className = "quiet";
+  note.replaceChildren("Reading the log in the repository… ", button("Cancel", cancelSummary));
+  own.signal.onabort = () => put(note, "Cancelled.");
+  const parameters = new URLSearchParams(Object.entries(query).filter(([, value]) => value !== ""));
+  try {
+    const summary = await request(`/admin/changes?${parameters}`, null, undefined, own.signal);
+    put(note, "");
+    return summary;
+  } catch (error) {
+    if (own.signal.aborted) return null;
+    note.className = "trouble";
+    put(note, `The changes cannot be shown: ${visible(error.message)}`);
+    return null;
+  } finally {
+    own.signal.onabort = null;
+  }
+}
+
+async function openChanges(table) {
+  const isCustom = !at("changes-range").value;
+  const since = (isCustom ? at("changes-since") : at("changes-range")).value.trim();
+  const until = isCustom ? at("changes-until").value.trim() : "";
+  at("changes-table").value = table;
+  at("changes-start").hidden = true;
+  showZooms([]);
+  const requested = requestSummary({ table, since, until }, at("changes-note")), own = summaryRequest;
+  const summary = await requested;
+  if (own !== summaryRequest) return;
+  at("changes-start").hidden = summary?.changes > 0;
+  if (!summary) return;
+  const { lag_entries: lag, recoverable_age_s: age } = status.archive ?? {};
+  if (!until && lag && age >= LAG_NOTED_S) {
+    summary.notes.push(`the writes of the last ${duration(age * 1000)} are not archived yet, and are missing here; `
+      + 'use "Flush WAL archive" in the overview');
+  }
+  showZooms([summary]);
+}
+
+// A table that has lost all its rows is not listed, so the name is free text.
+async function showChanges() {
+  drawChart();
+  try {
+    const tables = (await request("/kv")).tables.filter((name) => !INTERNAL_TABLE.test(name));
+    at("table-names").replaceChildren(...tables.map((name) => new Option(name)));
+    at("changes-tables").replaceChildren(...tables.map((name) => button(visible(name), () => openChanges(name))));
+  } catch (error) {
+    at("changes-tables").replaceChildren(element("span", { className: "trouble" }, error.message));
+  }
+}
+
+// --- the summary ---------------------------------------------------------------------------------
+
+function showZooms(summaries) {
+  zooms = summaries;
+  select(null);
+  const summary = shownSummary();
+  at("chart-area").hidden = at("groups-card").hidden = at("selection-card").hidden = !summary?.changes;
+  at("zoom-out").hidden = zooms.length < 2;
+  put(at("changes-total"), summary ? totalText(summary) : "");
+  update(at("changes-notes"), (summary?.notes ?? []).map((note) => (
+    element("li", {}, `Note: ${visible(withoutFractions(note))}`))));
+  if (!summary?.changes) return;
+  const { buckets, groups, omitted_groups: omitted } = summary;
+  at("kinds").replaceChildren(...KINDS.filter((kind) => changesIn(buckets, [kind])).map((kind) => (
+    element("span", {}, swatch(kind), `${count(changesIn(buckets, [kind]))} ${kind}`))));
+  at("groups").replaceChildren(...groups.map(groupRow));
+  put(at("groups-note"), omitted ? `${plural(omitted, "smaller group")} not shown. Zoom into a range to see more.` : "");
+  drawChart();
+}
+
+function totalText({ table, changes, buckets, until }) {
+  const found = changes
+    ? `${plural(changes, "change")} to ${visible(table)}, ${period(buckets[0].start_time, buckets.at(-1).end_time)}.`
+    : `No changes to ${visible(table)} were found in this range.`;
+  const isWhole = zooms.length === 1 && until.time;
+  return isWhole ? `${found} The log was read up to ${period(until.time, until.time)}.` : found;
+}
+
+// Such as "updated total → 0, status".
+function groupTitle({ kind, fields, usual }) {
+  const named = fields.slice(0, GROUP_FIELDS_SHOWN).map((name) => (
+    Object.hasOwn(usual, name) ? `${name} → ${usual[name]}` : name));
+  if (fields.length > named.length) named.push(`${count(fields.length - named.length)} more`);
+  return visible(`${kind} ${named.join(", ")}`.trim());
+}
+
+function groupRow(group) {
+  const title = groupTitle(group), cell = (className, ...content) => element("td", { className }, ...content);
+  const row = element("tr", { onclick: () => selectGroup(group) },
+    cell("change", element("button", { type: "button", title }, swatch(group.kind), title)),
+    cell("number", count(group.changes)),
+    cell("number", clockTime(group.first_time)),
+    cell("number spare", duration(ms(group.last_time) - ms(group.first_time))));
+  return Object.assign(row, { group });
+}
+
+// --- the selection -------------------------------------------------------------------------------
+
+function select(selected) {
+  cancelSummary();
+  selection = selected;
+  for (const row of at("groups").rows) row.setAttribute("aria-current", row.group === selected?.group);
+  at("selection").hidden = !selected;
+  at("selection-hint").hidden = Boolean(selected);
+  at("zoom-in").hidden = true;
+  put(at("selection-title"), "Selection");
+  put(at("samples-note"), "");
+  showSamples([]);
+  drawChart();
+}
+
+function selectGroup(group) {
+  const overlaps = (bucket) => bucket.until > group.since && bucket.since < group.until;
+  const { buckets } = shownSummary(), { kind, changes, entries, other_tables: others } = group;
+  select({ first: buckets.findIndex(overlaps), last: buckets.findLastIndex(overlaps), group });
+  put(at("selection-title"), groupTitle(group));
+  put(at("selection-facts"), `${plural(changes, "change")} in ${plural(entries, "log entry", "log entries")}, `
+    + `${period(group.first_time, group.last_time)}.`);
+  const isRevertible = group.revert_options.length > 0;
+  put(at("selection-warning"), isRevertible ? splitWarning(others) : NOT_REVERTED[kind]);
+  showRevert(group.revert_options);
+  showSamples(group.samples, changes);
+}
+
+function splitWarning(tables) {
+  return tables.length ? `The same transactions also wrote ${tables.map(visible).join(", ")}. `
+    + "This command leaves those writes in place." : "";
+}
+
+async function selectRange(first, last) {
+  const { table, buckets: all } = shownSummary(), buckets = all.slice(first, last + 1);
+  const filled = buckets.filter((bucket) => changesIn([bucket]));
+  select({ first, last });
+  put(at("selection-title"), period(buckets[0].start_time, buckets.at(-1).end_time));
+  const kinds = KINDS.filter((kind) => changesIn(buckets, [kind]));
+  const counts = kinds.map((kind) => `${count(changesIn(buckets, [kind]))} ${kind}`).join(", ");
+  put(at("selection-facts"), filled.length ? `${counts}.` : "No changes in this range.");
+  const warning = "This command reverts every change to the table in this range, including good ones. "
+    + "To revert less, zoom in and select a group.";
+  put(at("selection-warning"), filled.length ? warning : "");
+  if (!filled.length) return showRevert([]);
+  const since = Math.min(...filled.map((each) => each.since)), until = Math.max(...filled.map((each) => each.until));
+  showRevert(["--from", `${since}`, "--to", `${until}`, "--table", table]);
+  const summary = await requestSummary({ table, since, until }, at("samples-note"));
+  if (!summary) return;
+  const others = [...new Set(summary.groups.flatMap((group) => group.other_tables))];
+  put(at("selection-warning"), `${warning} ${splitWarning(others)}`.trim());
+  showSamples(summary.samples, summary.changes);
+  at("zoom-in").hidden = false;
+  at("zoom-in").onclick = () => showZooms([...zooms, summary]);
+}
+
+function showRevert(options) {
+  const words = ["neumann-admin", "revert", ...options, ...(status.data_dir ? ["--data-dir", status.data_dir] : [])];
+  const hasNul = words.some((word) => word.includes("\0")); // a shell would cut the name short
+  if (hasNul) put(at("selection-warning"), "A command cannot contain these names. Use db.revert in Python.");
+  at("revert").hidden = !options.length || hasNul;
+  const parts = words.flatMap((word) => [" ", element("span", {}, quoted(word))]); // no line break inside --field
+  at("revert-command").replaceChildren(...(at("revert").hidden ? [] : parts.slice(1)));
+}
+
+function differenceLine(kind, { field, before, after }) {
+  const label = field !== null ? `${cellText(field)}:` : !selection.group && kind;
+  const parts = [
+    label && element("span", { className: "quiet" }, label),
+    before !== null && element("del", {}, visible(before)),
+    before !== null && after !== null && "→",
+    after !== null && element("ins", {}, visible(after)),
+  ];
+  return element("div", {}, ...parts.filter(Boolean).flatMap((part) => [part, " "]));
+}
+
+function sampleChange({ kind, differences, omitted_differences: omitted, is_expiry_changed: isExpiryChanged }) {
+  const remarks = [
+    omitted && plural(omitted, "more field"),
+    kind === "updated" && isExpiryChanged ? "expiry changed" : !differences.length && "same value",
+  ].filter(Boolean).map((remark) => element("div", { className: "quiet" }, remark));
+  return element("div", {}, ...differences.map((each) => differenceLine(kind, each)), ...remarks);
+}
+
+function showSamples(samples, total) {
+  at("samples-table").hidden = !samples.length;
+  put(at("samples-title"), samples.length < total ? `Change (${samples.length} of ${count(total)})` : "Change");
+  fill(at("samples"), samples.map((sample) => (
+    [[cellText(sample.key), "mono key"], [sampleChange(sample), "mono"], [clockTime(sample.time), "number spare"]])));
+}
+
+// --- the chart -----------------------------------------------------------------------------------
+
+// The smallest of 2, 4, 6, 8, 10, 20, 40, … that is at least `most`, so that its half is a round number too.
+function axisTop(most) {
+  const unit = 10 ** Math.floor(Math.log10(Math.max(1, most - 1)));
+  return 2 * unit * Math.ceil(most / (2 * unit));
+}
+
+const bucketWidth = () => (at("chart").clientWidth - PLOT.left - PLOT.right) / shownSummary().buckets.length;
+
+function bucketAt({ clientX }) {
+  const number = Math.floor((clientX - at("chart").getBoundingClientRect().left - PLOT.left) / bucketWidth());
+  return Math.max(0, Math.min(number, shownSummary().buckets.length - 1));
+}
+
+// Even one change gets a visible bar: a few deletes must not vanish beside many updates.
+function drawBar(bucket, number, perChange) {
+  const step = bucketWidth(), width = Math.min(PLOT.barMax, step > 4 ? step - 1.5 : step);
+  const x = PLOT.left + (number + 0.5) * step - width / 2, kinds = KINDS.filter((kind) => bucket.counts[kind]);
+  const isSelected = (kind) => (
+    selection.first <= number && number <= selection.last && kind === (selection.group?.kind ?? kind));
+  const title = [period(bucket.start_time, bucket.end_time), ...kinds.map((kind) => `${count(bucket.counts[kind])} ${kind}`)];
+  const bar = svg("g", { class: "bar" }, svg("title", {}, title.join("\n")));
+  let y = PLOT.floor;
+  for (const kind of kinds) {
+    const height = Math.max(PLOT.barMin, bucket.counts[kind] * perChange);
+    y -= height;
+    bar.append(svg("rect", { class: !selection || isSelected(kind) ? kind : `${kind} dimmed`, x, y, width, height }));
+  }
+  return bar;
+}
+
+function drawChart() {
+  const width = at("chart").clientWidth, buckets = shownSummary()?.buckets;
+  if (!width || !buckets?.length) return;
+  const { left, right, top, floor } = PLOT, most = axisTop(Math.max(...buckets.map((bucket) => changesIn([bucket]))));
+  const from = ms(buckets[0].start_time), to = Math.max(from + 1, ms(buckets.at(-1).end_time));
+  const x = (time) => Math.round(left + ((time - from) / (to - from)) * (width - left - right));
+  const drawn = [...ticks({ from, to, width, x }, floor)];
+  for (const share of [0, 0.5, 1]) {
+    const y = floor - share * (floor - top);
+    drawn.push(svg("path", { class: "tick", d: `M${left} ${y}H${width - right}` }),
+      svg("text", { x: left - 8, y: y + 4, "text-anchor": "end" }, (share * most).toLocaleString("en", { notation: "compact" })));
+  }
+  if (selection?.first >= 0) {
+    const step = bucketWidth(), { first, last } = selection;
+    drawn.push(svg("rect", { class: "band", x: left + first * step, y: 1, width: (last - first + 1) * step, height: floor }));
+  }
+  drawn.push(...buckets.map((bucket, number) => drawBar(bucket, number, (floor - top) / most)));
+  at("chart").replaceChildren(...drawn);
+  const each = (to - from) / buckets.length;
+  put(at("bar-span"), each < 1 ? "" : `One bar is ${each < 1000 ? `${Math.round(each)} ms` : `about ${duration(each)}`}.`);
+}
+
+function draggedBuckets(event) {
+  const end = bucketAt(event);
+  return { first: Math.min(dragStart, end), last: Math.max(dragStart, end) };
+}
+
+at("chart").onpointerdown = (event) => {
+  if (event.button !== 0) return;
+  dragStart = bucketAt(event);
+  at("chart").setPointerCapture(event.pointerId);
+};
+at("chart").onpointermove = (event) => {
+  if (dragStart === null) return;
+  select(null);
+  selection = draggedBuckets(event);
+  drawChart();
+};
+at("chart").onpointerup = (event) => {
+  if (dragStart === null) return;
+  const { first, last } = draggedBuckets(event);
+  dragStart = null;
+  selectRange(first, last);
+};
+at("chart").onpointercancel = () => {
+  dragStart = null;
+  select(null);
+};
+at("changes-form").onsubmit = (event) => {
+  event.preventDefault();
+  openChanges(at("changes-table").value);
+};
+at("changes-range").onchange = ({ target }) => {
+  at("changes-bounds").hidden = Boolean(target.value);
+  if (target.value && at("changes-table").value) at("changes-form").requestSubmit();
+};
+at("zoom-out").onclick = () => showZooms(zooms.slice(0, -1));
+addEventListener("resize", drawChart);
