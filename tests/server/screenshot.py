@@ -1,74 +1,111 @@
-"""scripts/screenshot: the web console of a protected cluster that has taken writes for about a minute."""
+"""scripts/screenshot: the web console of a shop, a moment after a deployment has zeroed 600 order totals."""
 
 import argparse
+import math
+import random
 import tempfile
-import threading
 import time
-from itertools import cycle
 from pathlib import Path
+from typing import Any
 
-from tests.procedures.drill.cities import TABLE, cities
+import neumann.sync
 from tests.server.browser import Browser
-from tests.support.cluster import Cluster, Member
+from tests.support.cluster import Cluster
 
 README_PICTURE = Path(__file__).resolve().parents[2] / "docs" / "console.png"
-_STEP_S = 8.0
+_TABLE = "orders"
+_STEPS, _STEP_S = 240, 0.25
+_INCIDENT = range(160, 180)
+_ZEROED_PER_STEP = 30
 
 
-def _traffic(member: Member, stop: threading.Event) -> None:
-    rows = cities(30_000)
-    for start in cycle(range(0, len(rows), 20)):
-        ops = [{"put": {"table": TABLE, "key": key, "value": city}} for key, city in rows[start : start + 20]]
-        member.must_request("POST", "/kv", {"ops": ops})
-        member.must_request("GET", f"/kv/{TABLE}/{rows[start][0]}")
-        if stop.wait(0.1):
-            return
+class _Shop:
+    """Orders come in, most are paid and shipped, and a few are cancelled."""
+
+    def __init__(self, db: neumann.sync.Store) -> None:
+        self._db = db
+        self._random = random.Random(1)
+        self._orders: dict[str, dict[str, Any]] = {}
+        self._next_number = 10_000
+
+    def do_business(self, step: int) -> None:
+        rate = 5 + 1.5 * math.sin(step / 25)
+        self._write({self._new_key(): self._new_order() for _ in range(self._about(rate))})
+        self._update(self._some(self._about(rate / 2), "paid"), status="shipped", parcel=f"P{7000 + step}")
+        self._update(self._some(self._about(rate / 2), "open"), status="paid")
+        if self._random.random() < 0.3:
+            self._update(self._some(1, "open"), address=f"{self._random.randrange(1, 99)} High Street")
+        if self._random.random() < 0.2:
+            for key in self._some(1, "open"):
+                del self._orders[key]
+                self._db.delete(_TABLE, key)
+
+    def zero_totals(self) -> None:
+        keys = [key for key, order in self._orders.items() if order["total"]]
+        self._update(keys[:_ZEROED_PER_STEP], total=0)
+
+    def _about(self, mean: float) -> int:
+        return round(mean * self._random.uniform(0.5, 1.5))
+
+    def _new_key(self) -> str:
+        self._next_number += 1
+        return str(self._next_number)
+
+    def _new_order(self) -> dict[str, Any]:
+        return {"total": self._random.randrange(900, 25_000) / 100, "status": "open"}
+
+    def _some(self, count: int, status: str) -> list[str]:
+        keys = [key for key, order in self._orders.items() if order["status"] == status]
+        return self._random.sample(keys, min(count, len(keys)))
+
+    def _update(self, keys: list[str], **fields: object) -> None:
+        self._write({key: self._orders[key] | fields for key in keys})
+
+    def _write(self, orders: dict[str, dict[str, Any]]) -> None:
+        if orders:
+            self._orders |= orders
+            self._db.batch([neumann.Put(_TABLE, key, order) for key, order in orders.items()])
 
 
-def _history(browser: Browser) -> None:
-    """Backups and restore points, spread out so that each has its own marker."""
-    browser.wait("document.querySelector('#backups .good')")
-    for number, name in enumerate(("before-import", "before-upgrade"), 2):
-        time.sleep(_STEP_S)
-        browser.run("document.getElementById('name').value = ''")
-        browser.type("#name", f"{name}\ue007")
-        time.sleep(_STEP_S)
-        browser.click("#backup-now")
-        browser.wait(f"document.querySelectorAll('#backups .good').length == {number}")
-    time.sleep(_STEP_S)
-    browser.run(
-        "document.getElementById('name').value = done.textContent = ''; document.activeElement.blur()"
-    )
+def _live_through_the_incident(cluster: Cluster) -> None:
+    with neumann.sync.connect(cluster.contact, **cluster.access) as db:
+        shop, started_s = _Shop(db), time.monotonic()
+        for step in range(_STEPS):
+            time.sleep(max(0.0, started_s + step * _STEP_S - time.monotonic()))
+            shop.do_business(step)
+            if step in _INCIDENT:
+                shop.zero_totals()
+        db.wait_protected()
+
+
+def _select_the_incident(browser: Browser, url: str) -> None:
+    browser.open(f"{url}/#changes")
+    browser.wait("document.querySelector('#changes-tables button')")
+    browser.click("#changes-tables button")
+    number = browser.wait("[...groups.rows].findIndex(row => row.innerText.includes('total')) + 1")
+    browser.click(f"#groups tr:nth-child({number}) td:nth-child(2)")
+    browser.wait("verdict.innerText == 'SAFE' && samples.rows.length")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/screenshot", description=__doc__)
     parser.add_argument("--output", type=Path, default=README_PICTURE)
     parser.add_argument("--width", type=int, default=1280)
-    parser.add_argument("--height", type=int, default=1000)
+    parser.add_argument("--height", type=int, default=1068)
     parser.add_argument("--dark", action="store_true")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="neumann-") as scratch:
-        root, stop = Path(scratch), threading.Event()
+        root = Path(scratch)
         (root / "backups").mkdir()
         sections = {"backup": {"protect": str(root / "backups")}}
         with Cluster(root, sections=sections) as cluster, Browser(root / "profile") as browser:
             cluster.start("--bootstrap")
             cluster.wait_voters(3)
-            member = cluster.leader()
-            traffic = threading.Thread(target=_traffic, args=(member, stop))
-            traffic.start()
-            try:
-                browser.resize(options.width, options.height)
-                browser.open(member.admin_url)
-                _history(browser)
-                browser.click("#picture .restore-point")
-                browser.wait("verdict.innerText == 'SAFE' && !how.hidden")
-                browser.run("scrollTo(0, 0); document.documentElement.style.scrollbarWidth = 'none'")
-                browser.look(options.output, options.width, options.height, dark=options.dark)
-            finally:
-                stop.set()
-                traffic.join()
+            _live_through_the_incident(cluster)
+            browser.resize(options.width, options.height)
+            _select_the_incident(browser, cluster.leader().admin_url)
+            browser.run("scrollTo(0, 0); document.documentElement.style.scrollbarWidth = 'none'")
+            browser.look(options.output, options.width, options.height, dark=options.dark)
     print(options.output)
 
 
