@@ -74,6 +74,21 @@ def test_a_group_gives_the_command_that_repairs_one_field(browser, store, tmp_pa
     assert [row.value for row in db.scan("orders")] == [{"total": 70, "paid": True}] * len(keys)
 
 
+def test_a_group_names_the_others_that_its_command_also_selects(browser, store):
+    db, url = store
+    keys = [f"{number:02}" for number in range(12)]
+    put_all(db, "prices", {key: {"price": 1, "sale": False} for key in [*keys, "good"]})
+    put_all(db, "prices", {key: {"price": 100 + int(key), "sale": False} for key in keys[:6]})
+    db.put("prices", "good", {"price": 2, "sale": True})
+    put_all(db, "prices", {key: {"price": 100 + int(key), "sale": False} for key in keys[6:]})
+    db.wait_protected()
+    show_table(browser, url, "prices")
+    browser.wait("groups.checkVisibility()")
+    titles = browser.run("return [...groups.rows].map(row => row.cells[0].textContent)")
+    browser.click(f"#groups tr:nth-child({titles.index('updated price') + 1}) button")
+    assert "sale" in text(browser, "selection-warning")
+
+
 def test_a_range_gives_the_command_that_brings_back_an_emptied_table(browser, store, tmp_path):
     db, url = store
     put_all(db, "customers", {"ann": 1, "bob": 2})

@@ -166,9 +166,18 @@ function selectGroup(group) {
   put(at("selection-facts"), `${plural(changes, "change")} in ${plural(entries, "log entry", "log entries")}, `
     + `${period(group.first_time, group.last_time)}.`);
   const isRevertible = group.revert_options.length > 0;
-  put(at("selection-warning"), isRevertible ? splitWarning(others) : NOT_REVERTED[kind]);
+  put(at("selection-warning"), isRevertible ? `${overlapWarning(group)} ${splitWarning(others)}`.trim() : NOT_REVERTED[kind]);
   showRevert(group.revert_options);
   showSamples(group.samples, changes);
+}
+
+// The options select by kind, field and value, so they can match other groups between the same bounds.
+function overlapWarning(group) {
+  const sharesFields = ({ fields }) => !group.fields.length || fields.some((name) => group.fields.includes(name));
+  const titles = shownSummary().groups.filter((other) => other !== group && other.kind === group.kind
+    && other.until > group.since && other.since < group.until && sharesFields(other)).map(groupTitle);
+  return titles.length ? `This command may also revert good changes of other groups: ${[...new Set(titles)].join("; ")}. `
+    + "Check its preview." : "";
 }
 
 function splitWarning(tables) {
