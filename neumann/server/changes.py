@@ -8,9 +8,11 @@ flush the archive first: the summary ends where the repository's log ends.
 from __future__ import annotations
 
 import asyncio
+import os
 from contextlib import ExitStack
 from typing import Any
 
+from neumann.env.child import is_frozen
 from neumann.env.scratch import scratch_directory
 from neumann.errors import BadInput, RefusedByState, StorageFailed
 from neumann.node.admin.inputs import Inputs, Text
@@ -56,6 +58,11 @@ class ChangeRoutes:
                 remedy="set [backup] protect, or pass protect= to neumann.open; "
                 "with an archive_command, set [backup] repo to the location of the archive",
             )
+        if is_frozen():  # Its jobs run in threads of the node, which cannot be killed.
+            raise RefusedByState(
+                "this node is a frozen program, which cannot start a helper process",
+                remedy="run neumann-admin history TABLE",
+            )
         summary = await while_connected(request, self._summarize(inputs))
         return Response(summary)
 
@@ -69,7 +76,7 @@ class ChangeRoutes:
             files = ExitStack()
             try:
                 scratch = await self._io_thread.run(lambda: files.enter_context(scratch_directory()))
-                params = {**inputs, **self._repository(), "scratch": scratch}
+                params = {**inputs, **self._repository(), "scratch": scratch, "node_pid": os.getpid()}
                 result = await self._node.env.jobs.run(SUMMARIZE_CHANGES, params, is_idle=True)
             except OSError as error:
                 raise StorageFailed(f"cannot summarize the changes: {error}") from error

@@ -115,3 +115,19 @@ def test_one_helper_works_at_a_time_and_ends_with_its_caller_or_its_node(tmp_pat
                 assert not first.exists() and not first_directory.exists()
                 assert member.stop() == 0
         assert not second.exists() and not list(scratch.iterdir())
+
+
+def test_the_helper_of_a_killed_node_removes_its_files_and_exits(tmp_path, monkeypatch):
+    scratch, started, ended = tmp_path / "scratch", tmp_path / "started", tmp_path / "ended"
+    scratch.mkdir()
+    monkeypatch.setenv("TMPDIR", str(scratch))
+    # This ssh never responds. Its input ends when the helper exits.
+    ssh = f"touch $TMPDIR/download {started}; cat >/dev/null; touch {ended}; exit"
+    monkeypatch.setenv("NEUMANN_SSH", f"sh -c '{ssh}' --")
+    with Cluster(tmp_path, ["n1"], {"backup": {"repo": "slow:/backups"}}, is_closed=False) as cluster:
+        cluster.start("--bootstrap")
+        with send_request(cluster["n1"]):
+            until(started.exists)
+            cluster["n1"].kill()
+            until(ended.exists)
+            assert not list(scratch.iterdir())
