@@ -120,6 +120,15 @@ class Index(NamedTuple):
         offset = self.ends[-1] + number * _CRC_BYTES + before * PRINT_BYTES
         return offset, _CRC_BYTES + (self.row_ends[last] - before) * PRINT_BYTES
 
+    def matches_filter(self, number: int, prints: bytes) -> bool:
+        """Whether these prints fit the first key of each block of filter `number`. Neither its checksum
+        nor the table's digest covers its position, and a misplaced filter would hide rows."""
+        first = number * FILTER_BLOCKS
+        keys = self.first_keys[first : first + FILTER_BLOCKS]
+        before = self.rows_before(first)
+        offsets = ((self.rows_before(first + block) - before) * PRINT_BYTES for block in range(len(keys)))
+        return b"".join(prints[at : at + PRINT_BYTES] for at in offsets) == fingerprints_of(keys)
+
     def rows_before(self, block: int) -> int:
         return self.row_ends[block - 1] if block else 0
 

@@ -251,11 +251,15 @@ class Table:
 
     def _read_filter(self, number: int) -> bytes:
         offset, size = self._index.filter_extent(number)
+        where = f"{self.path}, offset {offset}"
         try:
-            return table_format.decode_filter(self._piece(size, offset), f"{self.path}, offset {offset}")
+            fingerprints = table_format.decode_filter(self._piece(size, offset), where)
+            if not self._index.matches_filter(number, fingerprints):
+                raise Corrupt(f"{where}: the filter is not that of the rows")
         except Corrupt as error:
             error.detail = {"path": self.path, "offset": offset}
             raise
+        return fingerprints
 
     def _run_for_cache(self, number: int) -> Columns:
         content, rows = self._decode(self._stored(number, number + 1), number)

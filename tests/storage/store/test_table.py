@@ -262,10 +262,14 @@ def test_a_filter_of_other_rows_is_found(tmp_path: Path) -> None:
     rows = some_rows(random.Random(9), 40)
     ref, path = write(tmp_path, rows, 100_000)
     data, prints = path.read_bytes(), fingerprints_of(sorted(rows))
-    other = encode_filter(bytes(len(prints)))
+    path.write_bytes(data.replace(encode_filter(prints), encode_filter(bytes(len(prints)))))
+    with pytest.raises(Corrupt):
+        get(Table(DISK, str(path), ref), max(rows))
+    # If it agrees with the index about the block's first key, only a full verification can tell.
+    other = encode_filter(fingerprints_of([min(rows)]).ljust(len(prints), b"\0"))
     path.write_bytes(data.replace(encode_filter(prints), other))
     table = Table(DISK, str(path), ref)
-    assert get(table, min(rows)) is None
+    assert get(table, max(rows)) is None
     with pytest.raises(Corrupt, match=f"{path.name}, offset .*: the filter is not that of the rows"):
         table.verify()
 
