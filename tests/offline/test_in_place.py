@@ -111,11 +111,15 @@ def table_files(repo):
     return sorted(Path(repo.location).glob("snapshots/*/*.table"))
 
 
-def blocks_of(data):
-    """The extent of each block, and the number of the one with KEYS[300]."""
+def index_of(data):
     footer = table_format.decode_footer(data[-table_format.FOOTER_BYTES :], "")
     end = len(data) - table_format.FOOTER_BYTES
-    index = table_format.decode_index(data[end - footer.index_bytes : end], footer, "")
+    return table_format.decode_index(data[end - footer.index_bytes : end], footer, "")
+
+
+def blocks_of(data):
+    """The extent of each block, and the number of the one with KEYS[300]."""
+    index = index_of(data)
     number = sum(key <= command.row_key("t", KEYS[300]) for key in index.first_keys) - 1
     return list(map(slice, [table_format.HEADER_BYTES, *index.ends], index.ends)), number
 
@@ -173,6 +177,55 @@ def test_a_misplaced_block_is_noticed(tmp_path):
             past.get("t", KEYS[300])
         with pytest.raises(errors.Corrupt):
             list(past.scan("t"))
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_scan_continues_in_an_older_backup(reverse, tmp_path, caplog):
+    cluster = filled(tmp_path, 2000)
+    cluster.snapshot(f"{tmp_path}/source/snapshots")
+    for key in (KEYS[290], KEYS[310]):
+        del cluster.rows["t", key]
+        cluster.write(Kind.DATA, [command.encode_delete("t", key)])
+    cluster.put(KEYS[300], "between")
+    cluster.seal()
+    cluster.snapshot(f"{tmp_path}/source/snapshots")
+    repo = neumann.Repository(tmp_path / "source")
+    with repo.open_at("latest") as copy:
+        expected = [(row.key, hash(row.value), row.revision) for row in copy.scan("t", reverse=reverse)]
+    flip_a_bit(table_files(repo)[-1])
+    with repo.open_at("latest", download=False) as past:
+        rows = past.scan("t", reverse=reverse)
+        first = next(rows)
+        assert not caplog.records, "the corrupt block is still ahead"
+        assert [(row.key, hash(row.value), row.revision) for row in (first, *rows)] == expected
+    assert caplog.records
+
+
+def test_a_misplaced_filter_hides_no_row(tmp_path):
+    """Each block has one row, so all full filters have the same size."""
+    filled(tmp_path, 2000).snapshot(f"{tmp_path}/source/snapshots")
+    for expired in (tmp_path / "source/wal").glob("*.wal"):
+        expired.unlink()
+    repo = neumann.Repository(tmp_path / "source")
+    [path] = table_files(repo)
+    data = bytearray(path.read_bytes())
+    index = index_of(bytes(data))
+    (source, size), (target, same_size) = index.filter_extent(1), index.filter_extent(2)
+    assert size == same_size
+    data[target : target + size] = data[source : source + size]
+    path.write_bytes(data)
+    _, hidden = command.split_row_key(index.first_keys[2 * table_format.FILTER_BLOCKS])
+    for download in (False, True):
+        with (
+            pytest.raises(errors.Corrupt),
+            repo.open_at(until_name=path.parent.name, download=download) as past,
+        ):
+            past.get("t", hidden)
+
+
+def test_progress_never_has_a_total_of_zero(repo, cluster):
+    index = cluster.manifest.point.index
+    assert not list(repo.diff(index, index, progress=lambda done, total: done / total))
 
 
 @pytest.fixture

@@ -81,7 +81,7 @@ def replay_spans(
     finished = 0
 
     def report(done: int, _: int) -> None:
-        if progress is not None:
+        if progress is not None and total:  # a callback may divide by the total
             progress(finished + done, total)
 
     report(0, total)
