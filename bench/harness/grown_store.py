@@ -77,6 +77,7 @@ def grow(root: Path, megabytes: int) -> GrownStore:
     progress("store_size: taking a backup")
     with open_store(data, repo) as db:
         # As in any store that has run for a while, the leader has taken, checked and expired backups once.
+        # The first expiry downloads the log from before the first backup, which is no part of a restore.
         deadline = time.monotonic() + TIMEOUT_S
         while not (repo / "records/log/expiry.json").exists():
             if time.monotonic() > deadline:

@@ -65,13 +65,14 @@ def planned(
             if cluster.archived is not None and cluster.is_running:
                 _compare(plan, cluster.archived)
         yield plan
-        if request.is_automatic and repository is not None and len(plan.catalog.timelines) > 1:
+        if request.is_automatic and repository is not None and plan.catalog.timelines:
             _renew_cache(repository, plan)
 
 
 def _renew_cache(repository: RepositoryFiles, plan: Plan) -> None:
     """The restore has read the end of every timeline, as the node and the next restore will. A short run may
-    never get as far as the expiry that would record them."""
+    never get as far as the expiry that would record them, and that expiry would download the replayed log
+    again."""
     catalog = plan.catalog
     try:
         for timeline in catalog.timelines:

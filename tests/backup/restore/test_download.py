@@ -85,6 +85,17 @@ def test_the_backup_is_downloaded_once(bucket, repo, backed_up, tmp_path, how):
     assert 1 <= bucket.sent_bytes / table.stat().st_size < 1.15
 
 
+def test_the_next_expiry_does_not_download_the_replayed_log_again(bucket, repo, backed_up, tmp_path):
+    location = f"{buckets.LOCATION}/repo"
+    for backup in (repo / "snapshots").iterdir():
+        if backup.name != backed_up[1][0]:
+            shutil.rmtree(backup)
+    restore_automatically(location, tmp_path / "r")
+    largest = max((repo / "wal").glob("*.wal"), key=lambda path: path.stat().st_size)
+    neumann.Repository(location).expire(confirm=True)
+    assert bucket.downloads[str(largest.relative_to(bucket.root))] == 1
+
+
 @pytest.mark.parametrize("offset", [3, 1_000_000, -200, -1])
 def test_a_corrupt_backup_is_replaced_by_an_older_one(repo, backed_up, tmp_path, offset):
     _, newer = backed_up[1]
