@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
+from typing import Any
 
 import neumann
 import neumann.errors
@@ -43,11 +44,18 @@ def broken(earlier: Mapping[str, Fact], now: Mapping[str, Fact]) -> list[str]:
         found += [
             f"{name}: {part} was {value}, is {current.get(part, 'gone')}"
             for part, value in fact.items()
-            if current.get(part) != value
+            if not _is_kept(value, current.get(part, "gone"))
         ]
         added = {part for part, value in current.items() if part not in fact and _NEEDED in value}
         found += [f"{name}: {part} is new, and needed" for part in sorted(added)]
     return found
+
+
+def _is_kept(earlier: str, now: str) -> bool:
+    """A Python parameter that was required may get a default, if it is passed in the same way."""
+    if earlier.endswith(f" {_NEEDED}"):
+        return now.split(maxsplit=1)[0] == earlier.split(maxsplit=1)[0]
+    return now == earlier
 
 
 def _names(found: Iterable[str]) -> dict[str, str]:
@@ -120,8 +128,13 @@ def _routes(node: Member) -> Iterator[tuple[str, Fact]]:
                     f"route {method.upper()} {path}",
                     _names(p["name"] for p in operation.get("parameters", ())),
                 )
-        if "get" in methods and "{" not in path and path not in ("/metrics", "/openapi.json"):
+        if "get" in methods and path not in ("/metrics", "/openapi.json") and _needs_no_input(methods["get"]):
             yield f"answer GET {path}", _names(_fields(node.must_request("GET", path)))
+
+
+def _needs_no_input(operation: Mapping[str, Any]) -> bool:
+    """If a released route came to need input, its answer would be reported as gone."""
+    return not any(parameter.get("required") for parameter in operation.get("parameters", ()))
 
 
 def _fields(answer: object, depth: int = 0) -> set[str]:
