@@ -54,7 +54,8 @@ if TYPE_CHECKING:
     )
     from neumann.format.tuple_keys import key, split_key
     from neumann.offline.changes.bounds import Bound
-    from neumann.offline.changes.result import RowChanges
+    from neumann.offline.changes.result import RowChanges, TransientRows
+    from neumann.offline.changes.transactions import SplitTransactions
     from neumann.offline.past import PastState
     from neumann.offline.repository import Repository, RestoreResult
     from neumann.progress import Progress
@@ -79,10 +80,11 @@ __all__ = [
     "Held", "Job", "JobCounts", "JobState", "Listing", "MemberStatus", "NeumannError", "Operation", "Params",
     "PastState", "PathLike", "Pin", "Problem", "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue",
     "Repository", "RestorableWindow", "RestorePoint", "RestoreResult", "RevertResult", "Row", "RowChange",
-    "RowChanges", "Rows", "SharedStore", "SqlValue", "Status", "StepResult", "StopEvent", "Store",
-    "SyncFoundRows", "SyncQueue", "SyncRows", "SyncTable", "SyncTransaction", "SyncTransactionTable",
-    "SyncWatch", "Table", "TimelineInfo", "Transaction", "TransactionQueue", "TransactionTable", "TypedRow",
-    "Verdict", "Verification", "Window", "__version__", "connect", "key", "open", "split_key",
+    "RowChanges", "Rows", "SharedStore", "SplitTransactions", "SqlValue", "Status", "StepResult", "StopEvent",
+    "Store", "SyncFoundRows", "SyncQueue", "SyncRows", "SyncTable", "SyncTransaction", "SyncTransactionTable",
+    "SyncWatch", "Table", "TimelineInfo", "Transaction", "TransactionQueue", "TransactionTable",
+    "TransientRows", "TypedRow", "Verdict", "Verification", "Window", "__version__", "connect", "key", "open",
+    "split_key",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -94,7 +96,8 @@ _EXPORTS = {
     "backup.take": "BackupResult",
     "backup.verify": "Verification",
     "offline.changes.bounds": "Bound",
-    "offline.changes.result": "RowChanges",
+    "offline.changes.result": "RowChanges TransientRows",
+    "offline.changes.transactions": "SplitTransactions",
     "client": "Change Check Client Delete Extend Held Put Row Store",
     "client.queues.job": "Job",
     "client.queues.queue": "Queue",

@@ -40,6 +40,8 @@ FORWARDS = {
     "format.job_states": _PUBLIC,
     "format.status": _PUBLIC,
     "offline.changes.bounds": _PUBLIC,
+    "offline.changes.result": _PUBLIC,
+    "offline.changes.transactions": _PUBLIC,
     "offline.repository": _PUBLIC,
     "query.statement": _PUBLIC,
     "repository": _PUBLIC,

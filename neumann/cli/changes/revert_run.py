@@ -18,8 +18,8 @@ from neumann.client.undo.revert import Revert
 from neumann.client.undo.revert_batch import Step
 from neumann.client.undo.revert_rules import Action
 from neumann.errors import ConditionFailed, NeumannError, OutcomeUnknown, StorageFailed
-from neumann.offline.changes.result import RowChanges, Transient
-from neumann.offline.changes.transactions import Splits
+from neumann.offline.changes.result import RowChanges, TransientRows
+from neumann.offline.changes.transactions import SplitTransactions
 from neumann.offline.tools.journal import LineJournal, open_journal
 from neumann.progress import no_progress
 
@@ -66,11 +66,11 @@ class RevertRun:
         return {"since": str(self.source.since), "until": str(self.source.until)} if self.source else {}
 
     @property
-    def _transient(self) -> dict[str, Transient]:
+    def _transient(self) -> dict[str, TransientRows]:
         return self.source.transient if self.source else {}
 
     @cached_property
-    def _splits(self) -> Splits | None:
+    def _splits(self) -> SplitTransactions | None:
         """Read it only when the conflicts are complete."""
         return self.source.split_transactions(self._work.conflicts()) if self.source else None
 
@@ -189,7 +189,7 @@ class RevertRun:
                 " A client may have deleted some of them before that time."
             )
 
-    def _transient_warning(self, table: str, transient: Transient) -> str:
+    def _transient_warning(self, table: str, transient: TransientRows) -> str:
         assert self.source is not None
         timeline = self.source.until.timeline
         command = this_command(
@@ -206,7 +206,7 @@ class RevertRun:
             f"\nTo preview the revert of those deletes, run:\n  {command}"
         )
 
-    def _splits_warning(self, splits: Splits) -> str:
+    def _splits_warning(self, splits: SplitTransactions) -> str:
         what = (
             "1 transaction or batch" if splits.entries == 1 else f"{splits.entries:,} transactions or batches"
         )

@@ -12,7 +12,7 @@ from neumann.client.arguments import text
 from neumann.env.interfaces import Env
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
 from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
-from neumann.offline.changes.result import Extent, RowChanges, Transient
+from neumann.offline.changes.result import Extent, RowChanges, TransientRows
 from neumann.offline.changes.selection import Selection, Write, written_rows
 from neumann.offline.changes.spans import Span, replay_spans
 from neumann.offline.changes.spool import ChangeList, TouchedRows
@@ -39,7 +39,7 @@ def diff(
     """See `Repository.diff`. `running` is the timeline of a running cluster."""
     selection = Selection(tables, prefix)
     changes = ChangeList()
-    transient: dict[str, Transient] = {}
+    transient: dict[str, TransientRows] = {}
     with Planner(env, files, text("timeline", timeline), running) as planner:
         first, last = planner.between(since, until)
         start = first.path.cut
@@ -108,8 +108,8 @@ class Comparison:
                 self.transactions.add(entry.index, rows, [table for table, _ in written])
 
 
-def _with_row(known: Transient | None, key: str, deleted_at: int) -> Transient:
+def _with_row(known: TransientRows | None, key: str, deleted_at: int) -> TransientRows:
     rows, keys, since, until = known or (0, (), deleted_at - 1, deleted_at)
-    return Transient(
+    return TransientRows(
         rows + 1, (*keys, key)[:_KEYS_LISTED], min(since, deleted_at - 1), max(until, deleted_at)
     )

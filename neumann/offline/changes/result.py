@@ -13,7 +13,7 @@ from neumann.client.undo.row_change import RowChange
 from neumann.errors import BadInput
 from neumann.offline.changes.bounds import Bound
 from neumann.offline.changes.spool import ChangeList
-from neumann.offline.changes.transactions import Splits, Transactions
+from neumann.offline.changes.transactions import SplitTransactions, Transactions
 
 
 class Extent(NamedTuple):
@@ -25,7 +25,7 @@ class Extent(NamedTuple):
     notes: tuple[str, ...]
 
 
-class Transient(NamedTuple):
+class TransientRows(NamedTuple):
     """The rows of a table that clients created and deleted between the two states of a diff."""
 
     rows: int
@@ -55,7 +55,7 @@ class RowChanges:
         changes: ChangeList,
         extent: Extent,
         transactions: Transactions,
-        transient: Mapping[str, Transient],
+        transient: Mapping[str, TransientRows],
     ) -> None:
         self.since, self.until, self.cluster_id, self.notes = extent
         self.transient = dict(transient)
@@ -85,7 +85,7 @@ class RowChanges:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def split_transactions(self, conflicts: Iterable[RowChange] = ()) -> Splits:
+    def split_transactions(self, conflicts: Iterable[RowChange] = ()) -> SplitTransactions:
         """Find the transactions and batches of which a revert of these changes undoes only a part.
 
         Args:

@@ -14,7 +14,7 @@ from neumann.offline.changes.spool import Spool, scratch_errors
 _INDEXES_LISTED = 5
 
 
-class Splits(NamedTuple):
+class SplitTransactions(NamedTuple):
     """The log entries of which a revert undoes some rows, and leaves others."""
 
     entries: int
@@ -46,7 +46,7 @@ class Transactions(Spool):
         self._db.execute("INSERT INTO exceptions VALUES (?, ?, NULL)", (table, key))
 
     @scratch_errors()
-    def splits(self, conflicts: Iterable[RowChange]) -> Splits:
+    def splits(self, conflicts: Iterable[RowChange]) -> SplitTransactions:
         """See `RowChanges.split_transactions`."""
         self._db.execute("DELETE FROM exceptions WHERE conflict_at IS NOT NULL")
         self._db.executemany(
@@ -67,7 +67,7 @@ class Transactions(Spool):
                 tables.update(kept)
                 if len(indexes) < _INDEXES_LISTED:
                     indexes.append(index)
-        return Splits(entries, dict(tables.most_common()), tuple(indexes))
+        return SplitTransactions(entries, dict(tables.most_common()), tuple(indexes))
 
     def _divide(self, index: int, selected: Iterable[RowName]) -> tuple[int, list[str]]:
         """Return the number of rows that are undone, and the table of each one that a conflict keeps."""
