@@ -1,7 +1,7 @@
 """Finds the path from an archive to a target: a snapshot, and the log from there to the cut. Changes nothing.
 
 `find_path` chooses the newest snapshot that is not after the target, or the empty state if the archive has
-the log from index 1. It follows the log to the cut, across forks, and checks every byte of it. `plan.py`
+the log from its start. It follows the log to the cut, across forks, and checks every byte of it. `plan.py`
 checks the snapshot's tables. If the target can't be reached, an error reports what can be. A restore never
 stops short of its target.
 
@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import NamedTuple
 
 from neumann.backup.archive import backups_only, timelines
@@ -778,11 +779,27 @@ def empty_snapshots(catalog: Catalog, snapshots: Sequence[Snapshot], block_bytes
     """The empty state of each cluster that began without data, if the archive begins there too, or if there
     is nothing else to begin with."""
     roots = {h.records[0]: h.cluster_id for h in catalog.histories.values() if h.records[0].base_index == 0}
+    archived = {h.records[0] for h in catalog.histories.values() if _begins_at_root(catalog, h)}
     return [
         Snapshot(_empty(History(cluster_id, (first,)), block_bytes), "", "the empty initial state")
         for first, cluster_id in roots.items()
-        if not snapshots or 1 in catalog.first_indexes(first.timeline)[:1]
+        if not snapshots or first in archived
     ]
+
+
+def _begins_at_root(catalog: Catalog, history: History) -> bool:
+    """Whether the archived log of this timeline begins with the first entry of its whole lineage.
+
+    A run that is killed at its start leaves a timeline without log, and the next restore of `latest` forks
+    at its base. A retired ancestor proves nothing: it may have had later writes, whose log has expired.
+    """
+    has_no_earlier_entry = all(
+        child.fork_index == parent.base_index
+        and child.follows_latest
+        and parent.timeline not in catalog.retired
+        for parent, child in pairwise(history.records)
+    )
+    return has_no_earlier_entry and history.base.index + 1 in catalog.first_indexes(history.timeline)[:1]
 
 
 def _empty(history: History, block_bytes: int) -> Manifest:

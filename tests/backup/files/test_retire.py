@@ -7,10 +7,13 @@ from pathlib import Path
 import pytest
 
 import neumann
+from neumann.backup.automatic_restore import restore_latest
 from neumann.backup.files import retire
 from neumann.backup.files.access import opened
+from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.disk import RealDisk
-from neumann.errors import RefusedByState, WrongHistory
+from neumann.errors import BeyondArchive, RefusedByState, WrongHistory
+from neumann.format import claim
 from tests.embedded.driving import admin
 from tests.support.histories import Cluster
 
@@ -18,16 +21,34 @@ from tests.support.histories import Cluster
 class Runs:
     """Runs of one application, each of which restores `latest` and writes one row with its name."""
 
-    def __init__(self, root):
+    def __init__(self, root, *, is_first_killed=False):
         self.root = root
         self.repo = neumann.Repository(root / "repo")
         self.wal = root / "repo/wal"
         self.clusters = {"first": Cluster.fresh(RealDisk(), str(root), archive=str(self.wal))}
         self.write("first", "first")
-        self.clusters["first"].snapshot(f"{self.repo.location}/snapshots")
+        if is_first_killed:  # it got no further than its claim and its history file
+            history = self.clusters["first"].manifest.history
+            with opened(self.repo.location, "") as (_, files):
+                files.write("records/claim/owner", claim.encode(claim.Claim(history, is_first_start=True)))
+            for segment in self.wal.glob("*.wal"):
+                segment.unlink()
+        else:
+            self.back_up("first")
 
-    def start(self, name, *, writes=True):
-        self.repo.restore(self.root / name, node_id="n1", until="latest")
+    def back_up(self, name):
+        self.clusters[name].snapshot(f"{self.repo.location}/snapshots")
+
+    def start(self, name, *, writes=True, is_automatic=False):
+        if is_automatic:
+            config = Config(
+                node=NodeConfig(id="n1", data_dir=str(self.root / name)),
+                backup=BackupConfig(protect=self.repo.location),
+            )
+            with opened(self.repo.location, "") as (env, _):
+                restore_latest(env, config)
+        else:
+            self.repo.restore(self.root / name, node_id="n1", until="latest")
         cluster = self.clusters[name] = Cluster.restored(self.clusters["first"], str(self.root / name), {})
         cluster.wall_ns = cluster.manifest.history.records[-1].time_ns
         if writes:
@@ -105,6 +126,27 @@ def test_runs_that_share_no_write_are_retired_one_by_one(runs):
     runs.retire("stray")
     runs.retire("idle")
     assert runs.latest() == {"first"}
+
+
+@pytest.mark.parametrize(("retired", "rows"), [(["new"], {"old", "late"}), (["old", "new"], set())])
+def test_latest_needs_no_backup_of_its_own_after_a_killed_first_start(tmp_path, retired, rows):
+    runs = Runs(tmp_path, is_first_killed=True)
+    runs.start("old", is_automatic=True)
+    runs.start("new")
+    runs.write("old", "late")
+    runs.back_up("new")
+    runs.retire(*retired)
+    assert runs.latest() == rows
+
+
+def test_a_retired_first_timeline_without_log_is_not_taken_for_empty(tmp_path):
+    runs = Runs(tmp_path, is_first_killed=True)
+    runs.start("next", is_automatic=True)
+    runs.back_up("next")
+    runs.retire("first")
+    first = str(runs.timeline("first"))
+    with pytest.raises(BeyondArchive):
+        runs.repo.restore(tmp_path / "past", node_id="n1", until="latest", timeline=first)
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"garbage")])

@@ -8,9 +8,11 @@ from tests.campaigns.instances.scenario import simulate
 
 IDLE_SIBLINGS = 7100042
 """Two instances restore at once and write nothing. The directory of the lower one is then replaced."""
+ONLY_A_KILLED_START_IS_LEFT = 137
+"""Both sides of a conflict are retired. `latest` then means a first timeline that never uploaded any log."""
 
 
-@pytest.mark.parametrize("seed", [*range(8), IDLE_SIBLINGS])
+@pytest.mark.parametrize("seed", [*range(8), IDLE_SIBLINGS, ONLY_A_KILLED_START_IS_LEFT])
 def test_the_rule_holds(seed):
     simulate(seed)
 
