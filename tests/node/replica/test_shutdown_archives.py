@@ -116,5 +116,5 @@ async def test_a_shutdown_that_cannot_archive_ends_with_a_warning(tmp_path, monk
     async with one_node(config_of(tmp_path, archive_command=f"{failure}; : %p")) as node:
         await write_rows(node, range(3))
         await until(lambda: node.replica.state.archiving.on, "archiving is on")
-    [warning] = [r for r in caplog.records if r.name == archiving.__name__]
+    [warning] = [r for r in caplog.records if r.name == "neumann.replica.archiving"]
     assert warning.levelno == logging.WARNING and node.paths.wal in warning.getMessage()
