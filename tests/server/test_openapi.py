@@ -6,7 +6,7 @@ import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import pytest
 from jsonschema import Draft202012Validator
@@ -114,13 +114,18 @@ async def test_only_documented_parameters_are_accepted(web: Web) -> None:
     everywhere = {name for known in queries.values() for name in known}
     assert everywhere >= {"stale", "timeout_s", "wait", "limit", "cursor"}
     for (method, path), known in queries.items():
+        parameters = document.operations[method, path]["parameters"]
+        required = {
+            each["name"]: "text" for each in parameters if each["in"] == "query" and each.get("required")
+        }
+        accepted = 409 if path == "/admin/changes" else 200  # This node has no repository.
         for name in sorted(everywhere | {"unheard_of"}):
             value = INVALID.get(known.get(name, {}).get("type"), "text")
-            reply = await web.request(method, f"{filled(path)}?{name}={value}")
+            reply = await web.request(method, f"{filled(path)}?{urlencode(required | {name: value})}")
             if name not in known:
                 assert reply.status == 400 and f"unknown parameter '{name}'" in reply.body["error"], path
             elif known[name]["type"] == "string":
-                assert reply.status == 200, (path, name)
+                assert reply.status == accepted, (path, name)
             else:
                 assert reply.status == 400 and reply.body["error"].startswith(f"{name} must be"), path
 
