@@ -13,7 +13,7 @@ from neumann.backup.restore.plan import Plan
 from neumann.backup.restore.trace import AppliedEntry, Observer
 from neumann.client.arguments import text
 from neumann.env.interfaces import Env
-from neumann.errors import BadInput
+from neumann.errors import ArchiveGap, BadInput
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
 from neumann.format.history import HistoryRecord
 from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
@@ -22,7 +22,7 @@ from neumann.offline.changes.filters import Filter, fields_of
 from neumann.offline.changes.result import Extent, RowChanges
 from neumann.offline.changes.selection import RowName, Selection, Write, written_rows
 from neumann.offline.changes.skipping import spans_of_row
-from neumann.offline.changes.spans import Span, replay_spans
+from neumann.offline.changes.spans import Span, index_after_gaps, replay_spans
 from neumann.offline.changes.spool import ChangeList
 from neumann.offline.changes.states import RowState, StateChange, kind_between, read_state
 from neumann.offline.changes.transactions import Transactions
@@ -98,7 +98,20 @@ def read_history(
                     tracer.offer([StateChange(*row, before, after, "restored", 1, index, time_ns)], [])
             first = restored
         if selection.key is None:
-            spans = [Span.between(first, last)]
+            try:
+                spans = [Span.between(first, last)]
+            except ArchiveGap as gap:
+                # A forced recovery leaves a gap, which must not hide the rest of the day. But a start that
+                # the caller chose is never moved: a revert would miss changes.
+                after = index_after_gaps(planner.backups, first, last)
+                if after is None:
+                    raise
+                if query.since is not None or not leads_to(start, end):
+                    gap.remedy = f"restore the missing files, or start after them, at index {after}"
+                    raise
+                first = planner.at(end.history, after)
+                start, spans = first.path.cut, [Span.between(first, last)]
+                notes = [f"the history starts at index {after}, after a gap in the log: {gap.message}"]
         else:
             spans = spans_of_row(reader, planner.backups, first, last, *selection.row)
         replays = replay_spans(reader, spans, Observer(selection.is_concerned, tracer.observe), progress)

@@ -9,7 +9,7 @@ from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import describe_gap
 from neumann.backup.archive.timelines import Position
 from neumann.backup.restore.in_place import BackupRows, InPlaceReader
-from neumann.backup.restore.path import Snapshot, Stop, follow_log
+from neumann.backup.restore.path import Snapshot, Stop, follow_log, on_lineage
 from neumann.backup.restore.plan import Plan
 from neumann.backup.restore.trace import Observer, TracedReplay
 from neumann.env.scratch import scratch_directory
@@ -71,6 +71,21 @@ def position_of(plan: Plan) -> Position:
     """Return the position of a plan's cut on its lineage."""
     cut = plan.path.cut
     return len(cut.history.records) - 1, cut.index
+
+
+def index_after_gaps(backups: Sequence[Snapshot], first: Plan, last: Plan) -> int | None:
+    """The index of the oldest backup after `first` whose log leads to `last`. None if there is none."""
+    stretches = timelines.stretches(last.path.cut.history)
+    end = position_of(last)
+    reached = first.path.cut.index
+    for backup in sorted(on_lineage(backups, stretches), key=lambda one: one.position):
+        index = backup.manifest.point.index
+        if index > reached and backup.position <= end:
+            reach = follow_log(last.catalog, stretches, backup, Stop(position=end), bodies=False)
+            if reach.complete:
+                return index
+            reached = reach.cursor.index
+    return None
 
 
 def replay_spans(

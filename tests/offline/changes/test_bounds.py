@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import neumann
+import neumann.sync
 from neumann import errors
 from neumann.backends.keys import create_key_file
 from neumann.backup.files.access import opened
@@ -80,6 +81,28 @@ def test_damage_between_two_restorable_states(repo, cluster, error):
         repo.diff(1)
     with pytest.raises(error):
         repo.history("t", "a")
+
+
+def test_only_the_default_start_of_a_table_moves_past_a_gap(tmp_path):
+    """Bug: for a day after a forced recovery, `history TABLE` failed, and named no start that works."""
+    data, repo = tmp_path / "data", neumann.Repository(tmp_path / "backups")
+    with neumann.sync.open(data, protect=repo.location) as db:
+        before = db.put("t", "before", 1)
+        db.backup(repo.location)
+        db.put("t", "lost", "in the missing segment")
+        db.backup(repo.location)
+        db.put("t", "after", 1)
+    [segment] = [
+        path for path in segment_files(f"{repo.location}/wal") if b"the missing" in path.read_bytes()
+    ]
+    segment.unlink()
+
+    changes = repo.history("t")
+    assert [change.key for change in changes] == ["after"] and changes.notes
+    for since in (before, "1 day ago"):
+        with pytest.raises(errors.ArchiveGap) as refusal:
+            repo.history("t", since=since)
+        assert str(changes.since.index) in refusal.value.remedy
 
 
 @pytest.mark.parametrize(
