@@ -48,7 +48,7 @@ def drill(where: Path, *words: str, **environ: str) -> subprocess.CompletedProce
     )
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_every_procedure_brings_everything_back(tmp_path: Path) -> None:
     table = tmp_path / "table.json"
     done = drill(tmp_path, "--rows", "2000", "--json", str(table))

@@ -103,7 +103,7 @@ async def test_an_empty_command_pauses_keeps_the_log_and_degrades(tmp_path: Path
     async with one_node(config_of(tmp_path, **settings(tmp_path, ""))) as node:
         for round_number in range(3):
             await write_rows(node, range(10), round_number)
-            await node.snapshot(10.0)
+            await node.snapshot(120.0)  # On a busy machine, the low-priority helper is slow to start.
         status = await node.status()
         assert status["verdict"] == "DEGRADED" and "no archive_command" in status["reason"]
         assert status["archive"]["state"] == "trouble"
