@@ -48,7 +48,7 @@ class RealJobs:
         return decode_result(response)
 
     async def close(self) -> None:
-        for helper in self._helpers.values():
+        for helper in list(self._helpers.values()):  # A peer's request can start a job during the wait.
             await helper.stop()
 
 

@@ -9,6 +9,7 @@ import subprocess
 
 import pytest
 
+from neumann.backup.restore.replay import COUNT
 from neumann.env.child import python_command
 from neumann.env.helper_jobs import RealJobs
 from neumann.env.helpers import Helpers
@@ -39,6 +40,18 @@ async def test_output_at_start_up_does_not_reach_the_channel(tmp_path, monkeypat
     finally:
         helpers.close()
         await jobs.close()
+
+
+async def test_closing_survives_a_job_that_starts_meanwhile(tmp_path) -> None:
+    """Bug: a follower's close failed if the leader asked it to count a snapshot just then."""
+    jobs = RealJobs()
+    await jobs.run(VERIFY, {"tables": []})
+    late = asyncio.create_task(jobs.run(COUNT, {"directory": str(tmp_path / "missing")}, is_idle=True))
+    try:
+        await jobs.close()
+    finally:
+        with pytest.raises(NeumannError):
+            await late
 
 
 def test_a_job_of_another_release_is_refused_with_a_remedy() -> None:
