@@ -103,15 +103,15 @@ def read_history(
             except ArchiveGap as gap:
                 # A forced recovery leaves a gap, which must not hide the rest of the day. But a start that
                 # the caller chose is never moved: a revert would miss changes.
-                after = index_after_gaps(planner.backups, first, last)
-                if after is None:
+                resumed = index_after_gaps(planner.backups, first, last)
+                if resumed is None:
                     raise
                 if query.since is not None or not leads_to(start, end):
-                    gap.remedy = f"restore the missing files, or start after them, at index {after}"
+                    gap.remedy = f"restore the missing files, or start after them, at index {resumed}"
                     raise
-                first = planner.at(end.history, after)
+                first = planner.at(end.history, resumed)
                 start, spans = first.path.cut, [Span.between(first, last)]
-                notes = [f"the history starts at index {after}, after a gap in the log: {gap.message}"]
+                notes = [f"the history starts at index {resumed}, after a gap in the log: {gap.message}"]
         else:
             spans = spans_of_row(reader, planner.backups, first, last, *selection.row)
         replays = replay_spans(reader, spans, Observer(selection.is_concerned, tracer.observe), progress)
