@@ -7,6 +7,7 @@ number in our formats is negative.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cache
 from typing import Any, TypeVar, get_type_hints
 
@@ -38,11 +39,15 @@ def check_rows(rows: tuple[Any, ...], types: tuple[type, ...]) -> None:
     if not (set(map(type, rows)) <= {tuple} and set(map(len, rows)) <= {len(types)}):
         raise ValueError("rows of other types, or of another width")
     for position, wanted in enumerate(types):
-        column = [row[position] for row in rows]
-        if not set(map(type, column)) <= {wanted}:
-            raise ValueError("fields of other types")
-        if wanted is int and min(column, default=0) < 0:
-            raise ValueError("a negative number")
+        check_column([row[position] for row in rows], wanted)
+
+
+def check_column(column: Sequence[Any], wanted: type) -> None:
+    """Raise ValueError unless `checked` accepts each of very many values as this type."""
+    if not set(map(type, column)) <= {wanted}:
+        raise ValueError("fields of other types")
+    if wanted is int and min(column, default=0) < 0:
+        raise ValueError("a negative number")
 
 
 def build(cls: type[T], values: Any) -> T:

@@ -43,7 +43,7 @@ import msgpack
 
 from neumann.errors import Corrupt
 from neumann.format.checksum import crc32c, crcs32c
-from neumann.format.fields import checked
+from neumann.format.fields import check_column, checked
 from neumann.format.manifest import TableRef
 from neumann.format.record import check_version
 
@@ -303,9 +303,9 @@ def decode_index(data: bytes, footer: Footer, where: str) -> Index:
     try:
         plain = msgpack.unpackb(data, use_list=False, raw=False)
         first_keys, ends, row_ends, last_key = checked(plain, (tuple, tuple, tuple, str))
-        checked(first_keys, (str,) * len(first_keys))
-        checked(ends, (int,) * len(ends))
-        checked(row_ends, (int,) * len(row_ends))
+        check_column(first_keys, str)
+        check_column(ends, int)
+        check_column(row_ends, int)
         index = Index(first_keys, array("Q", ends), array("Q", row_ends), last_key)
     except (ValueError, TypeError, OverflowError, msgpack.UnpackException) as error:
         raise Corrupt(f"{where}: invalid table file index: {error}") from error
