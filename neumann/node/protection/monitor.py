@@ -199,9 +199,14 @@ class Monitor:
     def _gap(self, view: View) -> str:
         timeline = self._history.timeline
         lost = self._replica.archiving.archiver.given_up_through
-        if hole := view.hole or (lost if lost > view.end else 0):
-            return f"the log of timeline {timeline} in {self._location} is missing or corrupt at index {hole}"
-        return ""
+        hole = view.hole or (lost if lost > view.end else 0)
+        if not hole:
+            return ""
+        if (base := view.findings.base) is not None and not base.backup:
+            # This is normal for a store that was written before it was protected, until its first backup.
+            lack = f"{self._location} has no complete backup of timeline {timeline}"
+            return f"{lack}, and its log cannot be replayed from index {hole} on"
+        return f"the log of timeline {timeline} in {self._location} is missing or corrupt at index {hole}"
 
     def lack_of_files(self) -> str:
         """Like `corruption`, but the files of its ancestors may stand in for a timeline's first backup."""
