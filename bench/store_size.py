@@ -21,7 +21,7 @@ from tests.support import bucket as buckets
 
 _MEGABYTES, _QUICK_MEGABYTES, _LARGE_MEGABYTES = 2000, 100, 10_000
 _CHANGES = 5
-_DIFFS = 7
+_DIFFS = 21
 _MISTAKEN_ROWS = 1000
 _LATENCY_S, _LINK_BYTES_PER_S = 0.03, 50e6
 _MEANINGS = {
@@ -42,11 +42,10 @@ def measure(stage: Stage) -> Measured:
     if has_peer and not shutil.which("restic"):
         raise Missing("restic is not installed: apt-get install restic")
     megabytes = stage.megabytes or (_QUICK_MEGABYTES if stage.quick else _MEGABYTES)
-    small_s = _diff_cpu_s(grow(root / "small", max(1, megabytes // 10)))
+    small_store = grow(root / "small", max(1, megabytes // 10))
     store = grow(root / "large", megabytes)
-    large_s = _diff_cpu_s(store)
+    diffs = _compare_diffs(small_store, store)
     shutil.rmtree(store.data)
-    diffs = {"diff_cpu_s": large_s, "small_diff_cpu_s": small_s, "diff_cpu_ratio": large_s / small_s}
     rounds: list[Round] = [{OURS: diffs | {"backup_mb": store.backup_bytes / 1e6} | _from_s3(root, store)}]
     if has_peer:
         _restic(root, "init")
@@ -63,19 +62,33 @@ def measure(stage: Stage) -> Measured:
     return Measured.of_ratios("store_size", _MEANINGS, rounds, "restic")
 
 
-def _diff_cpu_s(store: GrownStore) -> float:
+def _compare_diffs(small: GrownStore, large: GrownStore) -> dict[str, float]:
+    """The two stores take turns, because the machine's speed changes while one is filled."""
+    small_since, large_since = _change_rows(small), _change_rows(large)
+    pairs = [(_diff_cpu_s(small, small_since), _diff_cpu_s(large, large_since)) for _ in range(_DIFFS)]
+    return {
+        "diff_cpu_s": statistics.median(large_s for _, large_s in pairs),
+        "small_diff_cpu_s": statistics.median(small_s for small_s, _ in pairs),
+        "diff_cpu_ratio": statistics.median(large_s / small_s for small_s, large_s in pairs),
+    }
+
+
+def _change_rows(store: GrownStore) -> int:
+    """Returns the index before the changes."""
     with open_store(store.data, store.repo, backup_every=0) as db:
         since = db.index()
         for number in range(1, _CHANGES + 1):
             db.put(TABLE, orders.key(number), "changed")
         db.wait_protected(TIMEOUT_S)
-    times = []
-    for _ in range(_DIFFS):
-        begin = time.process_time()
-        changes = list(neumann.Repository(store.repo).diff(since))
-        times.append(time.process_time() - begin)
-        assert len(changes) == _CHANGES
-    return statistics.median(times)
+    return since
+
+
+def _diff_cpu_s(store: GrownStore, since: int) -> float:
+    begin = time.process_time()
+    changes = list(neumann.Repository(store.repo).diff(since))
+    seconds = time.process_time() - begin
+    assert len(changes) == _CHANGES
+    return seconds
 
 
 def _check_last_row(db: neumann.sync.Store, store: GrownStore) -> None:
