@@ -126,8 +126,9 @@ class Index(NamedTuple):
         first = number * FILTER_BLOCKS
         keys = self.first_keys[first : first + FILTER_BLOCKS]
         before = self.rows_before(first)
-        offsets = ((self.rows_before(first + block) - before) * PRINT_BYTES for block in range(len(keys)))
-        return b"".join(prints[at : at + PRINT_BYTES] for at in offsets) == fingerprints_of(keys)
+        starts = before, *self.row_ends[first : first + len(keys) - 1]
+        offsets = [(rows - before) * PRINT_BYTES for rows in starts]
+        return b"".join([prints[at : at + PRINT_BYTES] for at in offsets]) == fingerprints_of(keys)
 
     def rows_before(self, block: int) -> int:
         return self.row_ends[block - 1] if block else 0
@@ -304,8 +305,7 @@ def decode_index(data: bytes, footer: Footer, where: str) -> Index:
         plain = msgpack.unpackb(data, use_list=False, raw=False)
         first_keys, ends, row_ends, last_key = checked(plain, (tuple, tuple, tuple, str))
         check_column(first_keys, str)
-        check_column(ends, int)
-        check_column(row_ends, int)
+        # These arrays refuse anything but integers that are not negative.
         index = Index(first_keys, array("Q", ends), array("Q", row_ends), last_key)
     except (ValueError, TypeError, OverflowError, msgpack.UnpackException) as error:
         raise Corrupt(f"{where}: invalid table file index: {error}") from error

@@ -90,7 +90,8 @@ class Table:
             )
         self._digest = self.ref.digest
         self._first_keys = self._index.first_keys
-        self._starts = array("Q", [HEADER_BYTES, *self._index.ends])
+        self._starts = array("Q", [HEADER_BYTES])
+        self._starts.extend(self._index.ends)
         self._bounds = (*self._first_keys, self._index.last_key + "\0")
         # The fingerprints of each block, where they are in memory. The last slot stands for keys after all
         # rows, and as [-1] for keys before them.
