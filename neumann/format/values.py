@@ -28,6 +28,7 @@ _TAGS = frozenset({_BYTES, _EXT, _MAP, _FLOAT, _PACKED})
 _LEVELS_MAX = 150
 """Deeper lists and maps are shown as `$msgpack`. Many readers of JSON take fewer levels than MessagePack."""
 
+_AS_IN_JSON = frozenset({str, int, bool, type(None)})
 _FLOATS = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
 
 
@@ -131,7 +132,9 @@ _DECODER = json.JSONDecoder(parse_constant=_no_constant, parse_float=_number, ob
 
 def plain(value: Any, levels: int = _LEVELS_MAX) -> Any:
     """An unpacked value in the form that json.dumps takes. Lists and maps below `levels` stay packed."""
-    if isinstance(value, dict | list) and not levels:
+    if type(value) in _AS_IN_JSON:
+        return value
+    if not levels and isinstance(value, dict | list):
         return {_PACKED: base64.b64encode(pack_value(value)).decode()}
     levels -= 1
     if isinstance(value, dict):
