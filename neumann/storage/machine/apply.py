@@ -297,23 +297,18 @@ def _steps(command: Any) -> list[_Step]:
 
 
 def _step(op: object, table: object, key: object, condition: object, value: object) -> _Step:
-    is_shaped = (
-        type(op) is int
-        and op in (PUT, DELETE, CHECK)
-        and type(table) is str
-        and type(key) is str
-        and (type(value) is bytes if op == PUT else value is None)
-    )
-    if not is_shaped:
-        raise _NoCommand
-    assert isinstance(op, int) and isinstance(value, bytes | None)
-    return op, f"{table}{SEPARATOR}{key}", _condition(condition), value
+    if type(op) is int and type(table) is str and type(key) is str:
+        row = f"{table}{SEPARATOR}{key}"
+        wanted = None if condition is None else _condition(condition)
+        if op == PUT and type(value) is bytes:
+            return op, row, wanted, value
+        if value is None and op in (DELETE, CHECK):
+            return op, row, wanted, None
+    raise _NoCommand
 
 
-def _condition(plain: object) -> tuple[int, int | bytes | None] | None:
+def _condition(plain: object) -> tuple[int, int | bytes | None]:
     match plain:
-        case None:
-            return None
         case (1,):
             return ABSENT, None
         case (2, int() as revision):
