@@ -80,8 +80,7 @@ class TracedReplay(Replay):
         if self._start is not None and not self._observer.is_concerned(written):
             rows.update(written)
         else:
-            # The machine decides on a whole frame. Its rows are now derived again, one entry at a time.
-            for index, own in _entries_of(header, commands, set(skipped)):
+            for index, own in _entries_of(header, commands, set(skipped), written):
                 if index > self._start_index:
                     self._start = self._start or self.view()
                     entry = AppliedEntry(index, header.time_ns, history, own, lookup, self._start)
@@ -91,9 +90,14 @@ class TracedReplay(Replay):
 
 
 def _entries_of(
-    header: FrameHeader, commands: Sequence[object] | None, skipped: set[int]
+    header: FrameHeader, commands: Sequence[object] | None, skipped: set[int], of_frame: Rows
 ) -> Iterator[tuple[int, Rows]]:
-    """The index and the rows of each entry that has an effect."""
+    """The index and the rows of each entry that has an effect.
+
+    The machine decides on a whole frame, so the rows of several entries must be derived again."""
+    if header.first_index == header.last_index and not skipped:
+        yield header.first_index, of_frame
+        return
     for index, command in zip(range(header.first_index, header.last_index + 1), commands or (), strict=False):
         if index not in skipped:
             written: Rows = {}
