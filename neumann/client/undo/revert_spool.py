@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from operator import lt
 from typing import Any
 
 import msgpack
@@ -16,7 +17,9 @@ from neumann.errors import BadInput, StorageFailed
 from neumann.format.command import pack_value
 
 _SCHEMA = """
-    CREATE TABLE changes (name TEXT, key TEXT, entry INT, packed BLOB);
+    PRAGMA page_size = 16384;
+    CREATE TABLE changes (packed BLOB);
+    CREATE TABLE unsorted (name TEXT, key TEXT, entry INT, packed BLOB);
     CREATE TABLE conflicts (name TEXT, key TEXT, entry INT, packed BLOB);
     CREATE TABLE steps (packed BLOB);
 """
@@ -40,9 +43,16 @@ class RevertSpool:
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
         self._packer = msgpack.Packer()  # Creating one costs more than packing a change.
+        self._last_row: tuple[object, ...] = ()
+        self._is_sorted = True
 
-    def add(self, changes: Iterable[PackedChange]) -> None:
-        self._database.executemany("INSERT INTO changes VALUES (?, ?, ?, ?)", map(self._columns, changes))
+    def add(self, changes: Sequence[PackedChange]) -> None:
+        rows = [self._last_row, *[change[:2] for change in changes]]
+        self._is_sorted &= all(map(lt, rows, rows[1:]))
+        self._last_row = rows[-1]
+        header = self._packer.pack_array_header(len(changes))
+        packed = header + b"".join(map(self._pack, changes))
+        self._database.execute("INSERT INTO changes VALUES (?)", (packed,))
 
     def add_steps(self, steps: Sequence[Step]) -> None:
         self._database.execute("INSERT INTO steps VALUES (?)", (pack_value(steps),))
@@ -51,8 +61,13 @@ class RevertSpool:
         self._database.execute("INSERT INTO conflicts VALUES (?, ?, ?, ?)", self._columns(change))
 
     def changes(self) -> Iterator[PackedChange]:
-        """Yield the changes in key order, and the newest of each row first."""
-        return self._select("SELECT packed FROM changes ORDER BY name, key, entry DESC")
+        """Yield the changes in key order, and the newest of each row first. Call it only once."""
+        groups = self._database.execute("SELECT packed FROM changes ORDER BY rowid")
+        changes = (PackedChange._make(change) for (packed,) in groups for change in _unpack(packed))
+        if self._is_sorted:  # as a diff is
+            return changes
+        self._database.executemany("INSERT INTO unsorted VALUES (?, ?, ?, ?)", map(self._columns, changes))
+        return self._select("SELECT packed FROM unsorted ORDER BY name, key, entry DESC")
 
     def conflicts(self) -> Iterator[PackedChange]:
         """Yield the conflicts in key order, and the oldest of each row first."""
@@ -70,10 +85,14 @@ class RevertSpool:
             yield PackedChange._make(_unpack(packed))
 
     def _columns(self, change: PackedChange) -> tuple[str, str, int, bytes]:
+        return change.table, change.key, change.index, self._pack(change)
+
+    def _pack(self, change: PackedChange) -> bytes:
         try:
-            return change.table, change.key, change.index, self._packer.pack(change)
+            packed: bytes = self._packer.pack(change)
         except (TypeError, ValueError, OverflowError) as error:
             raise BadInput(f"the change of {change.table}/{change.key} is invalid: {error}") from error
+        return packed
 
 
 def _unpack(packed: bytes) -> Any:
