@@ -74,7 +74,8 @@ class ChangeList(Spool):
     """Changes, which are read back in the order in which they were added."""
 
     def __init__(self) -> None:
-        super().__init__("CREATE TABLE changes (pickled)")
+        # A page of the default size holds only one group, and each page costs a system call.
+        super().__init__("PRAGMA page_size = 16384; CREATE TABLE changes (pickled)")
         self.count = 0
 
     def extend(self, changes: Iterable[StateChange]) -> None:

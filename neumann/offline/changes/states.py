@@ -34,10 +34,6 @@ class RowState(NamedTuple):
     def expires_ns(self) -> int | None:
         return None if self.due_ns is None else self.due_ns + self.postponed_ns
 
-    def row(self, table: str, key: str) -> Row | None:
-        """Return the public form."""
-        return None if self.packed is None else row_of(table, key, self[:3])
-
 
 _ABSENT = RowState()
 
@@ -63,21 +59,30 @@ class StateChange(NamedTuple):
 def public_change(plain: tuple[Any, ...], cluster_id: str) -> RowChange:
     """Return the public form of what `StateChange.plain` returned."""
     table, key, old, new, kind, writes, index, time_ns = plain
-    before = RowState._make(old)
-    after = _ABSENT if new == _ABSENT else RowState._make(new)
+    before, before_expires_ns, postponed_ns = _public_side(table, key, old)
+    after, after_expires_ns, _ = _public_side(table, key, new)
     return _CLASSES.get(kind, RowChange)(
         table,
         key,
-        before.row(table, key),
-        after.row(table, key),
-        before.expires_ns,
-        after.expires_ns,
+        before,
+        after,
+        before_expires_ns,
+        after_expires_ns,
         cluster_id,
         writes,
         index,
         time_ns,
-        before.postponed_ns,
+        postponed_ns,
     )
+
+
+def _public_side(table: str, key: str, state: tuple[Any, ...]) -> tuple[Row | None, int | None, int]:
+    """Return the row, the expiry time and `postponed_ns` from the fields of a `RowState`."""
+    packed, revision, time_ns, due_ns, postponed_ns = state
+    if packed is None:
+        return None, None, 0
+    row = row_of(table, key, (packed, revision, time_ns))
+    return row, None if due_ns is None else due_ns + postponed_ns, postponed_ns
 
 
 def kind_between(before: RowState, after: RowState) -> str:
