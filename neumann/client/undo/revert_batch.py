@@ -40,19 +40,25 @@ class Step(NamedTuple):
         """Return the change that this step makes in the entry with this index."""
         change, current, value, keeps_expiry = self
         table, key = change.table, change.key
-        is_put = value is not None and not has_passed(self.restored_expiry_ns, now_ns)
-        expires_ns, postponed_ns = _expiry_of(current, change)
-        return RowChange(
+        before = row_of(table, key, current[:3]) if current else None
+        before_expires_ns, postponed_ns = _expiry_of(current, change)
+        after = after_expires_ns = None
+        if value is not None and not has_passed(self.restored_expiry_ns, now_ns):
+            after = row_of(table, key, (value, index, now_ns))
+            after_expires_ns = before_expires_ns if keeps_expiry else change.before_expires_ns
+        writes = 1
+        return RowChange(  # Keywords would double the cost of this call.
             table,
             key,
-            before=row_of(table, key, current[:3] if current else None),
-            after=row_of(table, key, (value, index, now_ns)) if is_put else None,
-            before_expires_ns=expires_ns,
-            after_expires_ns=(expires_ns if keeps_expiry else change.before_expires_ns) if is_put else None,
-            cluster_id=change.cluster_id,
-            index=index,
-            time_ns=now_ns,
-            before_postponed_ns=postponed_ns,
+            before,
+            after,
+            before_expires_ns,
+            after_expires_ns,
+            change.cluster_id,
+            writes,
+            index,
+            now_ns,
+            postponed_ns,
         )
 
 

@@ -86,7 +86,7 @@ def _append(descriptor: int, lines: Iterable[str]) -> None:
     size = os.fstat(descriptor).st_size
     try:
         with open(descriptor, "a", encoding="utf-8", newline="", closefd=False) as file:
-            file.writelines(f"{line}\n" for line in lines)
+            file.write("\n".join([*lines, ""]))
     except OSError:
         os.ftruncate(descriptor, size)
         raise
