@@ -77,6 +77,18 @@ def test_preview_revert_and_undo_by_the_printed_commands(admin, run, db, tmp_pat
     assert contents(db, "orders") == damaged
 
 
+@pytest.mark.parametrize("options", [(), ("--field", "total")])
+def test_the_preview_tells_a_deleted_conflict_from_a_rewritten_one(run, db, options):
+    since = db.batch([neumann.Put("bills", key, {"total": 7}) for key in ("gone", "fixed")])
+    until = db.batch([neumann.Put("bills", key, {"total": 0}) for key in ("gone", "fixed")])
+    db.delete("bills", "gone")
+    db.put("bills", "fixed", {"total": 8})
+    preview = run("revert", "--from", since, "--to", until, "--table", "bills", *options)
+    lines = {line.split()[0]: line for line in preview.out.splitlines() if line.startswith("bills/")}
+    assert all("conflict" in line for line in lines.values())
+    assert "deleted" in lines["bills/gone"] and "deleted" not in lines["bills/fixed"]
+
+
 def test_an_edited_diff_is_reverted_without_loss(run, db, tmp_path):
     key = neumann.key("ann", 43)
     since = db.put("carts", key, ODD)

@@ -113,6 +113,16 @@ def test_the_summary_has_the_exact_bounds_of_an_incident(run, shop, table, incid
     assert len(ended.out.splitlines()) <= 24
 
 
+def test_updates_without_a_common_value_have_an_example(run, shop):
+    since, until = shop.incidents["zero_totals"]
+    lines = groups(run("history", "orders", "--from", since, "--to", until))
+    texts = [text for rows, text in lines.values() if rows > 1 and "seen" in text]
+    assert texts
+    for text in texts:
+        new_value = int(re.search(r"-> (\d+)", text)[1])
+        assert new_value in {order["seen"] for order in shop.orders.values()}
+
+
 def test_the_bounds_of_a_line_lead_down_to_single_entries(run, shop):
     (since, until), rows = shop.incidents["zero_totals"], 600
     while rows > 1:

@@ -21,8 +21,9 @@ _FIELDS_LISTED = 4
 _BATCH_ROWS_MIN = 5
 _DETAIL_CHARACTERS = 60
 _ADVICE = """\
-For more detail, add a line's bounds to this command. To preview its undo, add them and --table to revert:
-with --only deleted or --only inserted, or with --where FIELD=VALUE and --field FIELD for updates."""
+For more detail, add a line's bounds to this command. To preview its undo, give them and --table to revert.
+For deletes or inserts, add --only deleted or --only inserted. For updates, add --field FIELD, and also
+--where FIELD=VALUE if the line shows one."""
 
 
 @subcommand("history")
@@ -45,8 +46,8 @@ def history(
 
     Without KEY, this summarizes the last day. It groups the changes by kind and changed fields, splits a
     group where its rate changes sharply, and lists the largest groups with their exact bounds. A field is
-    shown as total=0 if most sampled rows got that value. Give a line's bounds to history for more detail,
-    down to single entries, or to revert to undo it.
+    shown as total=0 if most sampled rows got that value; otherwise the line has an example. Give a line's
+    bounds to history for more detail, down to single entries, or to revert to undo it.
 
     With KEY, it lists each change from the oldest restorable state on. To undo a change at index N, revert
     from N-1 to N.
@@ -107,6 +108,11 @@ def _change_text(group: Group) -> str:
         text = f"{group.kind} {_listed(names)}".rstrip()
         if group.changes >= _BATCH_ROWS_MIN * group.entries and group.kind != "restored":
             text += f" (in {group.entries:,} batches)" if group.entries > 1 else " (in one batch)"
+        if group.fields and not group.usual:
+            example = describe(sample)
+            if len(group.fields) == 1:
+                example = example.removeprefix(f"{group.fields[0]}: ")
+            text += f", such as {_shortened(example)}"
     if group.other_tables and group.kind != "expired":
         text += f"; also wrote {_listed(group.other_tables)}"
     return text

@@ -47,6 +47,12 @@ _SELECTION = (
 """The options that an undo leaves out. It keeps --field, so that it keeps later writes to other fields."""
 
 
+def _remark(step: Step, action: Action) -> str:
+    if action is Action.CONFLICT and step.current is None:
+        return "deleted later, or expired"
+    return _REMARKS.get(action, "")
+
+
 class RevertRun:
     """`source` is None for the changes of a file. With `is_stopped`, the command has opened the store."""
 
@@ -79,7 +85,7 @@ class RevertRun:
             change = step.change
             if self._checked < self._limit:
                 shown = step.own_change(0, 0)._replace(writes=change.writes)
-                self._summary.add(shown, _KINDS[action], _REMARKS.get(action, ""))
+                self._summary.add(shown, _KINDS[action], _remark(step, action))
             else:
                 self._summary.counts[change.table][_KINDS[action]] += 1
             self._checked += 1
