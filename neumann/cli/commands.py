@@ -129,7 +129,7 @@ COMMON = {
     "backup": "Take a backup now.",
     "backup-list": "List the backups, and the times that can be restored.",
     "verify": "Check the backups and the log in a repository.",
-    "diff": "Show which rows changed between two points in time.",
+    "history": "Show the changes of a table or a row, and their times.",
     "revert": "Undo those changes, and keep later writes.",
     "restore": "Restore a backup or a point in time.",
     "get": "Read a row.",

@@ -43,6 +43,7 @@ def test_help(admin: Admin) -> None:
     short, text = admin("--help").out, admin("--help-all").out
     assert len(short.splitlines()) <= 25 and "--help-all" in short
     assert all(f"\n  {name} " in short and name in group.commands for name in COMMON)
+    assert {"history", "revert"} <= set(COMMON)  # Every step of an undo.
     assert all(f"\n  {name} " in text for name in group.commands)
     assert [line for line in text.splitlines() if line.rstrip(":") in COMMANDS] == [f"{h}:" for h in COMMANDS]
     assert "The same as wal-replay." in text
