@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.in_place import InPlaceReader
@@ -15,13 +16,17 @@ from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_t
 from neumann.offline.changes.result import Extent, RowChanges, TransientRows
 from neumann.offline.changes.selection import Selection, Write, written_rows
 from neumann.offline.changes.spans import Span, replay_spans
-from neumann.offline.changes.spool import ChangeList, TouchedRows
+from neumann.offline.changes.spool import ChangeList, TouchedRow, TouchedRows
 from neumann.offline.changes.states import StateChange, kind_between, read_state
 from neumann.offline.changes.transactions import Transactions
 from neumann.progress import Progress
+from neumann.storage.machine.apply import Lookup
+from neumann.storage.store.view import View
 
 _KEYS_LISTED = 5
-_ROWS_WORTH_A_SCAN = 2000
+_GROUP_ROWS = 500
+_GROUP_BYTES = 1024 * 1024
+_ROWS_WORTH_A_SCAN = 4 * _GROUP_ROWS
 """After so many rows, one scan finds out whether the others need a lookup of their expiry."""
 
 
@@ -90,14 +95,19 @@ class Comparison:
         """Yield each selected row that was written, even if it ended as it began. With it comes the index at
         which a client deleted a value that was put between the states, or 0."""
         may_expire = True
-        for number, (table, key, writes, index, time_ns, deleted_at) in enumerate(self._touched):
-            if number == _ROWS_WORTH_A_SCAN:
+        touched = iter(self._touched)
+        rows_read = 0
+        while group := list(islice(touched, _GROUP_ROWS)):
+            if rows_read == _ROWS_WORTH_A_SCAN:
                 records = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
                 may_expire = any(view.scan(*records, limit=1) for view in (self._old, self.new))
-            before = read_state(self._old.get, self._start.history, table, key, may_expire)
-            after = read_state(self.new.get, self._end.history, table, key, may_expire)
-            kind = kind_between(before, after)
-            yield StateChange(table, key, before, after, kind, writes, index, time_ns), deleted_at
+            rows_read += len(group)
+            old, new = _lookup_for(group, self._old), _lookup_for(group, self.new)
+            for table, key, writes, index, time_ns, deleted_at in group:
+                before = read_state(old, self._start.history, table, key, may_expire)
+                after = read_state(new, self._end.history, table, key, may_expire)
+                kind = kind_between(before, after)
+                yield StateChange(table, key, before, after, kind, writes, index, time_ns), deleted_at
 
     def _observe(self, entry: AppliedEntry) -> None:
         written = written_rows(entry)
@@ -106,6 +116,18 @@ class Comparison:
             self._touched.add([(row, written.pop(row)) for row in rows], entry.index, entry.time_ns)
             if not is_expiry:
                 self.transactions.add(entry.index, rows, [table for table, _ in written])
+
+
+def _lookup_for(group: Sequence[TouchedRow], view: View) -> Lookup:
+    """One scan covers rows that are adjacent or absent. Those beyond its page are read one by one.
+
+    A scan reads a block of every table file, which only a full group is worth."""
+    if len(group) < _GROUP_ROWS:
+        return view.get
+    first, last = row_key(*group[0][:2]), row_key(*group[-1][:2])
+    page = dict(view.scan(first, last + "\0", limit=_GROUP_ROWS, bytes_enough=_GROUP_BYTES))
+    covered = next(reversed(page), last)
+    return lambda address: page.get(address) if first <= address <= covered else view.get(address)
 
 
 def _with_row(known: TransientRows | None, key: str, deleted_at: int) -> TransientRows:

@@ -40,7 +40,9 @@ def sides(change):
     return (change.before, change.before_expires_ns), (change.after, change.after_expires_ns)
 
 
-def test_diff(world, monkeypatch):
+@pytest.mark.parametrize("group_rows", [2, 3, 500])
+def test_diff(world, monkeypatch, group_rows):
+    monkeypatch.setattr(compare, "_GROUP_ROWS", group_rows)  # Only a full group is read with a scan.
     monkeypatch.setattr(replay, "FLUSH_ROWS", 12)  # so that bounds fall on both sides of a flush
     monkeypatch.setattr(replay.helpers, "useful_count", lambda _: 0)
     for since, until in pairs(world, 10):
