@@ -86,7 +86,7 @@ def _append(descriptor: int, lines: Iterable[str]) -> None:
     size = os.fstat(descriptor).st_size
     try:
         with open(descriptor, "a", encoding="utf-8", newline="", closefd=False) as file:
-            file.write("\n".join([*lines, ""]))
+            file.writelines(f"{line}\n" for line in lines)  # One string could take gigabytes.
     except OSError:
         os.ftruncate(descriptor, size)
         raise
