@@ -16,6 +16,7 @@ from neumann.env.disk import RealDisk
 from neumann.format import command
 from neumann.format import table as table_format
 from neumann.format.frame import Kind
+from neumann.offline.changes import compare
 from tests.embedded.driving import admin
 from tests.support.bucket import LOCATION, serving
 from tests.support.histories import Cluster
@@ -267,3 +268,23 @@ def test_deleted_rows_stay_deleted_through_flushes_and_merges(repo, cluster, mon
     cluster.seal()
     with repo.open_at("latest", download=False) as past:
         assert [row.key for row in past.scan("t", prefix="k")] == KEYS[7:]
+
+
+@pytest.mark.parametrize("is_backed_up", [False, True])
+def test_a_sparse_diff_does_not_read_the_deleted_rows_between_its_own(tmp_path, monkeypatch, is_backed_up):
+    monkeypatch.setattr(compare, "_GROUP_ROWS", 4)
+    rng, touched = random.Random(1), KEYS[::199]
+    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", backup_every=0) as db:
+        for key in KEYS:
+            db.put("t", key, rng.randbytes(10_000))
+        db.backup(tmp_path / "repo")
+        since = db.batch([neumann.Delete("t", key) for key in KEYS])
+        if is_backed_up:
+            db.backup(tmp_path / "repo")
+        db.batch([neumann.Put("t", key, "new") for key in touched])
+        db.wait_protected(60)
+    repo = neumann.Repository(tmp_path / "repo")
+    list(repo.diff(since))  # loading the modules would count
+    before = read_by_process()
+    assert [(one.key, one.kind) for one in repo.diff(since)] == [(key, "inserted") for key in touched]
+    assert read_by_process() - before < 0.3 * len(KEYS) * 10_000

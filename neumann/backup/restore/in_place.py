@@ -123,7 +123,7 @@ class BackupRows:
         while True:
             view = self._view
             try:
-                for run in view.runs(start, stop, reverse=reverse, blocks_per_read=blocks_per_read):
+                for run in view.versions(start, stop, reverse, blocks_per_read):
                     yield run
                     start, stop = (start, run.keys[0]) if reverse else (run.keys[-1] + "\0", stop)
                 return
@@ -173,7 +173,7 @@ class BackupRows:
 
 
 def _first_run(start: str, stop: str | None, reverse: bool, blocks_per_read: int, view: View) -> object:
-    return next(view.runs(start, stop, reverse=reverse, blocks_per_read=blocks_per_read), None)
+    return next(view.versions(start, stop, reverse, blocks_per_read), None)
 
 
 def _name(snapshot: Snapshot) -> str:

@@ -20,7 +20,7 @@ from neumann.offline.changes.spool import ChangeList, TouchedRow, TouchedRows
 from neumann.offline.changes.states import StateChange, kind_between, read_state
 from neumann.offline.changes.transactions import Transactions
 from neumann.progress import Progress
-from neumann.storage.machine.apply import Lookup
+from neumann.storage.machine.apply import Lookup, Rows
 from neumann.storage.store.view import View
 
 _KEYS_LISTED = 5
@@ -125,7 +125,13 @@ def _lookup_for(group: Sequence[TouchedRow], view: View) -> Lookup:
     if len(group) < _GROUP_ROWS:
         return view.get
     first, last = row_key(*group[0][:2]), row_key(*group[-1][:2])
-    page = dict(view.scan(first, last + "\0", limit=_GROUP_ROWS, bytes_enough=_GROUP_BYTES))
+    page: Rows = {}
+    page_bytes = 0
+    for run in view.versions(first, last + "\0"):  # Deleted rows count too: any number may lie in between.
+        page.update(zip(run.keys, zip(run.values, run.revisions, run.times, strict=True), strict=True))
+        page_bytes += sum(map(len, filter(None, run.values)))
+        if len(page) >= _GROUP_ROWS or page_bytes >= _GROUP_BYTES:
+            break
     covered = next(reversed(page), last)
     return lambda address: page.get(address) if first <= address <= covered else view.get(address)
 

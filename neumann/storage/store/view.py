@@ -138,6 +138,14 @@ class View:
         """
         return self._runs(start, stop, reverse, Reading(blocks_per_read))
 
+    def versions(
+        self, start: str, stop: str | None, reverse: bool = False, blocks_per_read: int = 1
+    ) -> Iterator[Columns]:
+        """Like `runs`, but including tombstones, so that a caller can stop among many deleted rows."""
+        sources = self._memtable_runs(start, stop, reverse)
+        sources += [table.chunks(start, stop, reverse, *Reading(blocks_per_read)) for table in self._tables]
+        return merge(sources, drop_tombstones=False, reverse=reverse)
+
     def unflushed(self, start: str, stop: str) -> Iterator[Columns]:
         """The newest versions in [start, stop) that are in no table file yet, including tombstones."""
         return merge(self._memtable_runs(start, stop, False), drop_tombstones=False)
