@@ -11,7 +11,7 @@ import neumann
 from neumann import errors
 from neumann.backends.keys import create_key_file
 from neumann.backends.remote import RemoteFile
-from neumann.backup.restore import replay
+from neumann.backup.restore import adjacent, replay
 from neumann.env.disk import RealDisk
 from neumann.format import command
 from neumann.format import table as table_format
@@ -272,7 +272,8 @@ def test_deleted_rows_stay_deleted_through_flushes_and_merges(repo, cluster, mon
 
 @pytest.mark.parametrize("is_backed_up", [False, True])
 def test_a_sparse_diff_does_not_read_the_deleted_rows_between_its_own(tmp_path, monkeypatch, is_backed_up):
-    monkeypatch.setattr(compare, "_GROUP_ROWS", 4)
+    monkeypatch.setattr(compare, "GROUP_ROWS", 4)
+    monkeypatch.setattr(adjacent, "GROUP_ROWS", 4)
     rng, touched = random.Random(1), KEYS[::199]
     with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", backup_every=0) as db:
         for key in KEYS:

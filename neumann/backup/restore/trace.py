@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from neumann.backup.archive.timelines import Stretch
+from neumann.backup.restore.adjacent import Wanted, lookup_for
 from neumann.backup.restore.replay import Replay
 from neumann.env.interfaces import Disk
 from neumann.format.frame import FrameHeader
@@ -25,6 +26,8 @@ class AppliedEntry(NamedTuple):
     history: History
     written: Rows
     before: Lookup
+    before_many: Callable[[Wanted], Lookup]
+    """Returns a lookup like `before`, which is faster for these rows if they are many and adjacent."""
     start: View
     """The rows before the first entry that this replay reports."""
 
@@ -75,6 +78,12 @@ class TracedReplay(Replay):
         def lookup(row: str) -> Version | None:
             return rows.get(row) or self._lookup(row)
 
+        def lookup_many(wanted: Wanted) -> Lookup:
+            if not wanted.is_worth_a_scan:
+                return lookup
+            flushed = lookup_for(wanted, View({}, (), [*self._tables, *self._base]))
+            return lambda row: rows.get(row) or flushed(row)
+
         written: Rows = {}
         skipped = apply_data(self._state, header, commands, written, lookup).skipped
         if self._start is not None and not self._observer.is_concerned(written):
@@ -83,7 +92,9 @@ class TracedReplay(Replay):
             for index, own in _entries_of(header, commands, set(skipped), written):
                 if index > self._start_index:
                     self._start = self._start or self.view()
-                    entry = AppliedEntry(index, header.time_ns, history, own, lookup, self._start)
+                    entry = AppliedEntry(
+                        index, header.time_ns, history, own, lookup, lookup_many, self._start
+                    )
                     self._observer.observe(entry)
                 rows.update(own)
         self._unflushed_rows = len(rows)

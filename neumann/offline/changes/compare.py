@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restore.adjacent import GROUP_ROWS, Wanted, lookup_for
 from neumann.backup.restore.in_place import InPlaceReader
 from neumann.backup.restore.plan import Plan
 from neumann.backup.restore.trace import AppliedEntry, Observer
@@ -16,17 +17,13 @@ from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_t
 from neumann.offline.changes.result import Extent, RowChanges, TransientRows
 from neumann.offline.changes.selection import Selection, Write, written_rows
 from neumann.offline.changes.spans import Span, replay_spans
-from neumann.offline.changes.spool import ChangeList, TouchedRow, TouchedRows
+from neumann.offline.changes.spool import ChangeList, TouchedRows
 from neumann.offline.changes.states import StateChange, kind_between, read_state
 from neumann.offline.changes.transactions import Transactions
 from neumann.progress import Progress
-from neumann.storage.machine.apply import Lookup, Rows
-from neumann.storage.store.view import View
 
 _KEYS_LISTED = 5
-_GROUP_ROWS = 500
-_GROUP_BYTES = 1024 * 1024
-_ROWS_WORTH_A_SCAN = 4 * _GROUP_ROWS
+_ROWS_WORTH_A_SCAN = 4 * GROUP_ROWS
 """After so many rows, one scan finds out whether the others need a lookup of their expiry."""
 
 
@@ -97,12 +94,13 @@ class Comparison:
         may_expire = True
         touched = iter(self._touched)
         rows_read = 0
-        while group := list(islice(touched, _GROUP_ROWS)):
+        while group := list(islice(touched, GROUP_ROWS)):
             if rows_read == _ROWS_WORTH_A_SCAN:
                 records = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
                 may_expire = any(view.scan(*records, limit=1) for view in (self._old, self.new))
             rows_read += len(group)
-            old, new = _lookup_for(group, self._old), _lookup_for(group, self.new)
+            rows = Wanted(row_key(*group[0][:2]), row_key(*group[-1][:2]), len(group))
+            old, new = lookup_for(rows, self._old), lookup_for(rows, self.new)
             for table, key, writes, index, time_ns, deleted_at in group:
                 before = read_state(old, self._start.history, table, key, may_expire)
                 after = read_state(new, self._end.history, table, key, may_expire)
@@ -116,24 +114,6 @@ class Comparison:
             self._touched.add([(row, written.pop(row)) for row in rows], entry.index, entry.time_ns)
             if not is_expiry:
                 self.transactions.add(entry.index, rows, [table for table, _ in written])
-
-
-def _lookup_for(group: Sequence[TouchedRow], view: View) -> Lookup:
-    """One scan covers rows that are adjacent or absent. Those beyond its page are read one by one.
-
-    A scan reads a block of every table file, which only a full group is worth."""
-    if len(group) < _GROUP_ROWS:
-        return view.get
-    first, last = row_key(*group[0][:2]), row_key(*group[-1][:2])
-    page: Rows = {}
-    page_bytes = 0
-    for run in view.versions(first, last + "\0"):  # Deleted rows count too: any number may lie in between.
-        page.update(zip(run.keys, zip(run.values, run.revisions, run.times, strict=True), strict=True))
-        page_bytes += sum(map(len, filter(None, run.values)))
-        if len(page) >= _GROUP_ROWS or page_bytes >= _GROUP_BYTES:
-            break
-    covered = next(reversed(page), last)
-    return lambda address: page.get(address) if first <= address <= covered else view.get(address)
 
 
 def _with_row(known: TransientRows | None, key: str, deleted_at: int) -> TransientRows:

@@ -7,6 +7,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restore.adjacent import Wanted
 from neumann.backup.restore.in_place import InPlaceReader
 from neumann.backup.restore.path import CutPoint
 from neumann.backup.restore.plan import Plan
@@ -137,11 +138,15 @@ class _Tracer:
         written = written_rows(entry)
         # The history of one row skips parts of the log, so it does not see every record.
         may_expire = self._selection.key is not None or self._records.may_exist(entry)
+        rows = sorted(self._selection.among(written))
+        if not rows:
+            return
+        earlier = entry.before_many(Wanted(row_key(*rows[0]), row_key(*rows[-1]), len(rows)))
         changes = []
-        for row in sorted(self._selection.among(written)):
+        for row in rows:
             table, key = row
             write = written.pop(row)
-            before = read_state(entry.before, entry.history, table, key, may_expire)
+            before = read_state(earlier, entry.history, table, key, may_expire)
             if write is Write.PUT_EXPIRY:
                 after = read_state(entry.after, entry.history, table, key)
             else:

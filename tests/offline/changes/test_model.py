@@ -7,7 +7,7 @@ from itertools import islice
 import pytest
 
 import neumann.sync
-from neumann.backup.restore import replay
+from neumann.backup.restore import adjacent, replay
 from neumann.client.undo.revert import Revert
 from neumann.errors import BadInput, ConditionFailed
 from neumann.offline.changes import compare
@@ -42,7 +42,8 @@ def sides(change):
 
 @pytest.mark.parametrize("group_rows", [2, 3, 500])
 def test_diff(world, monkeypatch, group_rows):
-    monkeypatch.setattr(compare, "_GROUP_ROWS", group_rows)  # Only a full group is read with a scan.
+    monkeypatch.setattr(compare, "GROUP_ROWS", group_rows)
+    monkeypatch.setattr(adjacent, "GROUP_ROWS", group_rows)  # Only a full group is read with a scan.
     monkeypatch.setattr(replay, "FLUSH_ROWS", 12)  # so that bounds fall on both sides of a flush
     monkeypatch.setattr(replay.helpers, "useful_count", lambda _: 0)
     for since, until in pairs(world, 10):

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from neumann.backup.restore import replay
+from neumann.backup.restore import adjacent, replay
 from neumann.offline.changes.lines import change_line, read_changes
 from tests.offline.changes.model import ROWS, VALUES, World
 from tests.support.histories import T0
@@ -75,7 +75,9 @@ def changed(before, after):
     return {name for name in old | new if repr(old.get(name)) != repr(new.get(name))}, new
 
 
-def test_the_history_of_a_table(world, monkeypatch):
+@pytest.mark.parametrize("group_rows", [1, 2, 500])
+def test_the_history_of_a_table(world, monkeypatch, group_rows):
+    monkeypatch.setattr(adjacent, "GROUP_ROWS", group_rows)  # An entry with so many rows is read with a scan.
     monkeypatch.setattr(replay, "FLUSH_ROWS", 12)
     monkeypatch.setattr(replay.helpers, "useful_count", lambda _: 0)
     for since, until in windows(world, 5):
