@@ -16,8 +16,6 @@ from neumann.offline.changes.states import StateChange, public_change
 
 _CHANGES_AT_ONCE = 16
 
-TouchedRow = tuple[str, str, int, int, int, int]
-
 
 @contextmanager
 def scratch_errors() -> Iterator[None]:
@@ -63,7 +61,7 @@ class TouchedRows(Spool):
             ],
         )
 
-    def __iter__(self) -> Iterator[TouchedRow]:
+    def __iter__(self) -> Iterator[tuple[str, str, int, int, int, int]]:
         """Yield table, key, number of writes, the index and time of the last write, and the index at which a
         client deleted the last value that this log put, or 0. The rows are in key order."""
         with scratch_errors():
