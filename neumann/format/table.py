@@ -305,7 +305,7 @@ def decode_index(data: bytes, footer: Footer, where: str) -> Index:
         plain = msgpack.unpackb(data, use_list=False, raw=False)
         first_keys, ends, row_ends, last_key = checked(plain, (tuple, tuple, tuple, str))
         check_column(first_keys, str)
-        # These arrays refuse anything but integers that are not negative.
+        # These arrays refuse negative numbers and other types, but take a boolean as 0 or 1.
         index = Index(first_keys, array("Q", ends), array("Q", row_ends), last_key)
     except (ValueError, TypeError, OverflowError, msgpack.UnpackException) as error:
         raise Corrupt(f"{where}: invalid table file index: {error}") from error
