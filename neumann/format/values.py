@@ -29,6 +29,7 @@ _LEVELS_MAX = 150
 """Deeper lists and maps are shown as `$msgpack`. Many readers of JSON take fewer levels than MessagePack."""
 
 _AS_IN_JSON = frozenset({str, int, bool, type(None)})
+_TEXT = frozenset({str})
 _FLOATS = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
 
 
@@ -138,11 +139,13 @@ def plain(value: Any, levels: int = _LEVELS_MAX) -> Any:
         return {_PACKED: base64.b64encode(pack_value(value)).decode()}
     levels -= 1
     if isinstance(value, dict):
-        if all(type(key) is str for key in value) and not looks_tagged(value):
-            return {key: plain(item, levels) for key, item in value.items()}
+        if _TEXT.issuperset(map(type, value)) and not looks_tagged(value):
+            return {
+                key: item if type(item) in _AS_IN_JSON else plain(item, levels) for key, item in value.items()
+            }
         return {_MAP: [[plain(key), plain(item, levels)] for key, item in value.items()]}
     if isinstance(value, list):
-        return [plain(item, levels) for item in value]
+        return [item if type(item) in _AS_IN_JSON else plain(item, levels) for item in value]
     if isinstance(value, bytes):
         return {_BYTES: base64.b64encode(value).decode()}
     if isinstance(value, float) and not math.isfinite(value):

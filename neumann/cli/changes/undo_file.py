@@ -3,38 +3,41 @@
 from __future__ import annotations
 
 import os
-import secrets
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
+from typing import Any
 
 from neumann.cli import output, settings
 from neumann.client.undo.revert_batch import Step
 from neumann.client.undo.row_change import RowChange
-from neumann.offline.changes.lines import change_line, pending_line, read_changes, with_pending
+from neumann.offline.changes.lines import change_line, pending_lines, read_changes, with_pending
 from neumann.offline.tools.import_reader import utf8_lines
 from neumann.offline.tools.journal import PENDING_SUFFIX, LineJournal
 from neumann.offline.tools.streams import rewindable
 
+_LINES_AT_ONCE = 50
+_UNKNOWN_INDEX: Any = "\0"
+"""Stands for the index until the commit. JSON escapes this character, so no line has it elsewhere."""
+
 
 class UndoFile:
-    """The `Journal` of a revert. It encodes each line only once.
-
-    A random number, which is too large for any value, stands for the index until the commit."""
+    """The `Journal` of a revert. It encodes each line only once."""
 
     def __init__(self, journal: LineJournal) -> None:
         self._journal = journal
-        self._placeholder = 2**128 + secrets.randbits(128)
-        self._lines: list[list[str]] = []
+        self._texts: list[str] = []
 
     def prepare(self, steps: list[Step], now_ns: int) -> None:
-        placeholder = str(self._placeholder)
-        changes = (step.own_change(self._placeholder, now_ns) for step in steps)
-        self._lines = [change_line(change).split(placeholder) for change in changes]
-        self._journal.prepare(pending_line("0".join(parts)) for parts in self._lines)
+        self._texts = []
+        for first in range(0, len(steps), _LINES_AT_ONCE):
+            group = steps[first : first + _LINES_AT_ONCE]
+            lines = [change_line(step.own_change(_UNKNOWN_INDEX, now_ns)) for step in group]
+            self._texts.append("\n".join(lines))
+        self._journal.prepare(pending_lines(text.replace(_UNKNOWN_INDEX, "0")) for text in self._texts)
 
     def commit(self, index: int) -> None:
-        self._journal.commit(map(str(index).join, self._lines))
+        self._journal.commit(text.replace(_UNKNOWN_INDEX, str(index)) for text in self._texts)
 
     def abort(self) -> None:
         self._journal.abort()

@@ -40,9 +40,11 @@ class Step(NamedTuple):
         """Return the change that this step makes in the entry with this index."""
         change, current, value, keeps_expiry = self
         table, key = change.table, change.key
-        before = row_of(table, key, current[:3]) if current else None
-        before_expires_ns, postponed_ns = _expiry_of(current, change)
-        after = after_expires_ns = None
+        before = after = before_expires_ns = after_expires_ns = None
+        postponed_ns = 0
+        if current is not None:
+            before = row_of(table, key, current[:3])
+            before_expires_ns, postponed_ns = _expiry_of(current, change)
         if value is not None and not has_passed(self.restored_expiry_ns, now_ns):
             after = row_of(table, key, (value, index, now_ns))
             after_expires_ns = before_expires_ns if keeps_expiry else change.before_expires_ns
@@ -62,9 +64,9 @@ class Step(NamedTuple):
         )
 
 
-def _expiry_of(current: Current | None, change: PackedChange) -> tuple[int | None, int]:
+def _expiry_of(current: Current, change: PackedChange) -> tuple[int | None, int]:
     """Return a row's expiry time, and the part that restores have added, which only the change knows."""
-    if current is None or current.expires_ns is None:
+    if current.expires_ns is None:
         return None, 0
     if is_same_write(current, change) and change.after_expires_ns is not None:
         return change.after_expires_ns, change.after_expires_ns - current.expires_ns

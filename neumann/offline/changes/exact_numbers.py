@@ -7,7 +7,7 @@ of the value leaves the copy alone, so the two can be told apart.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from neumann.errors import BadInput
@@ -20,6 +20,8 @@ _EXACT_INTEGER_MAX = 2**53
 
 def notes_of(value: Any) -> list[list[object]]:
     """Return the notes of a value in its JSON form. Most values need none."""
+    if not _has_fragile_number([value]):
+        return []
     return [[path, number, repr(number)] for path, number in _numbers(value, ()) if _is_fragile(number)]
 
 
@@ -46,6 +48,20 @@ def repaired(value: Any, notes: object) -> Any:
 
 def _is_fragile(number: float) -> bool:
     return number.is_integer() if isinstance(number, float) else abs(number) > _EXACT_INTEGER_MAX
+
+
+def _has_fragile_number(items: Iterable[Any]) -> bool:
+    """This walk builds no paths, so it takes a fraction of the time of `_numbers`."""
+    for item in items:
+        kind = type(item)
+        if kind is str:
+            continue
+        if kind is dict or kind is list:
+            if _has_fragile_number(item.values() if kind is dict else item):
+                return True
+        elif item is not None and _is_fragile(item):
+            return True
+    return False
 
 
 def _numbers(value: Any, path: _Path) -> Iterator[tuple[_Path, float]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from json.encoder import c_make_encoder, encode_basestring  # type: ignore[attr-defined]
 from typing import Any
 
 from neumann.backup.archive.targets import parse_time
@@ -19,25 +20,40 @@ from neumann.format import values
 from neumann.format.times import time_text
 from neumann.offline.changes import exact_numbers
 
-_encode = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
+_PENDING_END = ', "pending": true}'
+# `json.dumps` builds such an encoder in every call, which costs more than encoding a small row.
+_encoder = c_make_encoder(
+    markers=None,
+    default=json.JSONEncoder().default,
+    encoder=encode_basestring,
+    indent=None,
+    key_separator=": ",
+    item_separator=", ",
+    sort_keys=False,
+    skipkeys=False,
+    allow_nan=False,
+)
+_name_text = lru_cache(256)(encode_basestring)
 _time_text = lru_cache(256)(time_text)  # All rows of a batch have one time.
 
 
 def change_line(change: RowChange) -> str:
     """Return the line of a change, without the line break."""
     # A template is faster than encoding a dict, and a revert writes one line for each row.
+    table, key, before, after, before_expires, after_expires, cluster, writes, index, time_ns, postponed = (
+        change
+    )
     return (
-        f'{{"table": {_encode(change.table)}, "key": {_encode(change.key)}, "kind": "{change.kind}",'
-        f' "before": {_side_text(change.before, change.before_expires_ns)},'
-        f' "after": {_side_text(change.after, change.after_expires_ns)},'
-        f' "writes": {change.writes}, "index": {change.index}, "time": "{_time_text(change.time_ns)}",'
-        f' "cluster_id": {_encode(change.cluster_id)}, "before_postponed_ns": {change.before_postponed_ns}}}'
+        f'{{"table": {_name_text(table)}, "key": {encode_basestring(key)}, "kind": "{change.kind}",'
+        f' "before": {_side_text(before, before_expires)}, "after": {_side_text(after, after_expires)},'
+        f' "writes": {writes}, "index": {index}, "time": "{_time_text(time_ns)}",'
+        f' "cluster_id": {_name_text(cluster)}, "before_postponed_ns": {postponed}}}'
     )
 
 
-def pending_line(line: str) -> str:
-    """Mark the line of a change that may not have been committed."""
-    return line.removesuffix("}") + ', "pending": true}'
+def pending_lines(text: str) -> str:
+    """Mark changes that may not have been committed. `text` has their lines, without the last line break."""
+    return text.removesuffix("}").replace("}\n", f"{_PENDING_END}\n") + _PENDING_END
 
 
 def read_changes(lines: Iterable[bytes], name: str, *, may_be_torn: bool = False) -> Iterator[RowChange]:
@@ -66,6 +82,10 @@ def with_pending(changes: Iterable[RowChange], pending: Iterable[RowChange]) -> 
         missing.pop((change.table, change.key), None)
         yield change
     yield from missing.values()
+
+
+def _encode(value: object) -> str:
+    return "".join(_encoder(value, 0))
 
 
 def _side_text(row: Row | None, expires_ns: int | None) -> str:
