@@ -5,6 +5,8 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
+from itertools import chain
 from operator import lt
 from typing import Any
 
@@ -23,6 +25,12 @@ _SCHEMA = """
     CREATE TABLE conflicts (name TEXT, key TEXT, entry INT, packed BLOB);
     CREATE TABLE steps (packed BLOB);
 """
+
+_UNPACKABLE = (TypeError, ValueError, OverflowError)
+
+# The constructor of a named tuple is a Python call, which costs more than unpacking its fields.
+_change_of = partial(tuple.__new__, PackedChange)
+_step_of = partial(tuple.__new__, Step)
 
 
 @contextmanager
@@ -50,8 +58,12 @@ class RevertSpool:
         rows = [self._last_row, *[change[:2] for change in changes]]
         self._is_sorted &= all(map(lt, rows, rows[1:]))
         self._last_row = rows[-1]
-        header = self._packer.pack_array_header(len(changes))
-        packed = header + b"".join(map(self._pack, changes))
+        try:
+            packed = self._packer.pack(changes)
+        except _UNPACKABLE:
+            for change in changes:
+                self._pack(change)  # This names the invalid one.
+            raise
         self._database.execute("INSERT INTO changes VALUES (?)", (packed,))
 
     def add_steps(self, steps: Sequence[Step]) -> None:
@@ -63,7 +75,7 @@ class RevertSpool:
     def changes(self) -> Iterator[PackedChange]:
         """Yield the changes in key order, and the newest of each row first. Call it only once."""
         groups = self._database.execute("SELECT packed FROM changes ORDER BY rowid")
-        changes = (PackedChange._make(change) for (packed,) in groups for change in _unpack(packed))
+        changes = map(_change_of, chain.from_iterable(_unpack(packed) for (packed,) in groups))
         if self._is_sorted:  # as a diff is
             return changes
         self._database.executemany("INSERT INTO unsorted VALUES (?, ?, ?, ?)", map(self._columns, changes))
@@ -76,13 +88,11 @@ class RevertSpool:
     def steps(self) -> Iterator[Step]:
         for (packed,) in self._database.execute("SELECT packed FROM steps ORDER BY rowid"):
             for change, current, value, keeps_expiry in _unpack(packed):
-                yield Step(
-                    PackedChange._make(change), current and Current._make(current), value, keeps_expiry
-                )
+                yield _step_of((_change_of(change), current and Current._make(current), value, keeps_expiry))
 
     def _select(self, query: str) -> Iterator[PackedChange]:
         for (packed,) in self._database.execute(query):
-            yield PackedChange._make(_unpack(packed))
+            yield _change_of(_unpack(packed))
 
     def _columns(self, change: PackedChange) -> tuple[str, str, int, bytes]:
         return change.table, change.key, change.index, self._pack(change)
@@ -90,7 +100,7 @@ class RevertSpool:
     def _pack(self, change: PackedChange) -> bytes:
         try:
             packed: bytes = self._packer.pack(change)
-        except (TypeError, ValueError, OverflowError) as error:
+        except _UNPACKABLE as error:
             raise BadInput(f"the change of {change.table}/{change.key} is invalid: {error}") from error
         return packed
 
