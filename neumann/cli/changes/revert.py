@@ -14,7 +14,6 @@ import click
 import neumann.sync
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.changes.diff import counted
 from neumann.cli.changes.revert_run import RevertRun
 from neumann.cli.changes.text import bounds_text
 from neumann.cli.changes.undo_file import read_input
@@ -104,7 +103,9 @@ def revert(
                 output.write(bounds_text(changes))
         else:
             changes = _selected(read_input(path, encoding), tables, window.key_prefix(prefix))
-        stack.enter_context(work.spooled(counted(changes, quiet=call.quiet)))
+        with output.progress("reading changes", quiet=call.quiet) as advance:
+            on_read = None if advance is None else lambda number: advance(number, output.UNKNOWN)
+            stack.enter_context(work.spooled(changes, on_read))
         run.check()
         if confirm:
             stamp = time_text(time.time_ns(), 6).replace(":", "")

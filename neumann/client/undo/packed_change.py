@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import reprlib
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from neumann.client.arguments import count, text
 from neumann.client.rows import Row, row_of
@@ -36,16 +37,43 @@ class PackedChange(NamedTuple):
     @property
     def size(self) -> int:
         """Roughly its bytes in memory."""
-        sides = (len(self.before[0]) if self.before else 0) + (len(self.after[0]) if self.after else 0)
-        return len(self.key) + sides
+        before, after = self.before, self.after
+        return len(self.key) + (len(before[0]) if before else 0) + (len(after[0]) if after else 0)
 
-    def unpacked(self) -> RowChange:
-        table, key, before, after, *rest, _ = self
-        return RowChange._make((table, key, row_of(table, key, before), row_of(table, key, after), *rest))
+    def unpacked(self, kind: type[RowChange] = RowChange) -> RowChange:
+        table, key, before, after = self[:4]
+        return kind(table, key, row_of(table, key, before), row_of(table, key, after), *self[4:-1])
 
 
-def pack_change(change: RowChange) -> PackedChange:
-    """Raise BadInput if the change is invalid."""
+@runtime_checkable
+class StoredChanges(Protocol):
+    """The result of a diff or a history. Its changes come from a store, so they need no validation."""
+
+    @property
+    def is_used_up(self) -> bool:
+        """Whether it had changes, and all of them were read."""
+
+    def packed(self) -> Iterator[PackedChange]:
+        """Yield the remaining changes, with their values as they were stored."""
+
+
+def pack_changes(changes: Iterable[RowChange]) -> Iterator[PackedChange]:
+    """Take the argument of a revert. The iterator raises BadInput at the first invalid change."""
+    if isinstance(changes, RowChange) or not isinstance(changes, Iterable):
+        raise BadInput(f"changes must be an iterable of RowChange, not {reprlib.repr(changes)}")
+    if not isinstance(changes, StoredChanges):
+        return (_pack_change(change) for change in changes)
+    if changes.is_used_up:
+        raise BadInput(
+            "these changes have already been read to their end; nothing was written",
+            remedy="keep them in a list to use them twice, or call diff or history again",
+        )
+    return changes.packed()
+
+
+def _pack_change(change: object) -> PackedChange:
+    if not isinstance(change, RowChange):
+        raise BadInput(f"revert takes the changes of Repository.diff, not {reprlib.repr(change)}")
     table = text("the table of a change", change.table)
     key = text("the key of a change", change.key)
     command.check_names(table, key, _FORMAT_LIMITS)

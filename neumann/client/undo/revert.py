@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import reprlib
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
@@ -18,7 +17,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from neumann.backup.archive.targets import parse_time
 from neumann.client import arguments, reads
 from neumann.client.transport import Transport
-from neumann.client.undo.packed_change import PackedChange, pack_change
+from neumann.client.undo.packed_change import PackedChange, pack_changes
 from neumann.client.undo.revert_batch import OPERATIONS_BYTES_MAX, Step, batch_of_steps
 from neumann.client.undo.revert_check import read_current
 from neumann.client.undo.revert_rules import CONFLICTS, WRITES, Action, altered_fields, rules_of
@@ -46,8 +45,9 @@ Wait = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
 """Starts a coroutine of the transport, and blocks until it has a result."""
 Observe = Callable[[Step, Action], None]
 """Gets each decision of the check. Only the steps of `WRITES` are carried out."""
+OnRead = Callable[[int], None]
+"""Gets the number of changes that were read so far."""
 
-_CHECK_ROWS = 250
 _BATCH_ROWS = 1000
 _GROUP_BYTES = 1024 * 1024
 _CONFLICTS_NAMED = 10
@@ -145,18 +145,12 @@ class Revert:
             return RevertResult(self.reverted, list(self.conflicts()))
 
     @contextmanager
-    def spooled(self, changes: Iterable[RowChange]) -> Iterator[None]:
+    def spooled(self, changes: Iterable[RowChange], on_read: OnRead | None = None) -> Iterator[None]:
         """Read and validate all changes, and keep them for the block."""
-        if isinstance(changes, RowChange) or not isinstance(changes, Iterable):
-            raise BadInput(f"changes must be an iterable of RowChange, not {reprlib.repr(changes)}")
-        if getattr(changes, "is_used_up", False):
-            raise BadInput(
-                "these changes have already been read to their end; nothing was written",
-                remedy="keep them in a list to use them twice, or call diff or history again",
-            )
+        packed = pack_changes(changes)
         cluster_id = self._call(self._read_status)
         with open_spool() as self._spool:
-            for group in _groups(self._selection(changes, cluster_id), _BATCH_ROWS):
+            for group in _groups(self._selection(packed, cluster_id, on_read), _BATCH_ROWS):
                 self._spool.add(group)
                 self.selected += len(group)
             yield
@@ -237,34 +231,35 @@ class Revert:
         """Return the leader's time. By a fast clock of the client, live rows would seem to have expired."""
         return self._context.wall_ns() + self._leader_ahead_ns
 
-    def _selection(self, changes: Iterable[RowChange], cluster_id: str) -> Iterator[PackedChange]:
+    def _selection(
+        self, changes: Iterable[PackedChange], cluster_id: str, on_read: OnRead | None
+    ) -> Iterator[PackedChange]:
         for number, change in enumerate(changes, 1):
-            packed = self._validated(change, cluster_id)
+            self._check_fits_store(change, cluster_id)
             if not self.rules.fields or self._alters_a_field(change):
-                yield packed
+                yield change
             if number % _BATCH_ROWS == 0:
+                if on_read is not None:
+                    on_read(number)
                 self._call(self._transport.feature_level)  # A cancelled or closed revert ends here.
 
-    def _validated(self, change: object, cluster_id: str) -> PackedChange:
-        if not isinstance(change, RowChange):
-            raise BadInput(f"revert takes the changes of Repository.diff, not {reprlib.repr(change)}")
+    def _check_fits_store(self, change: PackedChange, cluster_id: str) -> None:
         if change.cluster_id != cluster_id:
             raise WrongHistory(
                 f"the change of {change.table}/{change.key} is from cluster {change.cluster_id},"
                 f" and this store is cluster {cluster_id}; nothing was written",
                 remedy="take the diff from this store's own repository",
             )
-        packed = pack_change(change)
-        expires_ns = packed.before_expires_ns
+        expires_ns = change.before_expires_ns
         if expires_ns is not None and expires_ns - self._now_ns() > command.EXPIRES_S_MAX * NS_PER_S:
             raise BadInput(f"the expiry time of {change.table}/{change.key} is more than ten years away")
-        return packed
 
-    def _alters_a_field(self, change: RowChange) -> bool:
+    def _alters_a_field(self, change: PackedChange) -> bool:
         if change.before is None or change.after is None:
             self.left_alone["inserted" if change.before is None else "deleted"] += 1
             return False
-        altered = altered_fields(change.before.value, change.after.value, self.rules.fields)
+        before, after = command.unpack_value(change.before[0]), command.unpack_value(change.after[0])
+        altered = altered_fields(before, after, self.rules.fields)
         self.unaltered_fields.difference_update(altered)
         return bool(altered)
 
@@ -281,7 +276,7 @@ class Revert:
     def _plan(self, changes: Iterable[PackedChange], observe: Observe | None = None) -> Iterator[list[Step]]:
         """Read the rows, record the conflicts, and yield the steps for the others."""
         keeps_expiry = bool(self.rules.fields)
-        for group in _groups(changes, _CHECK_ROWS):
+        for group in _groups(changes, _BATCH_ROWS):
             steps = []
             rows = self._call(read_current, self._transport, group)
             now_ns = self._now_ns()

@@ -18,7 +18,7 @@ from neumann.offline.changes.result import Extent, RowChanges, TransientRows
 from neumann.offline.changes.selection import Selection, Write, written_rows
 from neumann.offline.changes.spans import Span, replay_spans
 from neumann.offline.changes.spool import ChangeList, TouchedRows
-from neumann.offline.changes.states import StateChange, kind_between, read_state
+from neumann.offline.changes.states import ABSENT, StateChange, kind_between, read_state
 from neumann.offline.changes.transactions import Transactions
 from neumann.progress import Progress
 
@@ -81,7 +81,8 @@ class Comparison:
         self._start = start = first.path.cut
         self._end = end = last.path.cut
         observer = Observer(selection.is_concerned, self._observe)
-        if leads_to(start, end):
+        self._is_one_lineage = leads_to(start, end)
+        if self._is_one_lineage:
             [(self._old, self.new)] = replay_spans(reader, [Span.between(first, last)], observer, progress)
         else:
             fork = planner.at(end.history, min(end.index, start.history.shared_index(end.history)))
@@ -100,10 +101,13 @@ class Comparison:
                 may_expire = any(view.scan(*records, limit=1) for view in (self._old, self.new))
             rows_read += len(group)
             rows = Wanted(row_key(*group[0][:2]), row_key(*group[-1][:2]), len(group))
-            old, new = lookup_for(rows, self._old), lookup_for(rows, self.new)
-            for table, key, writes, index, time_ns, deleted_at in group:
+            old = lookup_for(rows, self._old)
+            # Across a restore, a delete may be one that the restore has undone.
+            are_deleted = self._is_one_lineage and not any(row[-1] for row in group)
+            new = None if are_deleted else lookup_for(rows, self.new)
+            for table, key, writes, index, time_ns, deleted_at, _ in group:
                 before = read_state(old, self._start.history, table, key, may_expire)
-                after = read_state(new, self._end.history, table, key, may_expire)
+                after = ABSENT if new is None else read_state(new, self._end.history, table, key, may_expire)
                 kind = kind_between(before, after)
                 yield StateChange(table, key, before, after, kind, writes, index, time_ns), deleted_at
 

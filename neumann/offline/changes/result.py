@@ -7,12 +7,14 @@ change is yielded, and the result needs no connection to the repository.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
+from neumann.client.undo.packed_change import PackedChange
 from neumann.client.undo.row_change import RowChange
 from neumann.errors import BadInput
 from neumann.offline.changes.bounds import Bound
 from neumann.offline.changes.spool import ChangeList
+from neumann.offline.changes.states import packed_change, public_change
 from neumann.offline.changes.transactions import SplitTransactions, Transactions
 
 
@@ -61,7 +63,7 @@ class RowChanges:
         self.transient = dict(transient)
         self._count = changes.count
         self._yielded = 0
-        self._changes: Iterator[RowChange] | None = changes.read(self.cluster_id)
+        self._changes: Iterator[tuple[Any, ...]] | None = changes.read()
         self._transactions: Transactions | None = transactions
 
     @property
@@ -73,11 +75,21 @@ class RowChanges:
         return self
 
     def __next__(self) -> RowChange:
+        if (plain := self._next_plain()) is None:
+            raise StopIteration
+        return public_change(plain, self.cluster_id)
+
+    def packed(self) -> Iterator[PackedChange]:
+        """For `revert`: yield the remaining changes without decoding their values."""
+        while plain := self._next_plain():
+            yield packed_change(plain, self.cluster_id)
+
+    def _next_plain(self) -> tuple[Any, ...] | None:
         if self._changes is None:
             raise _closed()
-        change = next(self._changes)
-        self._yielded += 1
-        return change
+        plain = next(self._changes, None)
+        self._yielded += plain is not None
+        return plain
 
     def __enter__(self) -> Self:
         return self

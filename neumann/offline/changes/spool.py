@@ -8,11 +8,11 @@ import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
+from typing import Any
 
-from neumann.client.undo.row_change import RowChange
 from neumann.errors import StorageFailed
 from neumann.offline.changes.selection import RowName, Write
-from neumann.offline.changes.states import StateChange, public_change
+from neumann.offline.changes.states import StateChange
 
 _CHANGES_AT_ONCE = 16
 
@@ -61,12 +61,14 @@ class TouchedRows(Spool):
             ],
         )
 
-    def __iter__(self) -> Iterator[tuple[str, str, int, int, int, int]]:
-        """Yield table, key, number of writes, the index and time of the last write, and the index at which a
-        client deleted the last value that this log put, or 0. The rows are in key order."""
+    def __iter__(self) -> Iterator[tuple[str, str, int, int, int, int, int]]:
+        """Yield table, key, number of writes, the index and time of the last write, the index at which a
+        client deleted the last value that this log put or 0, and whether the last write kept the row. The
+        rows are in key order."""
         with scratch_errors():
             yield from self._db.execute(
-                "SELECT name, key, writes, entry, time_ns, deleted_at FROM touched ORDER BY name, key"
+                "SELECT name, key, writes, entry, time_ns, deleted_at, is_live"
+                " FROM touched ORDER BY name, key"
             )
 
 
@@ -86,8 +88,8 @@ class ChangeList(Spool):
                 self._db.execute("INSERT INTO changes VALUES (?)", (pickle.dumps(group),))
             self.count += len(group)
 
-    def read(self, cluster_id: str) -> Iterator[RowChange]:
+    def read(self) -> Iterator[tuple[Any, ...]]:
+        """Yield the changes in the form of `StateChange.plain`."""
         with scratch_errors():
             for (pickled,) in self._db.execute("SELECT pickled FROM changes ORDER BY rowid"):
-                for plain in pickle.loads(pickled):
-                    yield public_change(plain, cluster_id)
+                yield from pickle.loads(pickled)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from neumann.client.rows import Row, row_of
+from neumann.client.undo.packed_change import PackedChange, Side
 from neumann.client.undo.row_change import ExpiredChange, RestoredChange, RowChange
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE, row_key
@@ -35,7 +35,7 @@ class RowState(NamedTuple):
         return None if self.due_ns is None else self.due_ns + self.postponed_ns
 
 
-_ABSENT = RowState()
+ABSENT = RowState()
 
 
 class StateChange(NamedTuple):
@@ -56,12 +56,21 @@ class StateChange(NamedTuple):
         return table, key, before[:], after[:], kind, writes, index, time_ns
 
 
+_KIND = StateChange._fields.index("kind")
+
+
 def public_change(plain: tuple[Any, ...], cluster_id: str) -> RowChange:
     """Return the public form of what `StateChange.plain` returned."""
-    table, key, old, new, kind, writes, index, time_ns = plain
-    before, before_expires_ns, postponed_ns = _public_side(table, key, old)
-    after, after_expires_ns, _ = _public_side(table, key, new)
-    return _CLASSES.get(kind, RowChange)(
+    kind = plain[_KIND]
+    return packed_change(plain, cluster_id).unpacked(_CLASSES.get(kind, RowChange))
+
+
+def packed_change(plain: tuple[Any, ...], cluster_id: str) -> PackedChange:
+    """Return what `StateChange.plain` returned in the form that a revert keeps."""
+    table, key, old, new, _, writes, index, time_ns = plain
+    before, before_expires_ns, postponed_ns = _side(old)
+    after, after_expires_ns, _ = _side(new)
+    return PackedChange(
         table,
         key,
         before,
@@ -76,13 +85,12 @@ def public_change(plain: tuple[Any, ...], cluster_id: str) -> RowChange:
     )
 
 
-def _public_side(table: str, key: str, state: tuple[Any, ...]) -> tuple[Row | None, int | None, int]:
+def _side(state: tuple[Any, ...]) -> tuple[Side | None, int | None, int]:
     """Return the row, the expiry time and `postponed_ns` from the fields of a `RowState`."""
     packed, revision, time_ns, due_ns, postponed_ns = state
     if packed is None:
         return None, None, 0
-    row = row_of(table, key, (packed, revision, time_ns))
-    return row, None if due_ns is None else due_ns + postponed_ns, postponed_ns
+    return (packed, revision, time_ns), None if due_ns is None else due_ns + postponed_ns, postponed_ns
 
 
 def kind_between(before: RowState, after: RowState) -> str:
@@ -96,7 +104,7 @@ def read_state(lookup: Lookup, lineage: History, table: str, key: str, may_expir
     """Look up a row, and its expiry record if it `may_expire`."""
     packed, revision, time_ns = lookup(row_key(table, key)) or (None, 0, 0)
     if packed is None:
-        return _ABSENT
+        return ABSENT
     if not may_expire:
         return RowState(packed, revision, time_ns)
     stored, record_revision, written_ns = lookup(record_address(table, key)) or (None, 0, 0)
