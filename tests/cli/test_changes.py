@@ -176,8 +176,9 @@ from neumann.cli.admin import main
 from neumann.offline.tools.journal import LineJournal
 
 def commit(journal, lines):
+    first, second, *_ = "\\n".join(lines).splitlines()
     with open(journal.path, "a") as file:
-        file.write(next(lines) + "\\n" + next(lines)[:50])
+        file.write(first + "\\n" + second[:50])
     os.kill(os.getpid(), signal.SIGKILL)
 
 LineJournal.commit = commit
@@ -197,6 +198,22 @@ def test_a_killed_revert_is_undone_with_its_pending_batch(run, db, root, tmp_pat
     assert run("revert", "--input", undo, "--confirm", "--undo-file", tmp_path / "redo").code == 0
     assert [row.value for row in db.scan("killed")] == ["bad"] * 3
     assert not (tmp_path / "redo.pending").exists()
+
+
+def test_every_pending_line_is_marked_and_exact_whatever_its_value(run, db, root, tmp_path):
+    keys = [f"{number:03}" for number in range(120)]
+    value = {"text": "é\0}\n}", "bytes": b"\0", "numbers": [5.0, 2**63, {"$bytes": None}]}
+    since = db.batch([neumann.Put("awkward", key, "good") for key in keys])
+    db.batch([neumann.Put("awkward", key, value) for key in keys])
+    undo = tmp_path / "undo"
+    words = "revert", "--from", str(since), "--confirm", "--undo-file", undo, "--data-dir", root / "data"
+    subprocess.run([sys.executable, "-c", KILLED_REVERT, *words], check=False)
+    pending = [json.loads(line) for line in (tmp_path / "undo.pending").read_bytes().splitlines()]
+    assert [(line["key"], line["pending"], line["index"]) for line in pending] == [
+        (key, True, 0) for key in keys
+    ]
+    assert run("revert", "--input", undo, "--confirm", "--undo-file", tmp_path / "redo").code == 0
+    assert [repr(row.value) for row in db.scan("awkward")] == [repr(value)] * len(keys)
 
 
 def test_the_undo_of_a_field_is_exact_and_by_value_repeats_the_revert(admin, run, db, tmp_path):

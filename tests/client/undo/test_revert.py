@@ -11,7 +11,7 @@ import neumann
 import neumann.sync
 from neumann import Extend, Row, RowChange
 from neumann.client.undo.revert import Revert
-from neumann.errors import ConditionFailed, TooLarge, Unavailable
+from neumann.errors import BadInput, ConditionFailed, TooLarge, Unavailable
 from neumann.progress import no_progress
 from neumann.sync.transport import finish
 
@@ -68,6 +68,19 @@ def test_an_extend_between_two_batches_is_kept(db, expires_in):
         db.batch([Extend("t", last.key, revision, 7200)])
 
     assert db.revert([*changes, last], skip_conflicts=True, progress=extend) == (39, [last])
+
+
+def test_the_rest_of_a_diff_that_was_partly_read_is_reverted(tmp_path):
+    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "backups", timeout_s=60) as store:
+        since = store.batch([neumann.Put("t", key, key) for key in "abc"])
+        store.delete_all("t")
+        store.wait_protected()
+        with neumann.Repository(tmp_path / "backups").diff(since) as changes:
+            assert next(changes).key == "a"
+            assert store.revert(changes) == (2, [])
+            with pytest.raises(BadInput):
+                store.revert(changes)
+        assert [row.value for row in store.scan("t")] == ["b", "c"]
 
 
 def overwritten(db, count):
