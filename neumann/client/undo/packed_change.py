@@ -40,9 +40,10 @@ class PackedChange(NamedTuple):
         before, after = self.before, self.after
         return len(self.key) + (len(before[0]) if before else 0) + (len(after[0]) if after else 0)
 
-    def unpacked(self, kind: type[RowChange] = RowChange) -> RowChange:
+    def unpacked(self, change_class: type[RowChange] = RowChange) -> RowChange:
         table, key, before, after = self[:4]
-        return kind(table, key, row_of(table, key, before), row_of(table, key, after), *self[4:-1])
+        rest = self[4:-1]  # Both classes have these fields in the same order.
+        return change_class(table, key, row_of(table, key, before), row_of(table, key, after), *rest)
 
 
 @runtime_checkable
@@ -100,4 +101,9 @@ def _side(row: object) -> Side | None:
         return None
     if not isinstance(row, Row):
         raise BadInput(f"before and after must each be a Row or None, not {reprlib.repr(row)}")
-    return command.pack_value(row.value), row.revision, row.time_ns
+    packed = command.pack_value(row.value)
+    try:
+        command.unpack_value(packed)
+    except (TypeError, ValueError) as error:  # as for a map with a tuple as a key
+        raise BadInput(f"the value of {row.table}/{row.key} cannot be stored: {error}") from error
+    return packed, row.revision, row.time_ns

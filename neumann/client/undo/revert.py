@@ -48,6 +48,8 @@ Observe = Callable[[Step, Action], None]
 OnRead = Callable[[int], None]
 """Gets the number of changes that were read so far."""
 
+_CHECK_ROWS = 250
+"""This bounds memory: the current rows can be far larger than their changes."""
 _BATCH_ROWS = 1000
 _GROUP_BYTES = 1024 * 1024
 _CONFLICTS_NAMED = 10
@@ -158,7 +160,8 @@ class Revert:
     def check(self, observe: Observe | None = None) -> None:
         """Decide what to do with each row. This writes nothing."""
         for steps in self._plan(self._newest_runs(observe), observe):
-            self._spool.add_steps(steps)
+            for group in _groups(steps, _CHECK_ROWS):  # SQLite refuses a value of more than 1 GB.
+                self._spool.add_steps(group)
             self.planned += len(steps)
             self._planned_bytes += sum(step.size for step in steps)
             if not self.rules.fields:
@@ -235,7 +238,7 @@ class Revert:
         self, changes: Iterable[PackedChange], cluster_id: str, on_read: OnRead | None
     ) -> Iterator[PackedChange]:
         for number, change in enumerate(changes, 1):
-            self._check_fits_store(change, cluster_id)
+            self._check_cluster_and_expiry(change, cluster_id)
             if not self.rules.fields or self._alters_a_field(change):
                 yield change
             if number % _BATCH_ROWS == 0:
@@ -243,7 +246,7 @@ class Revert:
                     on_read(number)
                 self._call(self._transport.feature_level)  # A cancelled or closed revert ends here.
 
-    def _check_fits_store(self, change: PackedChange, cluster_id: str) -> None:
+    def _check_cluster_and_expiry(self, change: PackedChange, cluster_id: str) -> None:
         if change.cluster_id != cluster_id:
             raise WrongHistory(
                 f"the change of {change.table}/{change.key} is from cluster {change.cluster_id},"
@@ -276,7 +279,7 @@ class Revert:
     def _plan(self, changes: Iterable[PackedChange], observe: Observe | None = None) -> Iterator[list[Step]]:
         """Read the rows, record the conflicts, and yield the steps for the others."""
         keeps_expiry = bool(self.rules.fields)
-        for group in _groups(changes, _BATCH_ROWS):
+        for group in _groups(changes, _CHECK_ROWS):
             steps = []
             rows = self._call(read_current, self._transport, group)
             now_ns = self._now_ns()

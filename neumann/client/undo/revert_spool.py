@@ -62,7 +62,7 @@ class RevertSpool:
             packed = self._packer.pack(changes)
         except _UNPACKABLE:
             for change in changes:
-                self._pack(change)  # This names the invalid one.
+                self._pack(change)  # Raise BadInput for the first invalid change.
             raise
         self._database.execute("INSERT INTO changes VALUES (?)", (packed,))
 

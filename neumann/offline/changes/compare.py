@@ -102,9 +102,10 @@ class Comparison:
             rows_read += len(group)
             rows = Wanted(row_key(*group[0][:2]), row_key(*group[-1][:2]), len(group))
             old = lookup_for(rows, self._old)
-            # Across a restore, a delete may be one that the restore has undone.
-            are_deleted = self._is_one_lineage and not any(row[-1] for row in group)
-            new = None if are_deleted else lookup_for(rows, self.new)
+            # In one lineage, a row whose last write deleted it needs no lookup.
+            # Across a restore, that delete may have been undone.
+            needs_lookup = not self._is_one_lineage or any(is_live for *_, is_live in group)
+            new = lookup_for(rows, self.new) if needs_lookup else None
             for table, key, writes, index, time_ns, deleted_at, _ in group:
                 before = read_state(old, self._start.history, table, key, may_expire)
                 after = ABSENT if new is None else read_state(new, self._end.history, table, key, may_expire)

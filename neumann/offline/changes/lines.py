@@ -22,6 +22,7 @@ from neumann.offline.changes import exact_numbers
 
 _PENDING_END = ', "pending": true}'
 # `json.dumps` builds such an encoder in every call, which costs more than encoding a small row.
+# This constructor is undocumented. It takes the same arguments in CPython 3.11 to 3.15.
 _encoder = c_make_encoder(
     markers=None,
     default=json.JSONEncoder().default,
@@ -51,7 +52,7 @@ def change_line(change: RowChange) -> str:
     )
 
 
-def pending_lines(text: str) -> str:
+def mark_pending(text: str) -> str:
     """Mark changes that may not have been committed. `text` has their lines, without the last line break."""
     return text.removesuffix("}").replace("}\n", f"{_PENDING_END}\n") + _PENDING_END
 

@@ -80,7 +80,7 @@ class RowChanges:
         return public_change(plain, self.cluster_id)
 
     def packed(self) -> Iterator[PackedChange]:
-        """For `revert`: yield the remaining changes without decoding their values."""
+        """Internal: `revert` consumes the remaining changes this way, without decoding their values."""
         while plain := self._next_plain():
             yield packed_change(plain, self.cluster_id)
 

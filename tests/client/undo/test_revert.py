@@ -1,6 +1,7 @@
 """Reverts that need several batches, race with other writes, or are stopped."""
 
 import asyncio
+import sqlite3
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -81,6 +82,28 @@ def test_the_rest_of_a_diff_that_was_partly_read_is_reverted(tmp_path):
             with pytest.raises(BadInput):
                 store.revert(changes)
         assert [row.value for row in store.scan("t")] == ["b", "c"]
+
+
+def test_fields_are_reverted_in_rows_that_have_grown_beyond_one_value_of_the_spool(db, monkeypatch):
+    connect = sqlite3.connect
+
+    def with_small_values(path):
+        database = connect(path)
+        database.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 4_000_000)
+        return database
+
+    monkeypatch.setattr(sqlite3, "connect", with_small_values)
+    changes = deleted(db.status(), 9, {"total": 7})
+    changes = [change._replace(after=change.before._replace(value={"total": 0})) for change in changes]
+    for change in changes:
+        db.put("t", change.key, {"total": 0, "document": bytes(500_000)})
+    assert db.revert(changes, fields=["total"]) == (9, [])
+    assert [row.value["total"] for row in db.scan("t")] == [7] * 9
+
+
+def test_a_value_that_could_not_be_read_back_is_refused(db):
+    with pytest.raises(BadInput):
+        db.revert(deleted(db.status(), 1, {(1, 2): 3}))
 
 
 def overwritten(db, count):
