@@ -54,7 +54,7 @@ class StoredChanges(Protocol):
     def is_used_up(self) -> bool:
         """Whether it had changes, and all of them were read."""
 
-    def packed(self) -> Iterator[PackedChange]:
+    def _packed(self) -> Iterator[PackedChange]:
         """Yield the remaining changes, with their values as they were stored."""
 
 
@@ -69,7 +69,7 @@ def pack_changes(changes: Iterable[RowChange]) -> Iterator[PackedChange]:
             "these changes have already been read to their end; nothing was written",
             remedy="keep them in a list to use them twice, or call diff or history again",
         )
-    return changes.packed()
+    return changes._packed()  # noqa: SLF001  (private, so that `PackedChange` stays out of the public API)
 
 
 def _pack_change(change: object) -> PackedChange:

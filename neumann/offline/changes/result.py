@@ -79,8 +79,8 @@ class RowChanges:
             raise StopIteration
         return public_change(plain, self.cluster_id)
 
-    def packed(self) -> Iterator[PackedChange]:
-        """Internal: `revert` consumes the remaining changes this way, without decoding their values."""
+    def _packed(self) -> Iterator[PackedChange]:
+        """`revert` consumes the remaining changes this way, without decoding their values."""
         while plain := self._next_plain():
             yield packed_change(plain, self.cluster_id)
 
