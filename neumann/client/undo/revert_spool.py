@@ -26,7 +26,7 @@ _SCHEMA = """
     CREATE TABLE steps (packed BLOB);
 """
 
-_UNPACKABLE = (TypeError, ValueError, OverflowError)
+_PACK_ERRORS = (TypeError, ValueError, OverflowError)
 
 # The constructor of a named tuple is a Python call, which costs more than unpacking its fields.
 _change_of = partial(tuple.__new__, PackedChange)
@@ -60,7 +60,7 @@ class RevertSpool:
         self._last_row = rows[-1]
         try:
             packed = self._packer.pack(changes)
-        except _UNPACKABLE:
+        except _PACK_ERRORS:
             for change in changes:
                 self._pack(change)  # Raise BadInput for the first invalid change.
             raise
@@ -100,7 +100,7 @@ class RevertSpool:
     def _pack(self, change: PackedChange) -> bytes:
         try:
             packed: bytes = self._packer.pack(change)
-        except _UNPACKABLE as error:
+        except _PACK_ERRORS as error:
             raise BadInput(f"the change of {change.table}/{change.key} is invalid: {error}") from error
         return packed
 
