@@ -4,6 +4,9 @@ from typing import Protocol
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 
+UNKNOWN = -1
+"""In place of a total that is not known yet."""
+
 
 class Progress(Protocol):
     """A function of (work done, total work). Each caller names its unit: bytes, files or log entries."""

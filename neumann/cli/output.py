@@ -13,11 +13,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
+from neumann.progress import UNKNOWN
+
 Advance = Callable[[int, int], None]
 """(done, of), in entries, bytes or any other unit. It may be called often."""
 
-UNKNOWN = -1
-"""In place of `of`: the bar is only a number then."""
 
 _INTERVAL_S = 0.1
 _CELLS = 20

@@ -20,6 +20,7 @@ from neumann.cli.commands import COMMANDS, COMMON, COMPLETION_VARIABLE, example_
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.offline.tools.verify_directory import verify_directory
+from neumann.progress import UNKNOWN
 from tests.support.cli import Admin, Server
 from tests.support.cluster import BIN
 
@@ -231,7 +232,7 @@ def test_a_bar_stays_within_its_ends(done: int, of: int, cells: int) -> None:
 
 
 def test_a_bar_of_unknown_length_is_a_number() -> None:
-    assert output.bar("exporting", 1500, output.UNKNOWN, 1.0) == "exporting  1,500"
+    assert output.bar("exporting", 1500, UNKNOWN, 1.0) == "exporting  1,500"
 
 
 def test_verify_checksums_reports_progress(server: Server, archived: Path) -> None:

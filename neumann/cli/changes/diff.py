@@ -17,6 +17,7 @@ from neumann.cli.changes.window import Window, selection_options, window_options
 from neumann.client.undo.row_change import RowChange
 from neumann.offline.changes.lines import change_line
 from neumann.offline.tools.streams import private_output
+from neumann.progress import UNKNOWN
 
 
 @subcommand("diff")
@@ -41,9 +42,9 @@ def diff(
         Window(**window).diff(call, tables, prefix) as changes,
     ):
         if call.as_json and file is None:
-            print_lines(counted(changes, quiet=call.quiet or sys.stdout.isatty()))
+            print_lines(_counted(changes, quiet=call.quiet or sys.stdout.isatty()))
             return
-        for change in counted(changes, quiet=call.quiet):
+        for change in _counted(changes, quiet=call.quiet):
             summary.add(change, change.kind)
             if file is not None:
                 file.write(change_line(change) + "\n")
@@ -51,12 +52,12 @@ def diff(
     call.show(body, lambda: f"{bounds_text(changes)}\n\n{summary.text()}")
 
 
-def counted(changes: Iterable[RowChange], *, quiet: bool) -> Iterator[RowChange]:
+def _counted(changes: Iterable[RowChange], *, quiet: bool) -> Iterator[RowChange]:
     """Yield the changes, and show their number as progress."""
     with output.progress("reading changes", quiet=quiet) as advance:
         for number, change in enumerate(changes, 1):
             if advance is not None:
-                advance(number, output.UNKNOWN)
+                advance(number, UNKNOWN)
             yield change
 
 

@@ -23,6 +23,7 @@ from neumann.client.undo.revert import Revert
 from neumann.client.undo.row_change import RowChange
 from neumann.errors import BadInput
 from neumann.format.times import time_text
+from neumann.progress import no_progress
 from neumann.sync.transport import finish
 
 
@@ -104,8 +105,7 @@ def revert(
         else:
             changes = _selected(read_input(path, encoding), tables, window.key_prefix(prefix))
         with output.progress("reading changes", quiet=call.quiet) as advance:
-            on_read = None if advance is None else lambda number: advance(number, output.UNKNOWN)
-            stack.enter_context(work.spooled(changes, on_read))
+            stack.enter_context(work.spooled(changes, advance or no_progress))
         run.check()
         if confirm:
             stamp = time_text(time.time_ns(), 6).replace(":", "")

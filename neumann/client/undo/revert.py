@@ -35,7 +35,7 @@ from neumann.errors import (
 )
 from neumann.format import command, limits
 from neumann.format.times import NS_PER_S
-from neumann.progress import Progress, no_progress
+from neumann.progress import UNKNOWN, Progress, no_progress
 
 log = logging.getLogger("neumann.client.revert")
 
@@ -45,8 +45,6 @@ Wait = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
 """Starts a coroutine of the transport, and blocks until it has a result."""
 Observe = Callable[[Step, Action], None]
 """Gets each decision of the check. Only the steps of `WRITES` are carried out."""
-OnRead = Callable[[int], None]
-"""Gets the number of changes that were read so far."""
 
 _CHECK_ROWS = 250
 """This bounds memory: the current rows can be far larger than their changes."""
@@ -147,12 +145,12 @@ class Revert:
             return RevertResult(self.reverted, list(self.conflicts()))
 
     @contextmanager
-    def spooled(self, changes: Iterable[RowChange], on_read: OnRead | None = None) -> Iterator[None]:
+    def spooled(self, changes: Iterable[RowChange], progress: Progress = no_progress) -> Iterator[None]:
         """Read and validate all changes, and keep them for the block."""
         packed = pack_changes(changes)
         cluster_id = self._call(self._read_status)
         with open_spool() as self._spool:
-            for group in _groups(self._selection(packed, cluster_id, on_read), _BATCH_ROWS):
+            for group in _groups(self._selection(packed, cluster_id, progress), _BATCH_ROWS):
                 self._spool.add(group)
                 self.selected += len(group)
             yield
@@ -235,15 +233,14 @@ class Revert:
         return self._context.wall_ns() + self._leader_ahead_ns
 
     def _selection(
-        self, changes: Iterable[PackedChange], cluster_id: str, on_read: OnRead | None
+        self, changes: Iterable[PackedChange], cluster_id: str, progress: Progress
     ) -> Iterator[PackedChange]:
         for number, change in enumerate(changes, 1):
             self._check_cluster_and_expiry(change, cluster_id)
             if not self.rules.fields or self._alters_a_field(change):
                 yield change
             if number % _BATCH_ROWS == 0:
-                if on_read is not None:
-                    on_read(number)
+                progress(number, UNKNOWN)
                 self._call(self._transport.feature_level)  # A cancelled or closed revert ends here.
 
     def _check_cluster_and_expiry(self, change: PackedChange, cluster_id: str) -> None:
