@@ -21,20 +21,22 @@ _BATCH_ROWS = 1000
 _WORKERS = (1, 4)
 _OWNERS = {SYNC: OURS, ASYNC: OURS, SQLITE: THEIRS, DISKCACHE: THEIRS, VALKEY: THEIRS}
 _WORKLOADS = {
-    # The sides in the order in which they take turns. Ours runs next to the peer that it is divided by.
+    # The sides in the order in which they take turns. Ours runs next to each peer that it is divided by.
     "get": (SYNC, SQLITE, ASYNC, DISKCACHE, VALKEY),
     "mix": (SYNC, SQLITE, DISKCACHE, VALKEY),
-    "put": (SYNC, VALKEY, SQLITE, DISKCACHE),
+    "put": (SQLITE, SYNC, VALKEY, DISKCACHE),
     "update": (SYNC, VALKEY, SQLITE, DISKCACHE),
     "scan": (SYNC, SQLITE, VALKEY),
 }
 _RATIOS = (
-    ("get", SYNC, SQLITE),
-    ("get", ASYNC, SQLITE),
-    ("mix", SYNC, SQLITE),
-    ("put", SYNC, VALKEY),
-    ("update", SYNC, VALKEY),
-    ("scan", SYNC, SQLITE),
+    # The workload, the label of the ratio, and its two sides.
+    ("get", SYNC, SYNC, SQLITE),
+    ("get", ASYNC, ASYNC, SQLITE),
+    ("mix", SYNC, SYNC, SQLITE),
+    ("put", f"{SYNC}_{SQLITE}", SYNC, SQLITE),
+    ("put", SYNC, SYNC, VALKEY),
+    ("update", SYNC, SYNC, VALKEY),
+    ("scan", SYNC, SYNC, SQLITE),
 )
 
 
@@ -55,13 +57,13 @@ def measure(stage: Stage) -> Measured:
                 tell(f"shared {workload} x{count}", number, stage.rounds, {"": rates})
                 for side, rate in rates.items():
                     figures.setdefault(_OWNERS[side], {})[f"{workload}_{count}_{side}_per_s"] = rate
-                for name, ours, peer in _RATIOS:
+                for name, label, ours, peer in _RATIOS:
                     if name == workload and ours in rates and peer in rates:
-                        figures[OURS][f"{workload}_{count}_{ours}_ratio"] = rates[ours] / rates[peer]
+                        figures[OURS][f"{workload}_{count}_{label}_ratio"] = rates[ours] / rates[peer]
     meanings = {
-        f"{workload}_{count}_{ours}_ratio": f"against {peer}, {ours} {workload}, workers: {count}"
+        f"{workload}_{count}_{label}_ratio": f"against {peer}, {ours} {workload}, workers: {count}"
         for count in _WORKERS
-        for workload, ours, peer in _RATIOS
+        for workload, label, ours, peer in _RATIOS
     }
     for figures, calls in zip(rounds, shared_calls.measure(stage).rounds, strict=True):
         for side, numbers in calls.items():

@@ -36,7 +36,6 @@ class _Workload(NamedTuple):
 
 
 _WORKLOADS = {
-    "get": _Workload("get", lambda app, rng: app.get(rng.choice(_KEYS)), has_floor=False),
     "typed_get": _Workload("typed get", lambda app, rng: app.get_typed(rng.choice(_KEYS)), has_floor=False),
     "get_many_3": _Workload(
         "get_many of 3", lambda app, rng: app.get_many(rng.sample(_KEYS, 3)), has_floor=False
@@ -56,7 +55,6 @@ _WORKLOADS = {
     "change_100": _Workload(
         "transaction that changes 100 rows", lambda app, rng: app.change_together(rng.sample(_KEYS, 100))
     ),
-    "put": _Workload("put", lambda app, rng: app.put(rng.choice(_KEYS), _invoice(rng))),
     "put_in_turn": _Workload(
         "put, 4 workers that take turns", lambda app, rng: app.put_in_turn(rng.choice(_KEYS), _invoice(rng))
     ),

@@ -35,7 +35,7 @@ def test_each_measured_ratio_has_a_line_with_its_median():
 def test_shared(tmp_path_factory):
     root = tmp_path_factory.mktemp("b")  # short, for Valkey's socket
     result = shared.measure(Stage(root, rounds=1, seconds=0.2, warmup_s=0.0, quick=True))
-    assert len(result.ratio_line().splitlines()) == (34 if is_installed("valkey-server") else 30)
+    assert len(result.ratio_line().splitlines()) == (33 if is_installed("valkey-server") else 29)
     figures = result.to_json()
     assert figures["theirs"]["update_4_diskcache_per_s"] > 0
     assert all(0 < value < math.inf for value in figures["ours"].values())
