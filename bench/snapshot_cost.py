@@ -6,6 +6,7 @@ import asyncio
 import random
 import shutil
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -59,8 +60,7 @@ async def _snapshots(data: Path, rows: int, seed: int) -> tuple[float, float]:
             begin = time.perf_counter()
             await store.snapshot()
             seconds = time.perf_counter() - begin
-            after = _files(data)
-            found.append((seconds, float(sum(after[inode] for inode in after.keys() - before.keys()))))
+            found.append((seconds, float(sum(size for _, size in _files(data) - before))))
     seconds_sorted, bytes_sorted = (sorted(column) for column in zip(*found, strict=True))
     return seconds_sorted[_SNAPSHOTS // 2], bytes_sorted[_SNAPSHOTS // 2]
 
@@ -73,11 +73,14 @@ async def _change(store: EmbeddedStore, rows: int, rng: random.Random) -> None:
         await store.batch([Put(filled.TABLE, filled.key(n), rng.randbytes(49).hex()) for n in part])
 
 
-def _files(data: Path) -> dict[int, int]:
-    """Inode -> size of each file, without the log."""
-    found = {}
+def _files(data: Path) -> set[tuple[int, int]]:
+    """The inode and size of each file, without the log.
+
+    Hard links count once. The inode alone would hide a new table file that reuses that of a deleted file."""
+    files = set()
     for path in data.rglob("*"):
         if path.suffix != ".wal" and path.is_file() and not path.is_symlink():
-            stat = path.stat()
-            found[stat.st_ino] = stat.st_size
-    return found
+            with suppress(FileNotFoundError):  # the node prunes old manifests concurrently
+                stat = path.stat()
+                files.add((stat.st_ino, stat.st_size))
+    return files
