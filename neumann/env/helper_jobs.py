@@ -8,7 +8,6 @@ died fails, and may run again, because jobs write only to temporary names.
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 import socket
 import subprocess
@@ -17,7 +16,15 @@ from typing import Any
 
 from neumann.env.child import exit_status, start_helper
 from neumann.env.io_thread import RealIoThread
-from neumann.env.worker import IDLE_PROGRAM, LENGTH_BYTES, PROGRAM, decode_result, encode_job, run_here
+from neumann.env.worker import (
+    IDLE_PROGRAM,
+    LENGTH_BYTES,
+    NO_RESOURCES,
+    PROGRAM,
+    decode_result,
+    encode_job,
+    run_here,
+)
 from neumann.errors import StorageFailed
 from neumann.release_check import are_files_replaced
 
@@ -27,8 +34,6 @@ still gets a thirtieth of a core, which is enough for about 10,000 rows per seco
 _AWAITED_JOBS = frozenset({"restore_latest"})
 """These keep the normal priority: the node serves nothing until they end."""
 _AGAIN_S = 1.0
-_NO_RESOURCES = frozenset({errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM})
-"""Transient lack of descriptors, processes or memory."""
 log = logging.getLogger(__name__)
 
 
@@ -117,7 +122,7 @@ class _Helper:
             try:
                 return self._start()
             except OSError as error:
-                if error.errno not in _NO_RESOURCES:
+                if error.errno not in NO_RESOURCES:
                     raise
                 log.warning("can't start a helper process, retrying: %s", error)
             await asyncio.sleep(_AGAIN_S)
@@ -133,7 +138,7 @@ def _died(job: str) -> StorageFailed:
     message = f"the helper process died in {job}"
     if are_files_replaced():  # a node that stops reports only the message, and not the remedy
         message += "; neumann was replaced or removed while this process was running, so restart it"
-    return StorageFailed(message)
+    return StorageFailed(message, detail={"transient": True})
 
 
 async def _receive(channel: socket.socket, size: int) -> bytes:

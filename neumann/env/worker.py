@@ -10,6 +10,7 @@ have a default for a new key in `params`.
 
 from __future__ import annotations
 
+import errno
 import gc
 import importlib
 import os
@@ -31,6 +32,8 @@ LENGTH_BYTES = 4
 PROGRAM = f"from {__name__} import main; main(int(sys.argv[1]))"
 """For `child.start_helper`."""
 IDLE_PROGRAM = f"from {__name__} import main; main(int(sys.argv[1]), is_idle=True)"
+NO_RESOURCES = frozenset({errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM})
+"""Transient lack of descriptors, processes or memory."""
 _JOBS = {
     "flush": ("neumann.storage.store.helper_jobs", "flush"),
     "flush_frames": ("neumann.storage.store.helper_jobs", "flush_frames"),
@@ -135,6 +138,7 @@ def _answer(request: bytes) -> tuple[Any, Any]:
     except NeumannError as error:
         return error_to_wire(error), None
     except OSError as error:
-        return error_to_wire(StorageFailed(f"{job}: {error}")), None
+        is_transient = error.errno in NO_RESOURCES
+        return error_to_wire(StorageFailed(f"{job}: {error}", detail={"transient": is_transient})), None
     except (ValueError, KeyError, TypeError, AssertionError) as error:
         return error_to_wire(Corrupt(f"{job} could not read its input: {error!r}")), None

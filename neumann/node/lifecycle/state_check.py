@@ -19,6 +19,7 @@ log = logging.getLogger(__name__)
 
 _UNLED_S = 2.0  # most elections are over by then
 _CHECK_AGAIN_S = 60.0
+_RETRY_S = 5.0
 
 
 class StateCheck:
@@ -30,12 +31,12 @@ class StateCheck:
         self._check_at_ns = 0
 
     def update(self, *, is_led: bool) -> None:
-        """Check the state once after the leader was lost, and again later if it is corrupt."""
+        """Check the state once after the leader was lost, and again later unless it was found intact."""
         host = self._host
         now_ns = host.env.clock.monotonic_ns()
         if is_led != self._is_led:
             self._is_led = is_led
-            self._check_at_ns = now_ns + int(_UNLED_S * 1e9)
+            self._check_after(_UNLED_S)
             host.on_disk = host.on_disk._replace(intact=True)
         elif not is_led and 0 < self._check_at_ns <= now_ns and host.on_disk.vote:
             self._check_at_ns = 0
@@ -43,14 +44,24 @@ class StateCheck:
 
     async def _try_state(self, history: History | None) -> None:
         host = self._host
-        corruption = ""
+        failure = None
         try:
             await host.env.jobs.run(CHECK, {"data_dir": host.paths.root}, is_idle=True)
         except NeumannError as error:
-            corruption = error.message
+            failure = error
         if self._is_led or host.on_disk.history != history:
             return
-        host.on_disk = host.on_disk._replace(intact=not corruption)
-        if corruption:
-            log.error("no cluster can be bootstrapped from the state of this node: %s", corruption)
-            self._check_at_ns = host.env.clock.monotonic_ns() + int(_CHECK_AGAIN_S * 1e9)
+        if failure is None:
+            host.on_disk = host.on_disk._replace(intact=True)
+        elif failure.detail.get("transient"):
+            # That says nothing about the files. Calling them corrupt would make the remedy choose an older
+            # state and lose writes, whereas init-cluster refuses a state that turns out to be corrupt.
+            log.warning("the state of this node could not be checked, retrying: %s", failure.message)
+            self._check_after(_RETRY_S)
+        else:
+            host.on_disk = host.on_disk._replace(intact=False)
+            log.error("no cluster can be bootstrapped from the state of this node: %s", failure.message)
+            self._check_after(_CHECK_AGAIN_S)
+
+    def _check_after(self, delay_s: float) -> None:
+        self._check_at_ns = self._host.env.clock.monotonic_ns() + int(delay_s * 1e9)

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
+from neumann.backup.restore.init_cluster import CHECK
+from neumann.env.helper_jobs import RealJobs
+from neumann.runtime import real_env
 from tests.support.nodes import cluster, leads, start, until, write_rows
 
 
@@ -29,6 +34,37 @@ async def test_a_node_reports_that_its_state_is_corrupt(tmp_path: Path) -> None:
         await until(lambda: not alone.node.life_cycle.peer_watch.who()["whole"], "it has read its tables")
         remedy = alone.node.serving()[2]
         assert f"the state of {own.node.id} is corrupt" in remedy and "init-cluster" not in remedy
+    finally:
+        await alone.stop()
+
+
+class _KilledChecks(RealJobs):
+    """Kills the helper process of each state check, as the kernel does when memory runs out."""
+
+    killed = 0
+
+    async def run(self, job, params, *, is_idle=False):
+        if job == CHECK:
+            asyncio.get_running_loop().call_soon(self._kill)
+        return await super().run(job, params, is_idle=is_idle)
+
+    def _kill(self):
+        self._helpers[CHECK]._process.kill()
+        self.killed += 1
+
+
+async def test_a_killed_check_is_repeated_and_is_not_corruption(tmp_path: Path) -> None:
+    """Bug: the node reported its intact state as corrupt, and advised the restore of a backup."""
+    async with cluster(tmp_path) as running:
+        leader = next(one for one in running if leads(one.node))
+        await write_rows(leader.node, range(10))
+    jobs = _KilledChecks()
+    alone = await start(leader.node.config, replace(real_env(), jobs=jobs))
+    try:
+        who = alone.node.life_cycle.peer_watch.who
+        await until(lambda: jobs.killed > 1 or not who()["whole"], "a second check")
+        assert who()["whole"]
+        assert "init-cluster" in alone.node.serving()[2]
     finally:
         await alone.stop()
 
