@@ -41,10 +41,13 @@ from neumann.cli.options import (
 )
 from neumann.cli.row_keys import key_cell, key_json_option, key_of
 from neumann.env import Files
-from neumann.errors import NeumannError, NotFound
+from neumann.errors import ArchiveGap, NeumannError, NotFound
 from neumann.format import names
+from neumann.format.status import Status
 from neumann.format.times import time_text
 from neumann.remedy import admin_command
+
+_POLL_S = 0.2
 
 # --- reading an archive --------------------------------------------------------------------------
 
@@ -240,7 +243,8 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
     reports missing permissions, and warns if the object store ignores conditional puts or StartAfter.
 
     A cluster created by restore --as-new-cluster archives nothing until you pass --begin once. Configure a
-    new repository for it first. If the repository belongs to another cluster, this exits 6.
+    new repository for it first. If the repository belongs to another cluster, this exits 6. With `protect`,
+    the read-back waits up to --timeout for the cluster's first backup.
     """
     named = bool(configured_repo(call, archive) or archive.wal_dir)
     copy, window = None, None
@@ -252,6 +256,8 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
             _check_destination(call, files, archive, begin)
         reply = call.node.post("/admin/archive/check", params={"begin": begin}).body
         if named:
+            if begin and describe_cluster(call.node.get).body.get("protect"):
+                _wait_for_first_backup(call)
             directory = find_source(call, files, archive).wal_directory
             cluster_id = bytes.fromhex(reply["cluster_id"])
             catalog = _catalog(call, files, archive, directory)
@@ -287,6 +293,21 @@ def _check_no_other_cluster(call: Call, files: Files, directory: str) -> None:
     remedy = "give each cluster its own directory, in archive_command and here; archiving was not started"
     owners = Catalog(files, directory).cluster_ids()
     require_own(directory, owners, bytes.fromhex(own), remedy, is_archiving=False)
+
+
+def _wait_for_first_backup(call: Call) -> None:
+    """A clone's log cannot be restored without a backup, which `protect` takes once archiving has started."""
+    deadline = time.monotonic() + call.timeout_s
+    while True:
+        status = Status(call.node.get("/admin/status").body)
+        if status.protection is not None and status.protection.window is not None:
+            return
+        if time.monotonic() >= deadline:
+            raise ArchiveGap(
+                f"archiving is on, but nothing is restorable after {call.timeout_s:g} s: {status.reason}",
+                remedy=status.remedy,
+            )
+        time.sleep(_POLL_S)
 
 
 def _check_text(body: dict[str, Any]) -> str:

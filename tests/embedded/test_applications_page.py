@@ -76,13 +76,27 @@ def test_a_fresh_repository_keeps_the_rows_and_drops_the_history(tmp_path):
     assert [run_job(old), run_job(old)] == [1, 2]
     neumann.Repository(old).restore(fresh, until="latest", as_new_cluster=True)
     new.mkdir()
-    with neumann.sync.open(fresh, protect=new) as db:
-        begun = run([BIN / "neumann-admin", "archive-check", "--begin", "--data-dir", fresh])
-        assert begun.code in (0, 4), begun.err  # 4: the first backup is still running
-        db.wait_protected()
+    with neumann.sync.open(fresh, protect=new):
+        must([BIN / "neumann-admin", "archive-check", "--begin", "--data-dir", fresh])
     (history,) = new.glob("wal/*.history")
     assert history.stat().st_size < max(one.stat().st_size for one in old.glob("wal/*.history"))
     assert run_job(new) == 3
+
+
+def test_a_fresh_repository_fails_its_check_until_it_has_a_backup(tmp_path):
+    old, new, fresh = (tmp_path / name for name in ("old", "new", "fresh"))
+    with neumann.sync.open(tmp_path / "data", protect=old) as db:
+        db.put("counters", "runs", 1)
+    neumann.Repository(old).restore(fresh, until="latest", as_new_cluster=True)
+    obstacle = new / "records/begun"
+    obstacle.parent.mkdir(parents=True)
+    obstacle.touch()  # a backup needs a directory of this name
+    begin = [BIN / "neumann-admin", "archive-check", "--begin", "--data-dir", fresh]
+    with neumann.sync.open(fresh, protect=new):
+        refused = run([*begin, "--timeout", "5"])
+        assert refused.code == 4, refused.err
+        obstacle.unlink()
+        must(begin)
 
 
 def test_the_fixture(tmp_path):
