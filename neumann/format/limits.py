@@ -8,6 +8,7 @@ from __future__ import annotations
 KEY_BYTES_MAX = 64 * 1024
 TABLE_BYTES_MAX = 255
 VALUE_BYTES_MAX = 4 * 1024 * 1024
+VALUE_LIMIT_TEXT = f"limits.value_bytes_max can't exceed {VALUE_BYTES_MAX}"
 BATCH_ROWS_MAX = 100_000
 
 COMMAND_BYTES_MAX = 8 * 1024 * 1024

@@ -82,17 +82,17 @@ def _typed(value: Any) -> object:
     return list(map(_typed, value)) if isinstance(value, list) else pack_value(value)
 
 
-def parse(data: bytes, items_max: int | None = None) -> Any:
+def parse(data: bytes, items_max: int | None = None, remedy: str = "") -> Any:
     """JSON text as Python values. BadInput for anything else, and for text that would lose a part of itself:
     a number beyond a float's range, or an object with the same name twice.
 
-    TooLarge if it has more than `items_max` commas and opening brackets. They are counted first, because two
-    bytes of text can become an object of sixty.
+    TooLarge, with `remedy`, if it has more than `items_max` commas and opening brackets. They are counted
+    first, because two bytes of text can become an object of sixty.
     """
     try:
         text = data.decode(json.detect_encoding(data), "surrogatepass")
         if items_max is not None and len(text) > items_max and _has_more_items(text, items_max):
-            raise TooLarge(f"the body has more than {items_max} JSON items")
+            raise TooLarge(f"the body has more than {items_max} JSON items", remedy=remedy)
         return _DECODER.decode(text)
     except RecursionError as error:
         raise BadInput("the body is nested too deeply") from error

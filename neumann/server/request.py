@@ -14,7 +14,7 @@ from aiohttp import web
 from multidict import CIMultiDictProxy
 
 from neumann.errors import BadInput, TooLarge, Unavailable
-from neumann.format.limits import HTTP_BODY_BYTES_MAX
+from neumann.format.limits import HTTP_BODY_BYTES_MAX, VALUE_LIMIT_TEXT
 
 BODY_S = 120.0
 """How long a request may take to send its body."""
@@ -95,7 +95,10 @@ class AiohttpRequest(Request):
         while part := await self._raw.content.readany():
             body += part
             if len(body) > HTTP_BODY_BYTES_MAX:
-                raise TooLarge(f"request above {HTTP_BODY_BYTES_MAX} bytes")
+                raise TooLarge(
+                    f"request above {HTTP_BODY_BYTES_MAX} bytes",
+                    remedy=f"split the batch, or the value: {VALUE_LIMIT_TEXT}",
+                )
         return bytes(body)
 
     def streaming(self) -> AiohttpRequest:

@@ -28,11 +28,14 @@ from aiohttp import web
 from neumann.config import LimitsConfig
 from neumann.errors import BadInput
 from neumann.format import values
+from neumann.format.limits import VALUE_BYTES_MAX
 from neumann.node.admin.inputs import Input, Inputs, Schema, check_map, nearest
 from neumann.server.http import Response
 from neumann.server.request import Request
 
 _ITEMS_MAX = 100_000  # SQLite takes 32,766 parameters
+_VALUE_REMEDY = f"split the value, or raise limits.value_bytes_max (up to {VALUE_BYTES_MAX})"
+"""A body that is a single input is the value of a row."""
 _PLACEHOLDER = re.compile(r"\{(\w+)(:[^}]+)?\}")
 _CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 Reply = Response | web.StreamResponse
@@ -137,7 +140,7 @@ class Route:
         inputs = self._defaults.copy()
         if isinstance(self.body, Input):
             inputs[self.body.name] = self.body.check(
-                values.parse(await request.read(), self.items_max(limits))
+                values.parse(await request.read(), self.items_max(limits), _VALUE_REMEDY)
             )
         elif self.body:
             inputs |= _object(await request.read(), self.body, self.items_max(limits))

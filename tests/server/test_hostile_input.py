@@ -7,6 +7,7 @@ benchmark. It is far above the linear cost of these sizes, and far below the qua
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import random
 import re
@@ -25,7 +26,7 @@ from neumann.cli.http_client import Endpoint
 from neumann.config import LimitsConfig
 from neumann.errors import BadInput, NeumannError, TooLarge
 from neumann.format import command, message, rpc, values
-from neumann.format.limits import KEY_BYTES_MAX
+from neumann.format.limits import HTTP_BODY_BYTES_MAX, KEY_BYTES_MAX
 from neumann.server import rpc as rpc_server
 from neumann.server.http_fast_path import _read_head
 from neumann.server.tokens import parse_tokens
@@ -278,6 +279,12 @@ async def test_an_oversized_batch_is_counted_before_it_is_converted(web, monkeyp
 async def test_a_body_with_too_many_items_gets_413(web):
     assert (await web.request("POST", "/query", {"sql": "SELECT 1", "params": [{}] * 200_000})).status == 413
     assert (await web.request("PUT", "/kv/t/k", [[]] * 4090)).status == 200
+
+
+@pytest.mark.parametrize(("item", "count"), [([0], 10_000), ("x", HTTP_BODY_BYTES_MAX)])
+async def test_a_value_that_is_refused_before_it_is_parsed_names_its_setting(web, item, count):
+    refused = await web.request("PUT", "/kv/t/k", io.BytesIO(json.dumps(item * count).encode()))
+    assert refused.status == 413 and "limits.value_bytes_max" in refused.body["remedy"]
 
 
 async def test_the_longest_keys_fit_into_a_request_line(node_config):

@@ -19,7 +19,7 @@ from neumann.config import parse_duration
 from neumann.errors import BadInput, NotFound, TooLarge, Unavailable
 from neumann.format import values
 from neumann.format.command import pack_value
-from neumann.format.limits import HTTP_BODY_BYTES_MAX
+from neumann.format.limits import HTTP_BODY_BYTES_MAX, VALUE_LIMIT_TEXT
 from neumann.format.times import time_text
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ def put(
     # It may be UTF-16 from Windows.
     body = sys.stdin.buffer.read(most + 1) if from_input else os.fsencode(value or "")
     if len(body) > most:
-        raise TooLarge(f"a value of more than {most} bytes")
+        raise TooLarge(f"a value of more than {most} bytes", remedy=f"split the value: {VALUE_LIMIT_TEXT}")
     try:
         values.parse(body)
     except BadInput as error:

@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, TextIO
 
 from neumann.errors import BadInput
-from neumann.format.limits import HTTP_BODY_BYTES_MAX
+from neumann.format.limits import HTTP_BODY_BYTES_MAX, VALUE_LIMIT_TEXT
 
 EXPIRES_COLUMN = "$expires_in"
 """The CSV column with a row's remaining seconds. The `$` keeps it apart from a field named expires_in."""
 ROW_CHARS_MAX = HTTP_BODY_BYTES_MAX
 """No longer row fits in a request."""
-TOO_LONG = f"the row is longer than {ROW_CHARS_MAX:,} characters"
+TOO_LONG = f"the row is longer than {ROW_CHARS_MAX:,} characters, and {VALUE_LIMIT_TEXT}"
 
 _FORMULA = ("=", "+", "-", "@", "\t", "\r", "'")
 """A spreadsheet may evaluate a cell that starts with one of these. The last one is the escape itself."""
