@@ -62,7 +62,7 @@ def test_on_a_mac_the_script_names_a_container(script: str, tmp_path: Path) -> N
     ended = run(["env", f"PATH={tmp_path}:/usr/bin:/bin", ROOT / script, "--help"])
     [line] = ended.err.splitlines()
     assert (ended.code, ended.out) == (2, "")
-    assert script in line.partition("docker run")[2]
+    assert f"{script} --help" in line.partition("docker run")[2]
 
 
 @pytest.mark.parametrize("section", ELSEWHERE)
