@@ -60,7 +60,7 @@ _FILTER_OPTIONS = (
         "--where",
         multiple=True,
         metavar="FIELD=VALUE",
-        help="Only updates that changed FIELD to VALUE, which is JSON or plain text; may be repeated.",
+        help="Only updates that changed the top-level FIELD to VALUE (JSON or plain text); may be repeated.",
     ),
     click.option("--only", type=click.Choice(KINDS), help="Only changes of this kind."),
 )

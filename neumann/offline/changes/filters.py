@@ -49,9 +49,22 @@ class Filter:
         old, new = values_of(change)
         if not isinstance(new, dict):
             return False
+        for name in self._wanted:
+            if name not in new:
+                _refuse_nested(name, new)
         if not all(name in new and _matches(new[name], wanted) for name, wanted in self._wanted.items()):
             return False
         return self._wanted.keys() <= set(changed_fields(old, new))
+
+
+def _refuse_nested(name: str, row: Mapping[str, Any]) -> None:
+    """A name may contain a dot. But if it is a path into this row, "no change" would be a wrong answer."""
+    outer, *inner = name.split(".")
+    if inner and isinstance(row.get(outer), dict) and inner[0] in row[outer]:
+        raise BadInput(
+            f"where takes only top-level fields, and {name!r} is nested in {outer!r}",
+            remedy="filter the result of Repository.history, or the lines of history --format json",
+        )
 
 
 def parse_conditions(conditions: Sequence[str]) -> dict[str, Any] | None:
