@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import sys
@@ -13,7 +14,7 @@ import pytest
 
 import neumann
 import neumann.sync
-from tests.support.cluster import BIN, must
+from tests.support.cluster import BIN, must, run
 from tests.support.pages import DOCS, blocks
 
 PAGE = DOCS / "guides/undo.md"
@@ -63,6 +64,41 @@ def test_a_field_was_overwritten(db: neumann.sync.Store, tmp_path: Path) -> None
     db.put("orders", "1042", orders["1042"])
 
     follow("A field was overwritten", tmp_path, since, until)
+    assert values(db, "orders") == orders
+
+
+def migrate_postal_codes(db):
+    """Returns the good orders and the bounds. Every twentieth customer moves instead, also the first one."""
+    orders = {str(number): {"address": {"street": "Old", "zip": f"{number:05}"}} for number in range(200)}
+    since = db.batch([neumann.Put("orders", key, order) for key, order in orders.items()])
+    written = {key: {"address": {"street": "Old", "zip": int(key)}} for key in orders}
+    for key in list(orders)[::20]:
+        orders[key] = written[key] = {"address": {"street": "New", "zip": "99999"}}
+    until = db.batch([neumann.Put("orders", key, order) for key, order in written.items()])
+    return orders, since, until
+
+
+def test_the_wrong_values_differ(db, tmp_path):
+    orders, since, until = migrate_postal_codes(db)
+    follow("If the wrong values differ", tmp_path, since, until)
+    assert values(db, "orders") == orders
+
+
+def test_nested_damage_is_found_and_repaired_from_the_shell(db, tmp_path):
+    orders, since, _ = migrate_postal_codes(db)
+    admin = ["env", "-C", tmp_path, BIN / "neumann-admin", "--data-dir", "data"]
+    history = [*admin, "history", "orders", "--from", str(since)]
+    summary = must(history)
+    assert "address.zip" in summary and "address.street" not in summary  # the example is a bad write
+    assert run([*history, "--where", "address.zip=7"]).code == 2  # Bug: it found no change.
+
+    lines = must([*history, "--format", "json"]).splitlines(keepends=True)
+    (tmp_path / "all").write_text("".join(lines))
+    (tmp_path / "bad").write_text("".join(line for line in lines if '"New"' not in line))
+    revert = [*admin, "revert", "--field", "address", "--format", "json", "--input"]
+    assert json.loads(must([*revert, "all"]))["warnings"]
+    assert not json.loads(must([*revert, "bad"]))["warnings"]
+    must([*revert, "bad", "--confirm"])
     assert values(db, "orders") == orders
 
 

@@ -10,7 +10,7 @@ import click
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.changes.diff import print_lines
-from neumann.cli.changes.text import bounds_text, describe
+from neumann.cli.changes.text import bounds_text, describe, shortened, typical
 from neumann.cli.changes.window import Window, filter_options, window_options
 from neumann.cli.row_keys import key_json_option, key_of, key_text
 from neumann.format.times import time_text
@@ -98,11 +98,13 @@ def _times(group: Group) -> tuple[str, str]:
 
 
 def _change_text(group: Group) -> str:
-    sample = group.samples[0]
+    sample = typical(group.samples)
     if group.changes == 1:
-        text = f"{group.kind} {key_text(sample.key)}: {_shortened(describe(sample))}"
+        text = f"{group.kind} {key_text(sample.key)}: {shortened(describe(sample), _DETAIL_CHARACTERS)}"
     elif group.kind == "updated" and not group.fields:
-        text = f"updated, such as {key_text(sample.key)}: {_shortened(describe(sample))}"
+        text = (
+            f"updated, such as row {key_text(sample.key)}: {shortened(describe(sample), _DETAIL_CHARACTERS)}"
+        )
     else:
         names = [condition_text(one, group.usual[one]) if one in group.usual else one for one in group.fields]
         text = f"{group.kind} {_listed(names)}".rstrip()
@@ -112,7 +114,7 @@ def _change_text(group: Group) -> str:
             example = describe(sample)
             if len(group.fields) == 1:
                 example = example.removeprefix(f"{group.fields[0]}: ")
-            text += f", such as {_shortened(example)}"
+            text += f", such as {shortened(example, _DETAIL_CHARACTERS)}"
     if group.other_tables and group.kind != "expired":
         text += f"; also wrote {_listed(group.other_tables)}"
     return text
@@ -121,7 +123,3 @@ def _change_text(group: Group) -> str:
 def _listed(names: Sequence[str]) -> str:
     more = len(names) - _FIELDS_LISTED
     return ", ".join(names[:_FIELDS_LISTED]) + (f" and {more:,} more" if more > 0 else "")
-
-
-def _shortened(text: str) -> str:
-    return text if len(text) <= _DETAIL_CHARACTERS else f"{text[:_DETAIL_CHARACTERS]}..."

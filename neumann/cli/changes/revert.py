@@ -106,7 +106,7 @@ def revert(
             changes = _selected(read_input(path, encoding), tables, window.key_prefix(prefix))
         with output.progress("reading changes", quiet=call.quiet) as advance:
             stack.enter_context(work.spooled(changes, advance or no_progress))
-        run.check()
+        run.check(is_preview=not confirm)
         if confirm:
             stamp = time_text(time.time_ns(), 6).replace(":", "")
             run.write(settings.absolute(undo_file or f"revert-{stamp}.jsonl"))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from functools import cached_property
 from itertools import islice
@@ -10,7 +10,7 @@ from itertools import islice
 from neumann.cli import output
 from neumann.cli.call import Call
 from neumann.cli.changes.command_line import this_command
-from neumann.cli.changes.text import Summary, row_name
+from neumann.cli.changes.text import Patterns, Summary, row_name
 from neumann.cli.changes.undo_file import UndoFile
 from neumann.cli.row_keys import key_text
 from neumann.cli.rows.node_rows import count
@@ -65,6 +65,7 @@ class RevertRun:
         self._summary = Summary(list(dict.fromkeys(_KINDS.values())), limit)
         self._checked = 0
         self._counts: Counter[str] = Counter()
+        self._patterns: defaultdict[str, Patterns] = defaultdict(Patterns)
 
     @property
     def _bounds(self) -> dict[str, str]:
@@ -80,7 +81,9 @@ class RevertRun:
         """Read it only when the conflicts are complete."""
         return self.source.split_transactions(self._work.conflicts()) if self.source else None
 
-    def check(self) -> None:
+    def check(self, *, is_preview: bool) -> None:
+        """Only a preview counts the patterns of the updates, because that decodes every row."""
+
         def observe(step: Step, action: Action) -> None:
             change = step.change
             if self._checked < self._limit:
@@ -93,6 +96,10 @@ class RevertRun:
                 self._counts["written_more_than_once"] += 1
             if action is Action.REVIVE:
                 self._counts["expired"] += 1
+            if action is Action.CONFLICT and step.current is None:
+                self._counts["deleted_later"] += 1
+            if is_preview and action is Action.PUT and step.current is not None:
+                self._patterns[change.table].add(step.own_change(0, 0))
             if advance is not None:
                 advance(self._checked, self._work.selected)
 
@@ -167,6 +174,8 @@ class RevertRun:
         names = [f"  {row_name(change)}" for change in islice(self._work.conflicts(), self._limit)]
         if total > len(names):
             names.append(f"  ... and {total - len(names):,} more; --format json lists all")
+        if deleted := self._counts["deleted_later"]:
+            names.append(f"Of these, {count(deleted)} had been deleted or had expired.")
         if hint := self._by_value_hint():
             names.append(f"{hint}, as after an undone revert.")
         return [f"Conflicts, which keep their later writes ({total:,}):", *names]
@@ -178,6 +187,13 @@ class RevertRun:
             yield self._transient_warning(table, transient)
         if self._splits is not None and self._splits.entries:
             yield self._splits_warning(self._splits)
+        for table, patterns in self._patterns.items():
+            if patterns.are_mixed:
+                yield (
+                    f"Warning: the updates of {output.one_line(table)} are not all alike, so some may be good"
+                    f" ones. This puts back:\n{patterns.text()}"
+                    "\nTo choose among them, give the bad lines of history --format json to --input."
+                )
         if work.unaltered_fields:
             names = output.one_line(", ".join(sorted(work.unaltered_fields)))
             yield f"Warning: no selected update altered these top-level fields: {names}"

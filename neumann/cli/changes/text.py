@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -17,7 +18,20 @@ from neumann.offline.changes.result import RowChanges
 from neumann.offline.changes.summary import TableSummary
 
 _VALUE_CHARACTERS = 100
+_PATTERNS_MAX = 100
+"""The keys of a map can be data, and then each row has a pattern of its own."""
+_PATTERNS_LISTED = 5
 _ABSENT = object()
+_TYPE_NAMES = {
+    type(_ABSENT): "absent",
+    type(None): "null",
+    bool: "boolean",
+    int: "number",
+    float: "number",
+    str: "text",
+    list: "list",
+    dict: "map",
+}
 
 
 class Summary:
@@ -45,6 +59,30 @@ class Summary:
         return f"{rows}\n\n{output.table(('table', *self._kinds), totals)}"
 
 
+class Patterns:
+    """Counts the updates of one table by their `pattern_of`."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[str] = Counter()
+        self._total = 0
+
+    def add(self, change: RowChange) -> None:
+        if pattern := pattern_of(change):
+            self._total += 1
+            if pattern in self._counts or len(self._counts) < _PATTERNS_MAX:
+                self._counts[pattern] += 1
+
+    @property
+    def are_mixed(self) -> bool:
+        return len(self._counts) > 1
+
+    def text(self) -> str:
+        listed = self._counts.most_common(_PATTERNS_LISTED)
+        if others := self._total - sum(rows for _, rows in listed):
+            listed.append(("others", others))
+        return "\n".join(f"{rows:>9,}  {output.one_line(shortened(pattern))}" for pattern, rows in listed)
+
+
 def bounds_text(changes: RowChanges | TableSummary) -> str:
     """Return one line with the states that the bounds meant."""
     since, until = (
@@ -64,10 +102,37 @@ def describe(change: RowChange) -> str:
         return _whole(change.after, change.after_expires_ns)
     if change.after is None:
         return _whole(change.before, change.before_expires_ns)
-    parts = list(_differences("", values.plain(change.before.value), values.plain(change.after.value)))
+    parts = [
+        f"{path}{': ' if path else ''}{_value(old)} -> {_value(new)}"
+        for path, old, new in _differences(
+            "", values.plain(change.before.value), values.plain(change.after.value)
+        )
+    ]
     if change.before_expires_ns != change.after_expires_ns:
         parts.append(f"expires {_expiry(change.before_expires_ns)} -> {_expiry(change.after_expires_ns)}")
     return ", ".join(parts) or "the same value"
+
+
+def pattern_of(change: RowChange) -> str:
+    """Return the nested fields that an update changed, with any change of type, and "" for other changes.
+
+    The writes of one bug usually share a pattern, so it tells them from good writes to the same field."""
+    if change.before is None or change.after is None:
+        return ""
+    parts = []
+    for path, old, new in _differences(
+        "", values.plain(change.before.value), values.plain(change.after.value)
+    ):
+        old_type, new_type = _TYPE_NAMES[type(old)], _TYPE_NAMES[type(new)]
+        name = path or "the value"
+        parts.append(name if old_type == new_type else f"{name} ({old_type} -> {new_type})")
+    return ", ".join(sorted(parts))
+
+
+def typical(changes: Sequence[RowChange]) -> RowChange:
+    """Return the first change that has the most common pattern."""
+    patterns = [pattern_of(change) for change in changes]
+    return changes[patterns.index(statistics.mode(patterns))]
 
 
 def _whole(row: Row | None, expires_ns: int | None) -> str:
@@ -75,19 +140,21 @@ def _whole(row: Row | None, expires_ns: int | None) -> str:
     return value if expires_ns is None else f"{value}, expires {_expiry(expires_ns)}"
 
 
-def _differences(path: str, old: Any, new: Any) -> Iterator[str]:
+def _differences(path: str, old: Any, new: Any) -> Iterator[tuple[str, Any, Any]]:
     if all(isinstance(one, dict) and not values.looks_tagged(one) for one in (old, new)):
         for name in old | new:
             field = f"{path}.{name}" if path else name
             yield from _differences(field, old.get(name, _ABSENT), new.get(name, _ABSENT))
     elif repr(old) != repr(new):  # Python considers 1, 1.0 and True equal.
-        label = f"{path}: " if path else ""
-        yield f"{label}{_value(old)} -> {_value(new)}"
+        yield path, old, new
 
 
 def _value(value: object) -> str:
-    text = "(absent)" if value is _ABSENT else json.dumps(value, ensure_ascii=False)
-    return text if len(text) <= _VALUE_CHARACTERS else f"{text[:_VALUE_CHARACTERS]}..."
+    return shortened("(absent)" if value is _ABSENT else json.dumps(value, ensure_ascii=False))
+
+
+def shortened(text: str, characters: int = _VALUE_CHARACTERS) -> str:
+    return text if len(text) <= characters else f"{text[:characters]}..."
 
 
 def _expiry(expires_ns: int | None) -> str:
