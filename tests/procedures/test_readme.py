@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -59,10 +60,10 @@ def test_the_two_commands_are_there() -> None:
 def test_on_a_mac_the_script_names_a_container(script: str, tmp_path: Path) -> None:
     (tmp_path / "uname").write_text("#!/bin/sh\necho Darwin\n")
     (tmp_path / "uname").chmod(0o755)
-    ended = run(["env", f"PATH={tmp_path}:/usr/bin:/bin", ROOT / script, "--help"])
+    ended = run(["env", f"PATH={tmp_path}:/usr/bin:/bin", ROOT / script, "--help", "a b"])
     [line] = ended.err.splitlines()
     assert (ended.code, ended.out) == (2, "")
-    assert f"{script} --help" in line.partition("docker run")[2]
+    assert shlex.split(line.partition("docker run")[2])[-3:] == [f"/copy/{script}", "--help", "a b"]
 
 
 @pytest.mark.parametrize("section", ELSEWHERE)
