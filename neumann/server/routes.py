@@ -34,7 +34,9 @@ from neumann.server.http import Response
 from neumann.server.request import Request
 
 _ITEMS_MAX = 100_000  # SQLite takes 32,766 parameters
-_VALUE_REMEDY = f"split the value, or raise limits.value_bytes_max (up to {VALUE_BYTES_MAX})"
+_VALUE_REMEDY = (
+    f"split the value; if it is below {VALUE_BYTES_MAX} bytes, you can raise limits.value_bytes_max"
+)
 """A body that is a single input is the value of a row."""
 _PLACEHOLDER = re.compile(r"\{(\w+)(:[^}]+)?\}")
 _CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
