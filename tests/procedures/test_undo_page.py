@@ -94,12 +94,34 @@ def test_nested_damage_is_found_and_repaired_from_the_shell(db, tmp_path):
 
     lines = must([*history, "--format", "json"]).splitlines(keepends=True)
     (tmp_path / "all").write_text("".join(lines))
-    (tmp_path / "bad").write_text("".join(line for line in lines if '"New"' not in line))
-    revert = [*admin, "revert", "--field", "address", "--format", "json", "--input"]
-    assert json.loads(must([*revert, "all"]))["warnings"]
-    assert not json.loads(must([*revert, "bad"]))["warnings"]
-    must([*revert, "bad", "--confirm"])
+    (tmp_path / "bad.jsonl").write_text("".join(line for line in lines if '"New"' not in line))
+    revert = [*admin, "revert", "--field", "address", "--format", "json"]
+    assert json.loads(must([*revert, "--input", "all"]))["warnings"]
+    [warning] = json.loads(must([*revert, "--from", str(since)]))["warnings"]
+    _, *words = shlex.split(warning.splitlines()[-1])
+    advised = ["env", "-C", tmp_path, BIN / "neumann-admin", *words]
+    assert "--field" in words and not json.loads(must(advised))["warnings"]
+    must([*advised, "--confirm"])
     assert values(db, "orders") == orders
+
+
+@pytest.mark.parametrize(
+    ("old", "expires_in", "options", "is_mixed"),
+    [
+        (float("inf"), None, [], False),
+        (None, None, ["--field", "total"], True),
+        (None, None, ["--field", "total", "--where", "total=0"], False),
+        (0, 3600, [], True),
+    ],
+)
+def test_which_updates_are_alike(db, tmp_path, old, expires_in, options, is_mixed):
+    db.put("orders", "usual", {"total": 5})
+    since = db.put("orders", "odd", {"total": old})
+    db.put("orders", "usual", {"total": 0})
+    db.put("orders", "odd", {"total": 0}, expires_in=expires_in)
+    revert = [BIN / "neumann-admin", "revert", "--data-dir", tmp_path / "data", "--format", "json"]
+    preview = json.loads(must([*revert, "--from", str(since), *options]))
+    assert (preview["planned"], bool(preview["warnings"])) == (2, is_mixed)
 
 
 def test_rows_were_deleted(db: neumann.sync.Store, tmp_path: Path) -> None:

@@ -23,6 +23,7 @@ from neumann.client.undo.revert import Revert
 from neumann.client.undo.row_change import RowChange
 from neumann.errors import BadInput
 from neumann.format.times import time_text
+from neumann.offline.changes.filters import parse_conditions
 from neumann.progress import no_progress
 from neumann.sync.transport import finish
 
@@ -106,7 +107,8 @@ def revert(
             changes = _selected(read_input(path, encoding), tables, window.key_prefix(prefix))
         with output.progress("reading changes", quiet=call.quiet) as advance:
             stack.enter_context(work.spooled(changes, advance or no_progress))
-        run.check(is_preview=not confirm)
+        are_alike = bool(fields) and set(fields) <= set(parse_conditions(window.where) or ())
+        run.check(compare_updates=not confirm and not are_alike)
         if confirm:
             stamp = time_text(time.time_ns(), 6).replace(":", "")
             run.write(settings.absolute(undo_file or f"revert-{stamp}.jsonl"))

@@ -81,8 +81,8 @@ class RevertRun:
         """Read it only when the conflicts are complete."""
         return self.source.split_transactions(self._work.conflicts()) if self.source else None
 
-    def check(self, *, is_preview: bool) -> None:
-        """Only a preview counts the patterns of the updates, because that decodes every row."""
+    def check(self, *, compare_updates: bool) -> None:
+        """`compare_updates` looks for good updates among the bad ones, which decodes every row."""
 
         def observe(step: Step, action: Action) -> None:
             change = step.change
@@ -98,7 +98,7 @@ class RevertRun:
                 self._counts["expired"] += 1
             if action is Action.CONFLICT and step.current is None:
                 self._counts["deleted_later"] += 1
-            if is_preview and action is Action.PUT and step.current is not None:
+            if compare_updates and action is Action.PUT and step.current is not None:
                 self._patterns[change.table].add(step.own_change(0, 0))
             if advance is not None:
                 advance(self._checked, self._work.selected)
@@ -189,11 +189,7 @@ class RevertRun:
             yield self._splits_warning(self._splits)
         for table, patterns in self._patterns.items():
             if patterns.are_mixed:
-                yield (
-                    f"Warning: the updates of {output.one_line(table)} are not all alike, so some may be good"
-                    f" ones. This puts back:\n{patterns.text()}"
-                    "\nTo choose among them, give the bad lines of history --format json to --input."
-                )
+                yield self._mixed_warning(table, patterns)
         if work.unaltered_fields:
             names = output.one_line(", ".join(sorted(work.unaltered_fields)))
             yield f"Warning: no selected update altered these top-level fields: {names}"
@@ -210,6 +206,17 @@ class RevertRun:
                 f"Warning: this restores {count(expired)} whose expiry time has passed."
                 " A client may have deleted some of them before that time."
             )
+
+    def _mixed_warning(self, table: str, patterns: Patterns) -> str:
+        if self.source is None:
+            advice = "delete their lines from the file."
+        else:
+            command = this_command(**dict.fromkeys(_SELECTION), path="bad.jsonl")
+            advice = f"save only the bad lines of history --format json in bad.jsonl, and run:\n  {command}"
+        return (
+            f"Warning: the updates of {output.one_line(table)} are not all alike, so some may be good ones."
+            f" This puts back:\n{patterns.text()}\nTo keep good updates, {advice}"
+        )
 
     def _transient_warning(self, table: str, transient: TransientRows) -> str:
         assert self.source is not None

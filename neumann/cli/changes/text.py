@@ -18,9 +18,10 @@ from neumann.offline.changes.result import RowChanges
 from neumann.offline.changes.summary import TableSummary
 
 _VALUE_CHARACTERS = 100
-_PATTERNS_MAX = 100
+_PATTERNS_MAX = 100_000
 """The keys of a map can be data, and then each row has a pattern of its own."""
 _PATTERNS_LISTED = 5
+_PATTERN_CHARACTERS = 200
 _ABSENT = object()
 _TYPE_NAMES = {
     type(_ABSENT): "absent",
@@ -67,7 +68,7 @@ class Patterns:
         self._total = 0
 
     def add(self, change: RowChange) -> None:
-        if pattern := pattern_of(change):
+        if pattern := shortened(pattern_of(change), _PATTERN_CHARACTERS):
             self._total += 1
             if pattern in self._counts or len(self._counts) < _PATTERNS_MAX:
                 self._counts[pattern] += 1
@@ -80,7 +81,7 @@ class Patterns:
         listed = self._counts.most_common(_PATTERNS_LISTED)
         if others := self._total - sum(rows for _, rows in listed):
             listed.append(("others", others))
-        return "\n".join(f"{rows:>9,}  {output.one_line(shortened(pattern))}" for pattern, rows in listed)
+        return "\n".join(f"{rows:>9,}  {output.one_line(pattern)}" for pattern, rows in listed)
 
 
 def bounds_text(changes: RowChanges | TableSummary) -> str:
@@ -123,10 +124,19 @@ def pattern_of(change: RowChange) -> str:
     for path, old, new in _differences(
         "", values.plain(change.before.value), values.plain(change.after.value)
     ):
-        old_type, new_type = _TYPE_NAMES[type(old)], _TYPE_NAMES[type(new)]
+        old_type, new_type = _type_name(old), _type_name(new)
         name = path or "the value"
         parts.append(name if old_type == new_type else f"{name} ({old_type} -> {new_type})")
+    if change.before_expires_ns != change.after_expires_ns:
+        parts.append("the expiry")
     return ", ".join(sorted(parts))
+
+
+def _type_name(value: object) -> str:
+    if isinstance(value, dict) and values.looks_tagged(value):
+        tag: str = next(iter(value))
+        return "number" if tag == "$float" else tag.removeprefix("$")
+    return _TYPE_NAMES[type(value)]
 
 
 def typical(changes: Sequence[RowChange]) -> RowChange:

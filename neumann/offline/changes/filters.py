@@ -59,8 +59,8 @@ class Filter:
 
 def _refuse_nested(name: str, row: Mapping[str, Any]) -> None:
     """A name may contain a dot. But if it is a path into this row, "no change" would be a wrong answer."""
-    outer, *inner = name.split(".")
-    if inner and isinstance(row.get(outer), dict) and inner[0] in row[outer]:
+    outer, dot, _ = name.partition(".")
+    if dot and isinstance(row.get(outer), dict | list):
         raise BadInput(
             f"where takes only top-level fields, and {name!r} is nested in {outer!r}",
             remedy="filter the result of Repository.history, or the lines of history --format json",
