@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
 _HELPERS_MAX = 3
 """Each needs memory for a job, and the command can't produce jobs fast enough for more."""
-_DIE_WITH_PARENT = "import ctypes; ctypes.CDLL(None).prctl(1, 9); "  # PR_SET_PDEATHSIG, SIGKILL
 _REMEDY = "run it again; under `taskset -c 0` it uses no helper processes, and less memory"
 
 
@@ -80,6 +79,6 @@ class Helpers:
         self._results.append(worker.decode_result(response))
 
     def _start(self) -> Popen[bytes]:
-        process, channel = start_helper(_DIE_WITH_PARENT + worker.PROGRAM)
+        process, channel = start_helper(worker.PROGRAM)
         self._channels[process] = channel
         return process

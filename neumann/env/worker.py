@@ -1,7 +1,7 @@
 """The helper process: reads jobs from an inherited socket, and writes their results to it.
 
 A message is a length (4 bytes, little-endian) and MessagePack: [job, params] in, [error or nil, result] out.
-The process ends when its input ends, so it never outlives its node.
+The process ends when its input ends, or when its node dies.
 
 After an upgrade in place, a node of an earlier release starts this module. So its path, the arguments of
 `main` and the names of the jobs stay. `params` and the result are maps, whose keys stay too. A job must
@@ -23,6 +23,7 @@ import msgpack
 from neumann import __version__
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Disk
+from neumann.env.parent_death import exit_with_parent
 from neumann.env.priority import be_idle
 from neumann.errors import Corrupt, NeumannError, RefusedByState, StorageFailed
 from neumann.format.rpc import error_from_wire, error_to_wire
@@ -94,6 +95,7 @@ def _unpack(message: bytes) -> Any:
 
 def main(channel: int, *, is_idle: bool = False) -> None:
     """Serve the socket with the descriptor `channel` until the end of its input."""
+    exit_with_parent(channel)
     if is_idle:
         be_idle()
     signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -1,0 +1,69 @@
+"""Bug: the helper of a killed node finished its job, and renamed temporary files under the restarted node."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import subprocess
+
+import pytest
+
+from neumann.env.child import python_command
+
+NODE = """
+import asyncio
+from neumann.env.helper_jobs import RealJobs
+
+async def main():
+    job = asyncio.create_task(RealJobs().run("write", {}))
+    await asyncio.sleep(0)
+    print("the job is sent", flush=True)
+    await job
+
+asyncio.run(main())
+"""
+SITECUSTOMIZE = """
+import os, sys, time
+from pathlib import Path
+from neumann.env import worker
+
+def pause(moment):
+    if moment == os.environ["PAUSE"]:
+        print(os.getpid(), file=sys.stderr, flush=True)
+        while not Path("resume").exists():
+            time.sleep(0.01)
+
+def write(disk, params):
+    pause("job")
+    Path("written").touch()
+    return {}
+
+if sys.orig_argv[-1].isdigit():  # a helper, with the descriptor of its channel
+    worker._JOBS["write"] = ("sitecustomize", "write")
+    if os.environ["MECHANISM"] == "thread":
+        sys.modules["ctypes"] = None
+    pause("start")
+"""
+
+
+@pytest.mark.parametrize("mechanism", ["kernel", "thread"])
+@pytest.mark.parametrize("moment", ["start", "job"])
+def test_the_helper_of_a_killed_node_writes_nothing(tmp_path, moment, mechanism):
+    (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE)
+    env = {**os.environ, "PYTHONPATH": str(tmp_path), "PAUSE": moment, "MECHANISM": mechanism}
+    streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(python_command(NODE), cwd=tmp_path, env=env, **streams) as node:
+        try:
+            assert node.stdout.readline()
+            helper = int(node.stderr.readline())
+        finally:
+            node.kill()
+        node.wait()
+        if (moment, mechanism) != ("job", "thread"):  # a thread needs time to notice
+            (tmp_path / "resume").touch()
+        if not select.select([node.stderr], [], [], 60)[0]:  # only the helper still has this pipe
+            os.kill(helper, signal.SIGKILL)
+            pytest.fail("the helper outlived its node")
+        assert node.stderr.read() == b""
+    assert not (tmp_path / "written").exists()
