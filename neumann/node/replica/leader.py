@@ -64,7 +64,6 @@ class Duties:
         self._publish_ns = 0
         self._membership.became_leader()
         self._log_time.became_leader()
-        self._log_time.watch()  # so that a step before the first tick is noticed
         self._time_sealed_ns = self._clock.monotonic_ns() - _TIME_SEAL_AGAIN_NS
         self._sealed_ns = self._clock.monotonic_ns()
         self._snapshot_ns = self._clock.monotonic_ns()
@@ -117,6 +116,7 @@ class Duties:
             publish = Publish.REQUESTED if asked else Publish.PERIODIC if is_due else Publish.NO
         paused = self._state.pause is not None
         reported = self._peers.majority_snapshot(self._snapshots.newest, self._raft.configuration)
+        self._log_time.watch()
         marker = Marker(
             seal=seal or publish is not Publish.NO or self._must_record_time(),
             snapshot=snapshot,

@@ -26,13 +26,22 @@ class LogTime:
         self._clock = context.env.clock
         self._raft = context.raft
         self._peers = peers
-        self.became_leader()
-
-    def became_leader(self) -> None:
-        """Only what is seen in one leadership is compared."""
         self._median_ahead_ns: int | None = None
         self._worst_ns = self._error_ns = 0
         self._recorded_error = False
+
+    def became_leader(self) -> None:
+        """Only what is seen in one leadership is compared. The first comparison is with the time of this
+        moment, so a step before the first tick is noticed."""
+        self._median_ahead_ns = None
+        self._worst_ns = self._error_ns = 0
+        self._recorded_error = False
+        self.watch()
+        if self._median_ahead_ns is None:
+            # The clocks disagree, but an election ends before all voters have replied. If a majority agrees
+            # by the first tick, only its distance from the time of the first frames is an error.
+            self._median_ahead_ns = self.next_ns() - self._clock.elapsed_ns()
+            self._worst_ns = 0
 
     def next_ns(self) -> int:
         """The time for the next frame: above the last one's."""
@@ -53,7 +62,7 @@ class LogTime:
         self.last_ns = max(self.last_ns, time_ns)
 
     def watch(self) -> None:
-        """Look at the clocks, at each tick of a leader."""
+        """Look at the clocks, at each tick of a leader and before each marker."""
         clocks = self._peers.voters_clocks()
         median = self._median_ns(clocks)
         spread = self._spread_ns(clocks)

@@ -125,6 +125,24 @@ def test_one_voter_alone_reports_that_its_clock_stepped_and_when_time_is_right_a
     run(script, node_count=1)
 
 
+def test_a_marker_between_a_step_and_the_next_tick_records_the_step() -> None:
+    """Bug: that marker passed as reliable, and with it the time that the clock had skipped."""
+
+    async def script(world: World) -> None:
+        [machine] = world.machines
+        await world.start(machine)
+        await world.until(lambda: world.leader() is not None, LIMIT_S, "it leads")
+        process, node = machine.running
+        await process.call(node.snapshot(LIMIT_S))
+        await write(world)
+        machine.clock.skew_ns = DAY_NS
+        await process.call(node.snapshot(LIMIT_S))
+        time_ns, marker = next(one for one in markers(machine) if one[0] > true_ns(world) + HOUR_NS)
+        assert marker.time_is_unreliable(time_ns)
+
+    run(script, node_count=1)
+
+
 @pytest.mark.parametrize("skew_ns", [DAY_NS, -DAY_NS])
 def test_a_pause_counts_elapsed_time_while_the_clock_jumps(skew_ns: int) -> None:
     """Bug: a pause ended at once when the only node's clock jumped ahead, in the middle of a copy."""
