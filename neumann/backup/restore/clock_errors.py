@@ -2,13 +2,14 @@
 
 A marker that finds log time ahead of the clocks reveals more: what was written before it, and has a later
 time than these clocks, has a wrong time too. So a clock that was ahead while its node ran alone is found,
-although all markers of that time agreed with it. But if the clocks step forward again, they were behind, and
-the time before was right.
+although all markers of that time agreed with it. But if the clocks step forward again, they were behind by
+the size of that step, and only the rest of the difference counts against the time before.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import pairwise
 from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
@@ -17,6 +18,10 @@ from neumann.errors import BeyondArchive
 from neumann.format.history import History
 from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.format.times import NS_PER_S, time_text
+
+_RESET_NS = 86_400 * NS_PER_S
+"""A clock that shows a time this long before the timeline began was reset, as to 1970, and proves nothing. A
+nearer one may be right, because the timeline may have begun under a clock that was ahead."""
 
 
 class TimeMark(NamedTuple):
@@ -96,16 +101,27 @@ def find_stretches(marks: Iterable[TimeMark], begun_ns: int) -> list[ClockError]
 
 def _add(errors: list[ClockError], reliable: list[TimeMark], marks: list[TimeMark], begun_ns: int) -> None:
     """Add the stretch of these marks. It begins at the last reliable mark that they don't contradict."""
-    skewed = [mark for mark in marks if mark.is_skewed]
-    clocks = [mark.clock_ns for mark in skewed if mark.is_ahead and mark.clock_ns >= begun_ns]
-    since_ns = min(clocks, default=0) if skewed[-1].is_ahead else 0
-    while len(reliable) > 1 and 0 < since_ns < reliable[-1].time_ns:
+    since_ns = _contradicted_since_ns(marks, begun_ns)
+    while len(reliable) > 1 and since_ns < reliable[-1].time_ns:
         marks.insert(0, reliable.pop())
-    marks.insert(0, reliable[-1])
-    while errors and errors[-1].marks[-1].index > marks[0].index:
-        before = errors.pop()
-        marks = sorted({*before.marks, *marks})
-    errors.append(ClockError(tuple(marks)))
+        if errors and errors[-1].marks[-1] == marks[0]:
+            # The earlier stretch did not end with right clocks after all, so judge both as one.
+            marks[:0] = errors.pop().marks[1:-1]
+            since_ns = min(since_ns, _contradicted_since_ns(marks, begun_ns))
+    errors.append(ClockError((reliable[-1], *marks)))
+
+
+def _contradicted_since_ns(marks: list[TimeMark], begun_ns: int) -> int:
+    """The earliest time that the clocks showed while log time was ahead of them, corrected by the step with
+    which they caught up. An entry before these marks can't have a later time."""
+    step_ns = 0
+    for mark, following in pairwise(marks):
+        if following.is_ahead:
+            step_ns = 0
+        elif mark.is_ahead and following.is_skewed:
+            step_ns = following.clock_ns - mark.clock_ns
+    clocks = [mark.clock_ns + step_ns for mark in marks if mark.is_ahead]
+    return min((one for one in clocks if one >= begun_ns - _RESET_NS), default=marks[0].time_ns)
 
 
 def refuse_unreliable_time(catalog: Catalog, path: RecoveryPath) -> None:

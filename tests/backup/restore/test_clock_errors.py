@@ -8,6 +8,7 @@ from neumann.backup.restore.clock_errors import ClockError, TimeMark, find_stret
 
 S = 1_000_000_000
 BEGUN_S = 36_000  # 10:00
+EPOCH_S = -1_700_000_000  # 1970, in seconds of that day
 
 
 def mark(index: int, time_s: float, clock_s: float, spread_s: float = 0.0) -> TimeMark:
@@ -66,8 +67,42 @@ def test_a_clock_behind_for_a_while_spoils_no_time_before() -> None:
 
 
 def test_a_clock_that_shows_1970_spoils_no_time_before() -> None:
-    stretches = errors_in(mark(1, 50_000, 50_000), mark(2, 50_100, 50_100), mark(3, 50_101, 5))
+    stretches = errors_in(mark(1, 50_000, 50_000), mark(2, 50_100, 50_100), mark(3, 50_101, EPOCH_S))
     assert not refused(stretches, 50_050) and refused(stretches, 50_200)
+
+
+def test_a_timeline_that_began_under_a_clock_that_was_ahead() -> None:
+    """Bug: the corrected clock showed a time before the timeline began, and was ignored like one of 1970."""
+    stretches = errors_in(
+        mark(1, 36_100, 36_100), mark(2, 36_101, 28_901, spread_s=7200), mark(3, 40_000, 40_000)
+    )
+    assert refused(stretches, 36_050) and not refused(stretches, 40_001)
+
+
+def test_a_step_forward_excuses_only_as_much_as_its_size() -> None:
+    """The clock was an hour ahead after a restart, then an hour behind, and then right."""
+    stretches = errors_in(
+        mark(1, 50_000, 50_000),
+        mark(2, 53_700, 53_700),
+        mark(3, 53_701, 46_501, spread_s=7200),
+        mark(4, 53_701, 50_400),
+        mark(5, 54_010, 54_010, spread_s=3600),
+        mark(6, 54_020, 54_020),
+    )
+    assert refused(stretches, 52_000) and not refused(stretches, 49_000)
+
+
+def test_a_step_forward_that_is_taken_back_excuses_nothing() -> None:
+    """The clock was an hour ahead after a restart, then right, then ahead again, and then right."""
+    stretches = errors_in(
+        mark(1, 50_000, 50_000),
+        mark(2, 53_700, 53_700),
+        mark(3, 53_701, 50_101, spread_s=3600),
+        mark(4, 70_000, 70_000, spread_s=19_800),
+        mark(5, 74_000, 74_000),
+        mark(6, 74_001, 54_201, spread_s=19_800),
+    )
+    assert refused(stretches, 52_000) and not refused(stretches, 49_000)
 
 
 @pytest.mark.parametrize("spread_s", [0.0, 1.9])

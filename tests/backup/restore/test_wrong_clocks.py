@@ -10,9 +10,21 @@ from tests.backup.restore.wrong_clocks import KINDS, WrongResult, run_clocks
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_fixed_seeds(kind: str) -> None:
-    counted = run_clocks(2, kind)
+    counted = run_clocks(2, kind) + run_clocks(16, kind)
     assert counted["moments"] == counted["moments reached"] + counted["moments refused"]
     assert counted["moments reached"]
+
+
+@pytest.mark.parametrize("seed", [189, 231])
+def test_a_time_that_a_wrong_clock_had_shown_before_is_refused(seed: int) -> None:
+    """Bug: these restores succeeded, and lacked writes from before their targets."""
+    assert run_clocks(seed, "one node")["moments refused"]
+
+
+@pytest.mark.parametrize("seed", [88, 277])
+def test_an_election_with_the_vote_of_a_wrong_clock_spoils_no_time(seed: int) -> None:
+    """Bug: the new leader recorded the skew of the first two clocks, although the third one settled it."""
+    assert not run_clocks(seed, "one clock of three")["moments refused"]
 
 
 def test_it_bites(monkeypatch: pytest.MonkeyPatch) -> None:
