@@ -14,37 +14,47 @@ import threading
 import time
 
 _PR_SET_PDEATHSIG = 1
+_SIGNAL = signal.SIGUSR1
+"""It can't be SIGKILL, because the kernel also sends it when only the thread that started the helper ends."""
 _POLL_S = 0.05
 """Less than a new node needs to start a helper of its own."""
 
 
 def exit_with_parent(channel: int) -> None:
     """Call this before the first job. `channel` is the descriptor of a socket to the parent."""
-    if not _request_kill_signal():
-        threading.Thread(target=_watch, args=(os.getppid(),), name="parent", daemon=True).start()
+    parent = os.getppid()
+    signal.signal(_SIGNAL, lambda *_: _exit_if_orphaned(parent))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {_SIGNAL})  # the mask is inherited from the application
+    if not _request_signal():
+        threading.Thread(target=_poll, args=(parent,), name="parent", daemon=True).start()
     if _is_closed(channel):  # the parent has died already, and may have left a job in the socket
         os._exit(0)
 
 
-def _request_kill_signal() -> bool:
-    """Ask the kernel for SIGKILL when the thread that started this process ends. False if it can't do that.
+def _request_signal() -> bool:
+    """Ask the kernel for a signal when the parent ends. False if it can't do that.
 
-    Unlike a thread, the signal also stops in time a helper that gets little CPU."""
+    Unlike polling, the signal is in time even for a helper that gets little CPU."""
     if sys.platform != "linux":
         return False
     try:
         import ctypes
 
-        return bool(ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL)) == 0)
-    except (ImportError, OSError):  # this Python was built without ctypes, or is linked statically
+        return bool(ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(_SIGNAL)) == 0)
+    except (ImportError, OSError, AttributeError):  # this Python lacks ctypes, or is linked statically
         return False
 
 
-def _watch(parent: int) -> None:
-    """The channel would not tell, because a forked child of the parent may keep it open."""
-    while os.getppid() == parent:
+def _poll(parent: int) -> None:
+    while True:
         time.sleep(_POLL_S)
-    os._exit(0)
+        _exit_if_orphaned(parent)
+
+
+def _exit_if_orphaned(parent: int) -> None:
+    """The channel would not always tell, because a forked child of the parent may keep it open."""
+    if os.getppid() != parent:
+        os._exit(0)
 
 
 def _is_closed(channel: int) -> bool:

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import select
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from neumann.env.child import python_command
+from neumann.env.helper_jobs import RealJobs
+from neumann.storage.store.helper_jobs import VERIFY
+from tests.support.process import own_children
 
 NODE = """
 import asyncio
@@ -67,3 +72,15 @@ def test_the_helper_of_a_killed_node_writes_nothing(tmp_path, moment, mechanism)
             pytest.fail("the helper outlived its node")
         assert node.stderr.read() == b""
     assert not (tmp_path / "written").exists()
+
+
+def test_a_helper_survives_the_thread_that_started_it():
+    jobs, helpers = RealJobs(), set()
+    try:
+        for _ in range(3):
+            with ThreadPoolExecutor(1) as thread:
+                thread.submit(asyncio.run, jobs.run(VERIFY, {"tables": []})).result()
+                helpers |= thread.submit(own_children).result()
+    finally:
+        asyncio.run(jobs.close())
+    assert len(helpers) == 1
