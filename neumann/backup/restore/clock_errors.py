@@ -112,16 +112,28 @@ def _add(errors: list[ClockError], reliable: list[TimeMark], marks: list[TimeMar
 
 
 def _contradicted_since_ns(marks: list[TimeMark], begun_ns: int) -> int:
-    """The earliest time that the clocks showed while log time was ahead of them, corrected by the step with
-    which they caught up. An entry before these marks can't have a later time."""
-    step_ns = 0
-    for mark, following in pairwise(marks):
-        if following.is_ahead:
-            step_ns = 0
-        elif mark.is_ahead and following.is_skewed:
-            step_ns = following.clock_ns - mark.clock_ns
-    clocks = [mark.clock_ns + step_ns for mark in marks if mark.is_ahead]
-    return min((one for one in clocks if one >= begun_ns - _RESET_NS), default=marks[0].time_ns)
+    """The earliest time that the clocks showed while log time was ahead of them, corrected by how far they
+    were set forward afterwards. An entry before these marks can't have a later time."""
+    steps = [0, *(_step_ns(mark, following) for mark, following in pairwise(marks))]
+    later_steps_ns, since_ns = sum(steps), marks[0].time_ns
+    for mark, step_ns in zip(marks, steps, strict=True):
+        later_steps_ns -= step_ns
+        corrected_ns = mark.clock_ns + max(later_steps_ns, 0)
+        if mark.is_ahead and corrected_ns >= begun_ns - _RESET_NS:
+            since_ns = min(since_ns, corrected_ns)
+    return since_ns
+
+
+def _step_ns(mark: TimeMark, following: TimeMark) -> int:
+    """How far the clocks were set between two marks. A step forward counts only if a leader recorded it,
+    because otherwise it looks like time that has passed."""
+    if not (mark.clock_ns and following.clock_ns):
+        return 0
+    moved_ns = following.clock_ns - mark.clock_ns
+    has_spread = following.is_skewed and following.error_ns > abs(following.time_ns - following.clock_ns)
+    if has_spread and moved_ns >= following.error_ns - TIME_ERROR_MAX_NS:
+        return following.error_ns
+    return min(moved_ns, 0)
 
 
 def refuse_unreliable_time(catalog: Catalog, path: RecoveryPath) -> None:

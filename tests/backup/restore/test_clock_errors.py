@@ -92,6 +92,30 @@ def test_a_step_forward_excuses_only_as_much_as_its_size() -> None:
     assert refused(stretches, 52_000) and not refused(stretches, 49_000)
 
 
+def test_the_time_that_passes_before_a_small_step_excuses_nothing() -> None:
+    stretches = errors_in(
+        mark(1, 50_000, 50_000),
+        mark(2, 53_700, 53_700),
+        mark(3, 53_701, 50_101, spread_s=3600),
+        mark(4, 53_702, 53_702, spread_s=3),
+        mark(5, 53_800, 53_800),
+    )
+    assert refused(stretches, 52_000)
+
+
+@pytest.mark.parametrize("rest_s", [-600, 5])
+def test_a_clock_behind_that_is_corrected_in_two_steps_spoils_no_time_before(rest_s: int) -> None:
+    stretches = errors_in(
+        mark(1, 50_000, 50_000),
+        mark(2, 50_100, 50_100),
+        mark(3, 50_101, 46_501, spread_s=3600),
+        mark(4, max(50_101, 50_200 + rest_s), 50_200 + rest_s, spread_s=3600 + rest_s),
+        mark(5, max(50_201, 50_200 + rest_s), 50_201, spread_s=abs(rest_s)),
+        mark(6, 50_300, 50_300),
+    )
+    assert not refused(stretches, 50_050) and refused(stretches, 50_150)
+
+
 def test_a_step_forward_that_is_taken_back_excuses_nothing() -> None:
     """The clock was an hour ahead after a restart, then right, then ahead again, and then right."""
     stretches = errors_in(
