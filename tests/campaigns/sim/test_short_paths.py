@@ -2,7 +2,7 @@
 
 import pytest
 
-from neumann.errors import BadInput
+from neumann.errors import BadInput, Corrupt
 from neumann.format.change_page import ChangePage
 from neumann.node.replica.context import Context
 from neumann.node.replica.expiry import Expiry
@@ -36,7 +36,7 @@ def test_a_lone_write_that_is_not_synced(monkeypatch):
             write_now(*arguments)
 
     monkeypatch.setattr(Replica, "write_now", without_sync)
-    with pytest.raises(Violation):
+    with pytest.raises((Violation, Corrupt)):  # the node itself may notice the loss when it starts
         run_all("crash")
 
 
@@ -53,7 +53,8 @@ def test_a_read_without_a_round_before_the_log_is_applied(monkeypatch):
 def test_a_read_without_a_round_after_the_growth(monkeypatch):
     monkeypatch.setattr(Context, "reads_alone", property(lambda self: self.leads))
     with pytest.raises(Violation, match=r"read revision|never so"):
-        run_all("stall")
+        for kind in ("partition", "one-way", "stall"):  # few seeds read from a deposed leader in time
+            run_all(kind)
 
 
 @pytest.mark.slow
