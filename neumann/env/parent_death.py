@@ -12,12 +12,14 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
 
 _PR_SET_PDEATHSIG = 1
 _SIGNAL = signal.SIGUSR1
 """It can't be SIGKILL, because the kernel also sends it when only the thread that started the helper ends."""
 _POLL_S = 0.05
 """Less than a new node needs to start a helper of its own."""
+_cleanups: list[Callable[[], None]] = []
 
 
 def exit_with_parent(channel: int) -> None:
@@ -29,6 +31,11 @@ def exit_with_parent(channel: int) -> None:
         threading.Thread(target=_poll, args=(parent,), name="parent", daemon=True).start()
     if _is_closed(channel):  # the parent has died already, and may have left a job in the socket
         os._exit(0)
+
+
+def on_parent_death(cleanup: Callable[[], None]) -> None:
+    """Call `cleanup` before that exit. It must not raise, or touch the data directory."""
+    _cleanups.append(cleanup)
 
 
 def _request_signal() -> bool:
@@ -54,6 +61,8 @@ def _poll(parent: int) -> None:
 def _exit_if_orphaned(parent: int) -> None:
     """The channel would not always tell, because a forked child of the parent may keep it open."""
     if os.getppid() != parent:
+        for cleanup in _cleanups:
+            cleanup()
         os._exit(0)
 
 

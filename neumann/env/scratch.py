@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-import threading
-import time
 import weakref
 from contextlib import AbstractContextManager
 from typing import IO
 
+from neumann.env.parent_death import on_parent_death
+
 _MEMORY_BYTES = 64 * 1024 * 1024
-_PARENT_CHECK_S = 0.2
 
 
 def scratch_directory() -> AbstractContextManager[str]:
@@ -29,19 +28,12 @@ def scratch_file() -> IO[bytes]:
     return tempfile.TemporaryFile(buffering=0, dir=_root())
 
 
-def use_for_scratch(directory: str, parent: int) -> None:
+def use_for_scratch(directory: str) -> None:
     """Keep all temporary files of this process in `directory`. Only for a helper that does a single job.
 
-    The process `parent` removes the directory. If it is killed, this process does so instead, and exits."""
+    The parent removes the directory. If it is killed, this process does so instead."""
     os.environ["TMPDIR"] = directory
-
-    def end_with_parent() -> None:
-        while os.getppid() == parent:
-            time.sleep(_PARENT_CHECK_S)
-        shutil.rmtree(directory, ignore_errors=True)  # Nobody is left to report an error to.
-        os._exit(0)
-
-    threading.Thread(target=end_with_parent, daemon=True).start()
+    on_parent_death(lambda: shutil.rmtree(directory, ignore_errors=True))  # Nobody is left to read an error.
 
 
 def _root() -> str:

@@ -8,7 +8,6 @@ flush the archive first: the summary ends where the repository's log ends.
 from __future__ import annotations
 
 import asyncio
-import os
 from contextlib import ExitStack
 from typing import Any
 
@@ -76,7 +75,7 @@ class ChangeRoutes:
             files = ExitStack()
             try:
                 scratch = await self._io_thread.run(lambda: files.enter_context(scratch_directory()))
-                params = {**inputs, **self._repository(), "scratch": scratch, "node_pid": os.getpid()}
+                params = {**inputs, **self._repository(), "scratch": scratch}
                 result = await self._node.env.jobs.run(SUMMARIZE_CHANGES, params, is_idle=True)
             except OSError as error:
                 raise StorageFailed(f"cannot summarize the changes: {error}") from error

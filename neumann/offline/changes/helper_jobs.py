@@ -29,9 +29,9 @@ _FIELDS_MAX = 8
 
 
 def summarize_changes(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
-    """params: location, key_file, running (a timeline), scratch (a directory), node_pid, table, since and
-    until ("" for the default). Result: summary, as JSON in UTF-8."""
-    use_for_scratch(params["scratch"], params["node_pid"])
+    """params: location, key_file, running (a timeline), scratch (a directory), table, since and until
+    ("" for the default). Result: summary, as JSON in UTF-8."""
+    use_for_scratch(params["scratch"])
     with opened(params["location"], params["key_file"]) as (env, files):
         now_ns = env.clock.wall_ns()
         since = parse_bound(params["since"], now_ns) if params["since"] else None
