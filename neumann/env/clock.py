@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import secrets
 import time
 from functools import partial
@@ -22,16 +21,13 @@ class RealClock:
 
 
 class RealEntropy:
-    """Ids come from the operating system's source, jitter from a cheap one."""
-
-    def __init__(self) -> None:
-        self._random = random.Random(secrets.randbits(64))
+    """The operating system's source. Forked workers would inherit a generator, and draw the same delays."""
 
     def token(self, length: int) -> bytes:
         return secrets.token_bytes(length)
 
     def randrange(self, stop: int) -> int:
-        return self._random.randrange(stop)
+        return secrets.randbelow(stop)
 
 
 def sleep(seconds: float) -> None:
