@@ -106,9 +106,7 @@ def test_clocks_that_were_all_wrong_are_noticed_when_they_are_set_right() -> Non
 @pytest.mark.parametrize("skew_ns", [DAY_NS, -HOUR_NS])
 def test_one_voter_alone_reports_that_its_clock_stepped_and_when_time_is_right_again(skew_ns: int) -> None:
     async def script(world: World) -> None:
-        [machine] = world.machines
-        await world.start(machine)
-        await world.until(lambda: world.leader() is not None, LIMIT_S, "it leads")
+        machine = await form(world)
         process, node = machine.running
         await process.call(node.snapshot(LIMIT_S))
         before = len(markers(machine))
@@ -129,9 +127,7 @@ def test_a_marker_between_a_step_and_the_next_tick_records_the_step() -> None:
     """Bug: that marker passed as reliable, and with it the time that the clock had skipped."""
 
     async def script(world: World) -> None:
-        [machine] = world.machines
-        await world.start(machine)
-        await world.until(lambda: world.leader() is not None, LIMIT_S, "it leads")
+        machine = await form(world)
         process, node = machine.running
         await process.call(node.snapshot(LIMIT_S))
         await write(world)
@@ -148,9 +144,7 @@ def test_a_pause_counts_elapsed_time_while_the_clock_jumps(skew_ns: int) -> None
     """Bug: a pause ended at once when the only node's clock jumped ahead, in the middle of a copy."""
 
     async def script(world: World) -> None:
-        [machine] = world.machines
-        await world.start(machine)
-        await world.until(lambda: world.leader() is not None, LIMIT_S, "it leads")
+        machine = await form(world)
         process, node = machine.running
         began_s = world.loop.time()
         await process.call(node.pause_writes(10.0))
