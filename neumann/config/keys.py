@@ -263,7 +263,8 @@ class BackupConfig:
     )
     backup_every: float = setting(
         86_400.0,
-        "time between the backups that the leader takes, verifies and expires with `protect`; 0: none",
+        "time between the backups that the leader takes, verifies and expires with `protect`; "
+        "0: no schedule, but a repair can still take a backup",
         duration=True,
         reload=True,
         least=0,
