@@ -99,6 +99,8 @@ class FullDisk(Witness):
     def _stopped_by_itself(self, machine: Machine, error: BaseException) -> None:
         if not isinstance(error, NeumannError):
             raise Violation(f"it stops without an error of ours: {error!r}") from error
+        if self._may_stop(machine) and machine.node is not None and machine.node.host.is_stopped:
+            return  # The last seal of a shutdown has failed. That shutdown must still run to its end.
         super()._stopped_by_itself(machine, error)
         self.outcomes["stopped"] += 1
         self.loop.create_task(self.start(machine))
