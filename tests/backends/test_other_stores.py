@@ -46,7 +46,7 @@ def seaweedfs(root, port):
 
 @pytest.fixture(scope="module", params=[seaweedfs, rclone])
 def store(request, tmp_path_factory):
-    root, server = tmp_path_factory.mktemp("store"), remotes.Minio(*free_ports(1))
+    root, server = tmp_path_factory.mktemp("store"), remotes.Minio(*free_ports(1), secret="test-secret")
     (root / "data").mkdir()
     command, environ = request.param(root, server.port), {"HOME": str(root), "PATH": os.environ["PATH"]}
     with contextlib.ExitStack() as stack:
