@@ -92,12 +92,14 @@ class Load:
         self.history.append(["delete", key, time.monotonic_ns(), "", 0, "unknown", 0])
         with self._recorded("put", key) as (arguments, results):
             results.append(self._db.put(*arguments, expires_in=seconds))
-        while True:
-            with self._recorded("get", key) as (_, results):  # a scan is never cached
-                results.append(next(self._db.scan("t", prefix=key), None))
-            if results == [None]:
-                return
+        while self._read_uncached(key) != [None]:
             time.sleep(_REST_S)
+
+    def _read_uncached(self, key):
+        """Return a list with the row or None. It is empty after an error."""
+        with self._recorded("get", key) as (_, results):
+            results.append(next(self._db.scan("t", prefix=key), None))
+        return results
 
     def race(self, key):
         """Write one row several times at once, so that the writes share a frame. Each is then read back."""
@@ -108,9 +110,12 @@ class Load:
                     results.append(getattr(self._db, kind)(*arguments))
 
         async def from_task():
-            for kind in ("put", "get"):
-                with self._recorded(kind, key) as (arguments, results):
-                    results.append(await getattr(self._async_store, kind)(*arguments))
+            with self._recorded("put", key) as (arguments, results):
+                results.append(await self._async_store.put(*arguments))
+            # This blocks the loop, so it sees the frame's last write before that task can cache it.
+            self._read_uncached(key)
+            with self._recorded("get", key) as (arguments, results):
+                results.append(await self._async_store.get(*arguments))
 
         async def from_tasks():
             await asyncio.gather(*(from_task() for _ in range(_RACING_WRITES)))

@@ -260,8 +260,8 @@ _PLANTED = {
     ),
     "no connection poll": (
         "client/row_cache.py",
-        " or not page.is_connected():",
-        ":",
+        "if not page.is_connected():",
+        "if False:",
         lambda root, source: run_faults(root, kills, source=source),
     ),
     **{
@@ -288,13 +288,17 @@ _PLANTED = {
 }
 
 
+def test_each_planted_bug_still_applies():
+    for bug, (name, correct, _, _) in _PLANTED.items():
+        assert (ROOT / "neumann" / name).read_text().count(correct) == 1, bug
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", _PLANTED)
 def test_a_planted_bug_is_found(tmp_path, bug):
     name, correct, planted, scenario = _PLANTED[bug]
     shutil.copytree(ROOT / "neumann", tmp_path / "source/neumann")
     path = tmp_path / "source/neumann" / name
-    assert path.read_text().count(correct) == 1
     path.write_text(path.read_text().replace(correct, planted))
     with pytest.raises(Illegal, match=r"no place for|phantom"):
         scenario(tmp_path, source=tmp_path / "source")
