@@ -104,7 +104,8 @@ async def test_a_bad_part_is_replaced_by_its_segment(it, kind, harm):
         del storage.objects[it.keys(".part")[0]]
     else:
         storage.corrupt(it.keys(".part")[0], 70)
-    await it.heals()
+    async with asyncio.timeout(60):  # Later, `archive_timeout` would seal the segment anyway.
+        await it.heals()
     assert it.is_uploaded()
 
 
