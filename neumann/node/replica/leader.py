@@ -183,9 +183,10 @@ class Duties:
         return is_due and not self._waits_for_archive()
 
     def _time_seal_due(self) -> bool:
-        """Not soon again: the error may be about as large as the bound."""
+        """These seals are spaced, because the error may hover around the bound. A step back cannot wait."""
         now = self._clock.monotonic_ns()
-        if not self._must_record_time() or now - self._time_sealed_ns < _TIME_SEAL_AGAIN_NS:
+        is_too_soon = now - self._time_sealed_ns < _TIME_SEAL_AGAIN_NS and not self._log_time.has_stepped_back
+        if is_too_soon or not self._must_record_time():
             return False
         self._time_sealed_ns = now
         return True

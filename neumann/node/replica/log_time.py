@@ -19,23 +19,28 @@ _FROM_MEDIAN_MAX_NS = 1_000_000_000
 
 
 class LogTime:
-    """The time of a leader's frames. `last_ns` is that of the newest frame in the log."""
+    """The time of a leader's frames. `last_ns` is that of the newest frame in the log.
+
+    `has_stepped_back` means that the clocks were set back after the last marker. A marker records the size of
+    a step but not its direction, so only a prompt reading shows from which time on the clocks repeat."""
 
     def __init__(self, context: Context, peers: Peers) -> None:
         self.last_ns = 0
         self._clock = context.env.clock
         self._raft = context.raft
         self._peers = peers
+        self._forget_clocks()
+
+    def _forget_clocks(self) -> None:
         self._median_ahead_ns: int | None = None
         self._worst_ns = self._error_ns = 0
         self._recorded_error = False
+        self.has_stepped_back = False
 
     def became_leader(self) -> None:
         """Only what is seen in one leadership is compared. The first comparison is with the time of this
         moment, so a step before the first tick is noticed."""
-        self._median_ahead_ns = None
-        self._worst_ns = self._error_ns = 0
-        self._recorded_error = False
+        self._forget_clocks()
         self.watch()
         if self._median_ahead_ns is None:
             # The clocks disagree, but an election ends before all voters have replied. If a majority agrees
@@ -69,16 +74,18 @@ class LogTime:
         self._worst_ns = max(self._worst_ns, spread)
         if spread <= TIME_ERROR_MAX_NS:
             ahead, before = median - self._clock.elapsed_ns(), self._median_ahead_ns
-            self._worst_ns = max(self._worst_ns, abs(ahead - before) if before is not None else 0)
+            step_ns = 0 if before is None else ahead - before
+            self._worst_ns = max(self._worst_ns, abs(step_ns))
+            self.has_stepped_back |= step_ns < -TIME_ERROR_MAX_NS
             self._median_ahead_ns = ahead
         next_ns = max(self.last_ns + 1, self._held_to(median))
         self._error_ns = max(spread, abs(next_ns - median))
 
     def must_record(self) -> bool:
         """Whether log time became wrong, or was for a while, and no marker says so yet; or whether it is
-        right again."""
+        right again, or the clocks were set back meanwhile."""
         if self._recorded_error:
-            return self._error_ns <= TIME_ERROR_MAX_NS
+            return self._error_ns <= TIME_ERROR_MAX_NS or self.has_stepped_back
         return max(self._error_ns, self._worst_ns) > TIME_ERROR_MAX_NS
 
     def annotate(self, marker: Marker) -> Marker:
@@ -87,6 +94,7 @@ class LogTime:
         with_clocks = marker._replace(clock_ns=self._median_ns(clocks), spread_ns=worst, clocks=len(clocks))
         self._recorded_error = with_clocks.time_is_unreliable(self.next_ns())
         self._worst_ns = 0
+        self.has_stepped_back = False
         return with_clocks
 
     def _median_ns(self, clocks: list[int]) -> int:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from neumann.backup.restore.clock_errors import TimeMark, find_stretches
 from neumann.errors import NotLeader, OutcomeUnknown
 from neumann.format.command import encode_put, pack_value
 from neumann.format.special import Marker, decode
@@ -137,6 +138,46 @@ def test_a_marker_between_a_step_and_the_next_tick_records_the_step() -> None:
         assert marker.time_is_unreliable(time_ns)
 
     run(script, node_count=1)
+
+
+@pytest.mark.parametrize("node_count", [1, 3])
+@pytest.mark.parametrize(("step_s", "gap_s"), [(10, 1), (30, 15)])
+def test_a_time_that_two_steps_back_repeat_is_refused(node_count: int, step_s: int, gap_s: int) -> None:
+    """Bug: an idle log had no marker for the second step, so a restore to that time lacked earlier writes."""
+
+    async def script(world: World) -> None:
+        def set_ahead(seconds: int) -> None:
+            for machine in world.machines:
+                machine.clock.skew_ns = seconds * SECOND_NS
+
+        begun_ns = true_ns(world)
+        set_ahead(2 * step_s)
+        leading = await form(world)
+        process, node = leading.running
+        seals = {}
+
+        def collect() -> None:
+            """Snapshots drop the log before them."""
+            seals.update((time_ns, marker) for time_ns, marker in markers(leading) if marker.seal)
+
+        for _ in range(step_s):
+            await asyncio.sleep(2)
+            await write(world)
+            await process.call(node.snapshot(LIMIT_S))
+            collect()
+        set_ahead(step_s)
+        await asyncio.sleep(gap_s)
+        set_ahead(0)
+        corrected_ns = true_ns(world)
+        await asyncio.sleep(4 * step_s)
+        collect()
+        marks = [
+            TimeMark(0, time_ns, one.clock_ns, one.time_error_ns(time_ns)) for time_ns, one in seals.items()
+        ]
+        [stretch] = find_stretches(marks, begun_ns)
+        assert stretch.has(corrected_ns + SECOND_NS) and not stretch.has(true_ns(world))
+
+    run(script, node_count)
 
 
 @pytest.mark.parametrize("skew_ns", [DAY_NS, -DAY_NS])
