@@ -132,8 +132,10 @@ class Restart:
         if found.term == promise.term and promise.vote[0]:
             require(found.vote == promise.vote, f"it voted for {promise.vote}, and knows {found.vote}")
         durable = promise.durable
+        # Terms never fall along a log, so no entry of an earlier term can follow a committed snapshot.
+        is_superseded = log.base.term > durable.term and self._seen.committed.has(log.base)
         require(
-            log.base.index >= durable.index or log.end_at(durable.index) == durable,
+            log.base.index >= durable.index or log.end_at(durable.index) == durable or is_superseded,
             f"it acknowledged {durable} and has {log.end_at(durable.index)} there",
         )
         require(log.last in self._seen.ends, f"its log ends at {log.last}, which it never had")

@@ -4,6 +4,8 @@ part; the slow tests and `scripts/campaign crashes` try everything.
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
 from tests.campaigns.crash.enumerate import Bounds, Tally, go_through
@@ -53,6 +55,15 @@ def test_every_beginning(seen: Witness) -> None:
     go_through(seen, Bounds(again=20), tally)
     print(tally)
     assert tally.counts["beginnings"] == len(seen.changes) + 1
+
+
+def test_a_snapshot_of_a_later_term_may_replace_a_longer_uncommitted_tail() -> None:
+    seen = witness("member", seed=41)
+    assert any(
+        before.durable.index > after.durable.index == after.snapshot > before.snapshot
+        for before, after in pairwise(seen.promises_made)
+    ), "choose a seed that installs such a snapshot"
+    go_through(seen, Bounds(path="/scratch/old/wal", subsets=4), Tally())
 
 
 def test_a_promise_that_is_not_kept_is_found(seen: Witness) -> None:

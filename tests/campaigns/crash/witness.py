@@ -44,9 +44,9 @@ class Promise(NamedTuple):
     """What must be there after `changes` changes of the disk, and later.
 
     `vote`: (node id, storage id) in `term`, or ("", b""). `durable`: the log has that frame end, or a
-    snapshot after it. `snapshot`, `published`: the newest index of each. `acknowledged`: the highest index of
-    a write that a client was told is done. `committed`: how much of the log is committed, as far as peers
-    could tell.
+    snapshot with a later index or term. `snapshot`, `published`: the newest index of each. `acknowledged`:
+    the highest index of a write that a client was told is done. `committed`: how much of the log is
+    committed, as far as peers could tell.
     """
 
     changes: int = 0
