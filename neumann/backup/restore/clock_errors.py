@@ -133,6 +133,9 @@ def _step_ns(mark: TimeMark, following: TimeMark) -> int:
     has_spread = following.is_skewed and following.error_ns > abs(following.time_ns - following.clock_ns)
     if has_spread and moved_ns >= following.error_ns - TIME_ERROR_MAX_NS:
         return following.error_ns
+    if moved_ns < -TIME_ERROR_MAX_NS:
+        # The time that has passed hides a part of a step back, so assume the largest that the mark allows.
+        return min(moved_ns, -following.error_ns)
     return min(moved_ns, 0)
 
 

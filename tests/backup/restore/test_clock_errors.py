@@ -139,3 +139,15 @@ def test_stretches_that_overlap_are_one(spread_s: float) -> None:
         mark(5, 65_001, 36_205),
     )
     assert [one.index for one in stretch.marks] == [1, 2, 3, 4, 5]
+
+
+def test_a_step_back_that_is_undone_does_not_excuse_an_earlier_correction() -> None:
+    """Bug: the 15 s that passed before the second step back made it seem smaller than the step forward."""
+    stretches = errors_in(
+        *(mark(1, time_s, time_s) for time_s in range(50_030, 50_071, 10)),
+        mark(2, 50_070, 50_040, spread_s=30),
+        mark(3, 50_070, 49_995, spread_s=60),
+        mark(4, 50_070, 50_068, spread_s=60),
+        mark(5, 50_078, 50_078),
+    )
+    assert refused(stretches, 50_045) and not refused(stretches, 50_035)
