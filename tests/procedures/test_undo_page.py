@@ -41,8 +41,11 @@ def follow(section: str, directory: Path, since: int, until: int) -> None:
         if block.section == section and block.language == "console":
             for step in block.text.split("$ neumann-admin ")[1:]:
                 command, *shown = step.splitlines()
+                command, _, saved = command.partition(" > ")
                 words = shlex.split(BOUNDS.sub(f"--from {since} --to {until}", command))
                 printed = must(["env", "-C", directory, BIN / "neumann-admin", *words, "--data-dir", "data"])
+                if saved:
+                    (directory / saved).write_text(printed)
                 shapes = [shape(line) for line in printed.splitlines()]
                 missing = [line for line in shown if line not in ("", "...") and shape(line) not in shapes]
                 assert not missing, printed
@@ -122,6 +125,49 @@ def test_which_updates_are_alike(db, tmp_path, old, expires_in, options, is_mixe
     revert = [BIN / "neumann-admin", "revert", "--data-dir", tmp_path / "data", "--format", "json"]
     preview = json.loads(must([*revert, "--from", str(since), *options]))
     assert (preview["planned"], bool(preview["warnings"])) == (2, is_mixed)
+
+
+def multiply_totals(db):
+    """Returns the good orders and the bounds. Every tenth order gets a discount instead."""
+    orders = {str(number): {"total": 20 + number, "discount": 0} for number in range(100)}
+    since = db.batch([neumann.Put("orders", key, order) for key, order in orders.items()])
+    for number, (key, order) in enumerate(orders.items()):
+        if number % 10:
+            until = db.put("orders", key, order | {"total": order["total"] * 100})
+        else:
+            order |= {"total": order["total"] - 5, "discount": 5}
+            db.put("orders", key, order)
+    return orders, since, until
+
+
+def test_good_updates_changed_the_field_too(db, tmp_path):
+    """Bug: the preview did not warn that it would put back the totals, and keep the discounts."""
+    orders, since, until = multiply_totals(db)
+    follow("If good updates changed the field too", tmp_path, since, until)
+    assert values(db, "orders") == orders
+
+
+@pytest.mark.parametrize(
+    ("good", "is_mixed"), [({"total": 0, "coupon": "free"}, True), ({"total": 0}, False)]
+)
+def test_where_does_not_hide_an_update_of_more_fields(db, tmp_path, good, is_mixed):
+    since = db.batch([neumann.Put("orders", key, {"total": 5}) for key in ("bad", "good")])
+    db.put("orders", "bad", {"total": 0})
+    db.put("orders", "good", good)
+    revert = [BIN / "neumann-admin", "revert", "--data-dir", tmp_path / "data", "--format", "json"]
+    preview = json.loads(must([*revert, "--from", str(since), "--where", "total=0", "--field", "total"]))
+    assert (preview["planned"], bool(preview["warnings"])) == (2, is_mixed)
+
+
+def test_a_separate_write_to_another_field_causes_no_warning(db, tmp_path):
+    since = db.batch([neumann.Put("orders", key, {"total": 5, "status": "new"}) for key in "ab"])
+    db.batch([neumann.Put("orders", key, {"total": 0, "status": "new"}) for key in "ab"])
+    db.put("orders", "b", {"total": 0, "status": "paid"})
+    admin = [BIN / "neumann-admin", "--data-dir", tmp_path / "data"]
+    must([*admin, "diff", "--from", str(since), "--output", tmp_path / "diff"])
+    for source in (["--from", str(since)], ["--input", tmp_path / "diff"]):
+        preview = json.loads(must([*admin, "revert", *source, "--field", "total", "--format", "json"]))
+        assert (preview["planned"], preview["warnings"]) == (2, [])
 
 
 def test_rows_were_deleted(db: neumann.sync.Store, tmp_path: Path) -> None:

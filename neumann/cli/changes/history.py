@@ -23,7 +23,7 @@ _DETAIL_CHARACTERS = 60
 _ADVICE = """\
 For more detail, add a line's bounds to this command. To preview its undo, give them and --table to revert.
 For deletes or inserts, add --only deleted or --only inserted. For updates, add --field FIELD, and also
---where FIELD=VALUE if the line shows one."""
+--where FIELD=VALUE if the line shows one. --field also selects the updates of other lines with that field."""
 
 
 @subcommand("history")

@@ -32,7 +32,9 @@ from neumann.sync.transport import finish
 @window_options
 @selection_options
 @filter_options
-@click.option("--input", "path", metavar="FILE", help="Revert these JSON Lines of diff; - is standard input.")
+@click.option(
+    "--input", "path", metavar="FILE", help="Revert these JSON Lines of history or diff; - is standard input."
+)
 @click.option("--encoding", default="", metavar="NAME", help="For an --input that is not UTF-8 or UTF-16.")
 @click.option(
     "--field",
@@ -70,8 +72,8 @@ def revert(
 
     Without --confirm this is a preview, which ends with the command to run. Every selected change is undone,
     good ones too. --where and --only select single changes, as they do for history. --field puts back only
-    that field, and keeps the rest of the row as it is now. To choose rows by hand, run diff --output, delete
-    lines, and give the file to --input.
+    that field, and keeps the rest of the row as it is now. To choose changes by hand, save the output of
+    history TABLE --format json, delete the lines of the good ones, and give the file to --input.
 
     A row that was written again is a conflict, and is never overwritten. With --field, only another value in
     that field is one. With a conflict, the command writes nothing and exits 9, unless you give
@@ -107,8 +109,8 @@ def revert(
             changes = _selected(read_input(path, encoding), tables, window.key_prefix(prefix))
         with output.progress("reading changes", quiet=call.quiet) as advance:
             stack.enter_context(work.spooled(changes, advance or no_progress))
-        are_alike = bool(fields) and set(fields) <= set(parse_conditions(window.where) or ())
-        run.check(compare_updates=not confirm and not are_alike)
+        has_given_values = bool(fields) and set(fields) <= set(parse_conditions(window.where) or ())
+        run.check(compare_updates=not confirm, compare_values=not has_given_values)
         if confirm:
             stamp = time_text(time.time_ns(), 6).replace(":", "")
             run.write(settings.absolute(undo_file or f"revert-{stamp}.jsonl"))

@@ -10,7 +10,7 @@ from itertools import islice
 from neumann.cli import output
 from neumann.cli.call import Call
 from neumann.cli.changes.command_line import this_command
-from neumann.cli.changes.text import Patterns, Summary, row_name
+from neumann.cli.changes.text import Patterns, Summary, pattern_of, row_name
 from neumann.cli.changes.undo_file import UndoFile
 from neumann.cli.row_keys import key_text
 from neumann.cli.rows.node_rows import count
@@ -18,6 +18,8 @@ from neumann.client.undo.revert import Revert
 from neumann.client.undo.revert_batch import Step
 from neumann.client.undo.revert_rules import Action
 from neumann.errors import ConditionFailed, NeumannError, OutcomeUnknown, StorageFailed
+from neumann.format.command import unpack_value
+from neumann.offline.changes.filters import changed_fields
 from neumann.offline.changes.result import RowChanges, TransientRows
 from neumann.offline.changes.transactions import SplitTransactions
 from neumann.offline.tools.journal import LineJournal, open_journal
@@ -81,8 +83,9 @@ class RevertRun:
         """Read it only when the conflicts are complete."""
         return self.source.split_transactions(self._work.conflicts()) if self.source else None
 
-    def check(self, *, compare_updates: bool) -> None:
-        """`compare_updates` looks for good updates among the bad ones, which decodes every row."""
+    def check(self, *, compare_updates: bool, compare_values: bool) -> None:
+        """`compare_updates` looks for good updates among the bad ones, which decodes every row. Without
+        `compare_values`, it compares only which fields they changed besides those that are put back."""
 
         def observe(step: Step, action: Action) -> None:
             change = step.change
@@ -99,12 +102,28 @@ class RevertRun:
             if action is Action.CONFLICT and step.current is None:
                 self._counts["deleted_later"] += 1
             if compare_updates and action is Action.PUT and step.current is not None:
-                self._patterns[change.table].add(step.own_change(0, 0))
+                self._patterns[change.table].add(self._pattern(step, compare_values))
             if advance is not None:
                 advance(self._checked, self._work.selected)
 
         with output.progress("checking", quiet=self._call.quiet) as advance:
             self._work.check(observe)
+
+    def _pattern(self, step: Step, compare_values: bool) -> str:
+        """Describe what a step puts back, and which fields of the same update it leaves as they are.
+
+        A good update often changes a field together with another one, such as a total and its discount."""
+        fields = self._work.rules.fields
+        pattern = pattern_of(step.own_change(0, 0)) if compare_values else ", ".join(fields)
+        is_line_of_diff = self.source is None and step.change.writes > 1  # It merges unrelated writes.
+        if not fields or is_line_of_diff:
+            return pattern
+        before, after = step.change.before, step.change.after
+        assert before is not None
+        assert after is not None
+        changed = changed_fields(unpack_value(before[0]), unpack_value(after[0]))
+        kept = [name for name in changed if name not in fields]
+        return f"{pattern}, but not {', '.join(kept)}" if kept else pattern
 
     def preview(self) -> None:
         work = self._work

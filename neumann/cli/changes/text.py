@@ -61,14 +61,14 @@ class Summary:
 
 
 class Patterns:
-    """Counts the updates of one table by their `pattern_of`."""
+    """Counts the updates of one table by a description, such as their `pattern_of`."""
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
         self._total = 0
 
-    def add(self, change: RowChange) -> None:
-        if pattern := shortened(pattern_of(change), _PATTERN_CHARACTERS):
+    def add(self, description: str) -> None:
+        if pattern := shortened(description, _PATTERN_CHARACTERS):
             self._total += 1
             if pattern in self._counts or len(self._counts) < _PATTERNS_MAX:
                 self._counts[pattern] += 1
