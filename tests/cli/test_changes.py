@@ -77,6 +77,15 @@ def test_preview_revert_and_undo_by_the_printed_commands(admin, run, db, tmp_pat
     assert contents(db, "orders") == damaged
 
 
+def test_the_printed_commands_leave_out_the_limit_of_the_list(admin, run, db, tmp_path):
+    since = db.batch([neumann.Put("listed", key, 1) for key in "ab"])
+    db.delete_all("listed")
+    confirm = last_command(run("revert", "--from", since, "--table", "listed", "--limit", 1))
+    done = admin(*confirm, "--limit", 1, "--undo-file", tmp_path / "undo")
+    assert "--limit" not in confirm + last_command(done)
+    assert db.count("listed") == 2
+
+
 @pytest.mark.parametrize("options", [(), ("--field", "total")])
 def test_the_preview_tells_a_deleted_conflict_from_a_rewritten_one(run, db, options):
     since = db.batch([neumann.Put("bills", key, {"total": 7}) for key in ("gone", "fixed")])

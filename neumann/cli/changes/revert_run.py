@@ -43,7 +43,7 @@ _REMARKS = {
     Action.OLDER: "an older change, followed by a write that is not selected",
 }
 _SELECTION = (
-    *("since", "until", "timeline", "repo", "key_option"),
+    *("since", "until", "timeline", "repo", "key_option", "limit"),
     *("tables", "prefix", "prefix_json", "where", "only", "encoding", "skip_conflicts", "by_value"),
 )
 """The options that an undo leaves out. It keeps --field, so that it keeps later writes to other fields."""
@@ -127,7 +127,8 @@ class RevertRun:
 
     def preview(self) -> None:
         work = self._work
-        command = this_command(**self._bounds, confirm=True)
+        # --limit only shortens the list, but beside --confirm it would seem to limit the revert.
+        command = this_command(**self._bounds, limit=None, confirm=True)
         lines = ["", self._summary.text(), "", *self._conflict_lines(), *self._warnings()]
         if self.source is None and work.planned:
             lines.append("A file does not show whether its changes are only a part of their transactions.")
