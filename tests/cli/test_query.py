@@ -38,7 +38,7 @@ def online(cities: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
 def test_a_count(online: Admin) -> None:
     ended = online("query", "SELECT COUNT(*) FROM cities")
     assert (ended.code, ended.out) == (0, "COUNT(*)\n       3\n")
-    assert ended.err.startswith("1 rows at index ")
+    assert ended.err.startswith("1 row at index ")
     assert online("query", "SELECT COUNT(*) FROM cities", "--quiet", "--stale").err == ""
 
 
