@@ -73,9 +73,9 @@ class Applications(logging.Handler):
             for connection in self._attached:
                 connection.send(self._state)
 
-    def warn_each(self, text: str) -> None:
+    def warn_each(self, logger: str, text: str) -> None:
         """Log a warning once in each attached application, and in each that attaches later."""
-        self._warning = [LOG, __name__, logging.WARNING, text.encode(errors="replace").decode()]
+        self._warning = [LOG, logger, logging.WARNING, text.encode(errors="replace").decode()]
         for connection in self._attached:
             connection.send(self._warning)
 

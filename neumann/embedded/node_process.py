@@ -89,7 +89,7 @@ async def _main(control_fd: int, lock_fd: int, request: StartRequest) -> NoRetur
             split_address(a)[1] for a in (config.node.listen, config.node.admin_listen) if a
         ]
         if warning := protection_note.warning(RealDisk(), config):
-            applications.warn_each(warning)
+            applications.warn_each(protection_note.log.name, warning)
         process = _Process(applications, sockets, heartbeat)
         await lifecycle.run(process, config, restore_if_missing=restores, may_compare=request.may_compare)
         applications.announce(STOPPED)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import logging
 import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from neumann.config import Config
 from neumann.env import local
@@ -36,7 +38,7 @@ def find(disk: Disk, root: str) -> list[str]:
 
 
 def warning(disk: Disk, config: Config) -> str:
-    """What to log if this configuration leaves a protected directory unprotected, or ""."""
+    """What to write to `log` if this configuration leaves a protected directory unprotected, or ""."""
     root = config.node.data_dir
     if config.backup.protect or not (notes := find(disk, root)):
         return ""
@@ -47,3 +49,14 @@ def warning(disk: Disk, config: Config) -> str:
         f"is opened with protect again. To end protection on purpose, run `{remove}`, and run "
         f"`{release_log}` while the store is open"
     )
+
+
+@contextmanager
+def without_warning() -> Iterator[None]:
+    """For a command that opens a stopped store without its settings, and explains that itself."""
+    level = log.level
+    log.setLevel(logging.ERROR)
+    try:
+        yield
+    finally:
+        log.setLevel(level)

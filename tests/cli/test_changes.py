@@ -244,7 +244,7 @@ def test_the_undo_of_a_field_is_exact_and_by_value_repeats_the_revert(admin, run
     assert db.get("fields", "k").value == {"total": 70, "state": "new"}
 
 
-def test_a_stopped_store_is_reverted_and_its_next_start_uploads_that(admin, tmp_path):
+def test_a_stopped_store_is_reverted_and_its_next_start_uploads_that(admin, tmp_path, caplog):
     repository = tmp_path / "backups"
     with neumann.sync.open(tmp_path / "data", protect=repository, timeout_s=60) as store:
         since = store.put("t", "k", "good")
@@ -264,6 +264,8 @@ def test_a_stopped_store_is_reverted_and_its_next_start_uploads_that(admin, tmp_
     assert not (tmp_path / "mistyped").exists()
     done = admin(*words, "--data-dir", tmp_path / "data")
     assert done.code == 0, done.err
+    for misleading in ("archive-stop", "archive_command"):  # Bug: it explained how to end the protection.
+        assert misleading not in done.err + caplog.text
     assert list(neumann.Repository(repository).history("t", "k"))[-1].after is None
     with neumann.sync.open(tmp_path / "data", protect=repository, timeout_s=60) as store:
         store.wait_protected(60)

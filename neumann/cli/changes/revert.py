@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -21,6 +21,7 @@ from neumann.cli.changes.window import Window, filter_options, selection_options
 from neumann.cli.connecting import connect, connect_option, is_stopped_store
 from neumann.client.undo.revert import Revert
 from neumann.client.undo.row_change import RowChange
+from neumann.embedded import protection_note
 from neumann.errors import BadInput
 from neumann.format.times import time_text
 from neumann.offline.changes.filters import parse_conditions
@@ -102,6 +103,7 @@ def revert(
         run = RevertRun(call, work, limit, is_stopped=is_stopped)
         changes: Iterable[RowChange]
         if path is None:
+            window = window._replace(is_stopped=is_stopped)
             changes = run.source = stack.enter_context(window.changes(call, tables, prefix, fields))
             if not call.as_json:
                 output.write(bounds_text(changes))
@@ -133,6 +135,9 @@ def _selected(changes: Iterable[RowChange], tables: tuple[str, ...], prefix: str
         output.remark("note: no key in the file has this prefix; for tuple keys, use --prefix-json")
 
 
-def _open_stopped(call: Call) -> neumann.sync.Store:
+@contextmanager
+def _open_stopped(call: Call) -> Iterator[neumann.sync.Store]:
     """Open it as a script does. Without settings it uploads nothing, and an application can still start."""
-    return neumann.sync.open(call.data_dir(call.node_dir), timeout_s=call.timeout_s)
+    data_dir = call.data_dir(call.node_dir)
+    with protection_note.without_warning(), neumann.sync.open(data_dir, timeout_s=call.timeout_s) as store:
+        yield store

@@ -88,7 +88,9 @@ def filter_options(function: Any) -> Any:
 
 
 class Window(NamedTuple):
-    """The options of `window_options` and `filter_options`, and --prefix-json, as they were given."""
+    """The options of `window_options` and `filter_options`, and --prefix-json, as they were given.
+
+    With `is_stopped`, the command itself has opened the store, which therefore cannot upload its log."""
 
     since: str | None = None
     until: str | None = None
@@ -97,6 +99,7 @@ class Window(NamedTuple):
     prefix_json: str | None = None
     where: tuple[str, ...] = ()
     only: str | None = None
+    is_stopped: bool = False
 
     @property
     def is_filtered(self) -> bool:
@@ -176,6 +179,9 @@ class Window(NamedTuple):
         cluster = query_cluster(call)
         if cluster.refusal is not None:
             raise cluster.refusal
+        if self.is_stopped:
+            output.remark("warning: the store is stopped, so the repository may lack its newest writes")
+            return cluster.timeline
         failure = cluster.failure
         if cluster.is_running and cluster.timeline.startswith(self.timeline):
             try:
