@@ -252,7 +252,6 @@ async def test_a_disk_that_returns_before_its_successor_has_caught_up_stays_the_
         await again.stop()
         shutil.rmtree(config.node.data_dir)
         shutil.move(kept, config.node.data_dir)
-        del membership._caught_up
         back = await start(config)
         running.append(back)
         await until(lambda: _is_named(back, running), "the old disk votes")
@@ -260,6 +259,7 @@ async def test_a_disk_that_returns_before_its_successor_has_caught_up_stays_the_
         await until(
             lambda: config.node.id not in _replica_of(leader).peers.successors, "no successor any more"
         )
+        del membership._caught_up  # Any earlier, the successor's last report would count as caught up.
         await rounds(_replica_of(leader))
         assert _is_named(back, running)
 
