@@ -23,6 +23,7 @@ from tests.support.nodes import (
     one_node,
     put,
     start,
+    suspend_election_timeouts,
     until,
     write_rows,
 )
@@ -62,6 +63,7 @@ async def test_a_joined_node_that_leads_answers_retries_as_before(tmp_path: Path
         await until(lambda: snapshot_index(joiner) >= made["index"], "it has the snapshot")
         assert joiner.replica is not None and joiner.replica.manifest.sessions
         await until(lambda: votes(joiner, leading), "it votes in its own place")
+        suspend_election_timeouts(running)
         await leading.leader_transfer(config.node.id)
         await until(lambda: leads(joiner), "the joiner leads")
         assert await joiner.write(with_session(put("a"), session, 1)) == result

@@ -101,6 +101,16 @@ async def cluster(root: Path, count: int = 3) -> AsyncIterator[list[Running]]:
         await asyncio.gather(*(one.stop() for one in running))
 
 
+def suspend_election_timeouts(running: list[Running]) -> None:
+    """From now on, no election timeout ends on these nodes.
+
+    A leader abandons a transfer after one timeout, and a slow sync of the next leader can take longer."""
+    for one in running:
+        raft = one.node.replica.raft
+        raft._state.config = replace(raft._state.config, election_ticks=10**6)
+        raft._election.restart_timer()
+
+
 def leads(node: Node) -> bool:
     """Whether the node leads and takes writes."""
     return node.replica is not None and node.replica.leads

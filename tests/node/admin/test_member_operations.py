@@ -23,6 +23,7 @@ from tests.support.nodes import (
     put,
     refused_for,
     start,
+    suspend_election_timeouts,
     until,
     write_rows,
 )
@@ -117,6 +118,7 @@ async def test_a_leader_that_is_removed_hands_over_and_reports_why_it_does_not_s
 
 async def test_leader_transfer_makes_the_wanted_voter_the_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
+        suspend_election_timeouts(running)
         for heir in _followers(running):
             result = await heir.node.leader_transfer(_id(heir))
             assert result["leader"] == _id(heir)
@@ -128,6 +130,7 @@ async def test_a_transfer_continues_at_the_node_that_won_the_election(tmp_path: 
     """Bug: another node won the election. The old leader already followed it, but went on waiting for the
     wanted one until the request timed out."""
     async with cluster(tmp_path) as running:
+        suspend_election_timeouts(running)
         wanted, winner = _followers(running)
         replica = _leader(running).node.replica
         assert replica is not None
@@ -141,6 +144,7 @@ async def test_a_transfer_continues_at_the_node_that_won_the_election(tmp_path: 
 async def test_a_transfer_without_a_known_end_is_unknown(tmp_path: Path) -> None:
     """Bug: the answer said that nothing was done, while the wanted node was being elected."""
     async with cluster(tmp_path) as running:
+        suspend_election_timeouts(running)
         leader, (wanted, _) = _leader(running), _followers(running)
         assert leader.node.replica is not None
         with pytest.raises(OutcomeUnknown, match=_id(wanted)):

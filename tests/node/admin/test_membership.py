@@ -35,6 +35,7 @@ from tests.support.nodes import (
     one_node,
     rounds,
     start,
+    suspend_election_timeouts,
     until,
     write_rows,
 )
@@ -183,6 +184,7 @@ async def test_a_new_leader_finishes_a_replacement(tmp_path: Path, monkeypatch: 
         again = await start(lost)
         running.append(again)
         await until(lambda: _is_named(again, running, "learner"), "the first entry")
+        suspend_election_timeouts(running)
         await leader.node.leader_transfer(other.node.config.node.id)
         await until(lambda: _is_named(again, running), "it votes with its new storage")
         assert leads(other.node) and not _replica_of(other).raft.configuration.replaced

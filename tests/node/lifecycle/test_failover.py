@@ -8,7 +8,17 @@ import pytest
 from neumann.config import RaftConfig
 from neumann.env import net
 from neumann.errors import StorageFailed, Unavailable
-from tests.support.nodes import config_of, configs_of, is_formed, leads, one_node, put, start, until
+from tests.support.nodes import (
+    config_of,
+    configs_of,
+    is_formed,
+    leads,
+    one_node,
+    put,
+    start,
+    suspend_election_timeouts,
+    until,
+)
 
 
 async def test_closed_connections_start_an_election_only_if_the_leader_is_gone(tmp_path):
@@ -17,10 +27,8 @@ async def test_closed_connections_start_an_election_only_if_the_leader_is_gone(t
         await until(lambda: is_formed(running), "one leads")
         old = next(one for one in running if leads(one.node))
         others = [one for one in running if one is not old]
-        for one in running:  # no timeout ends while this test runs
-            state = one.node.replica.raft._state
-            state.config = replace(state.config, election_ticks=10**6)
-            one.node.replica.raft._election.restart_timer()
+        suspend_election_timeouts(running)
+        for one in running:
             one.node.replica.config = replace(one.node.config, raft=RaftConfig(election_timeout_ms=1000))
         term = old.node.replica.raft.term
         for _ in range(5):

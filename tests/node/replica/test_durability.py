@@ -29,7 +29,15 @@ from neumann.node.replica.replica import Replica
 from neumann.runtime import real_env
 from neumann.storage.wal import Log, LogFiles, Synced, TwoSlotFile
 from tests.node.replica.context import LoneContext
-from tests.support.nodes import configs_of, is_formed, leads, start, until, write_rows
+from tests.support.nodes import (
+    configs_of,
+    is_formed,
+    leads,
+    start,
+    suspend_election_timeouts,
+    until,
+    write_rows,
+)
 
 BASE = LogPoint(0, 0, 1)
 
@@ -207,6 +215,7 @@ async def test_frames_of_an_earlier_term_count_as_durable(tmp_path: Path) -> Non
         for key in range(30):
             await write_rows(leader.node, range(key, key + 1), "x" * 500)
         written = leader.node.applied_index
+        suspend_election_timeouts(running)
         await leader.node.leader_transfer(other.node.config.node.id)
         with patch.object(Replica, "durable", durable):
             again = await start(behind.node.config)
