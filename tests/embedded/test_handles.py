@@ -70,6 +70,20 @@ def test_a_dropped_handle_does_not_keep_the_directory(tmp_path):
     run("import neumann.sync; neumann.sync.open('.').tables()", cwd=tmp_path)
 
 
+def test_a_refused_block_does_not_keep_a_later_one_open(tmp_path):
+    """Bug: the traceback referred to the refused handle, which kept the store open after the second block."""
+    refused = neumann.sync.open(tmp_path)
+    with neumann.sync.open(tmp_path, batch_rows_max=3) as other:
+        other.put("t", "k", 1)
+        with pytest.raises(InUse), refused:
+            pass
+    with neumann.sync.open(tmp_path) as db:
+        db.put("t", "k", 2)
+    run("import neumann.sync; neumann.sync.open('.').tables()", cwd=tmp_path)
+    with refused:
+        assert refused.get("t", "k").value == 2
+
+
 def test_a_failed_store_is_not_shared(tmp_path):
     with neumann.sync.open(tmp_path) as old:
         old.put("t", "k", 1)
