@@ -163,11 +163,22 @@ def test_a_separate_write_to_another_field_causes_no_warning(db, tmp_path):
     since = db.batch([neumann.Put("orders", key, {"total": 5, "status": "new"}) for key in "ab"])
     db.batch([neumann.Put("orders", key, {"total": 0, "status": "new"}) for key in "ab"])
     db.put("orders", "b", {"total": 0, "status": "paid"})
+    db.put("orders", "b", {"total": 1, "status": "paid"})
     admin = [BIN / "neumann-admin", "--data-dir", tmp_path / "data"]
     must([*admin, "diff", "--from", str(since), "--output", tmp_path / "diff"])
     for source in (["--from", str(since)], ["--input", tmp_path / "diff"]):
         preview = json.loads(must([*admin, "revert", *source, "--field", "total", "--format", "json"]))
         assert (preview["planned"], preview["warnings"]) == (2, [])
+
+
+def test_a_good_update_before_a_bad_one_causes_a_warning_in_a_file_too(db, tmp_path):
+    since = db.put("orders", "a", {"total": 20, "discount": 0})
+    db.put("orders", "a", {"total": 15, "discount": 5})
+    db.put("orders", "a", {"total": 1500, "discount": 5})
+    admin = [BIN / "neumann-admin", "--data-dir", tmp_path / "data", "--format", "json"]
+    (tmp_path / "all").write_text(must([*admin, "history", "orders", "--from", str(since)]))
+    for source in (["--from", str(since)], ["--input", tmp_path / "all"]):
+        assert json.loads(must([*admin, "revert", *source, "--field", "total"]))["warnings"]
 
 
 def test_rows_were_deleted(db: neumann.sync.Store, tmp_path: Path) -> None:

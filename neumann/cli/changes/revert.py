@@ -110,9 +110,10 @@ def revert(
         else:
             changes = _selected(read_input(path, encoding), tables, window.key_prefix(prefix))
         with output.progress("reading changes", quiet=call.quiet) as advance:
-            stack.enter_context(work.spooled(changes, advance or no_progress))
-        has_given_values = bool(fields) and set(fields) <= set(parse_conditions(window.where) or ())
-        run.check(compare_updates=not confirm, compare_values=not has_given_values)
+            observe = run.count_fields if fields and not confirm else None
+            stack.enter_context(work.spooled(changes, advance or no_progress, observe))
+        are_alike = bool(fields) and set(fields) <= set(parse_conditions(window.where) or ())
+        run.check(compare_updates=not confirm and not are_alike)
         if confirm:
             stamp = time_text(time.time_ns(), 6).replace(":", "")
             run.write(settings.absolute(undo_file or f"revert-{stamp}.jsonl"))

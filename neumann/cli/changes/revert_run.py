@@ -14,6 +14,7 @@ from neumann.cli.changes.text import Patterns, Summary, pattern_of, row_name
 from neumann.cli.changes.undo_file import UndoFile
 from neumann.cli.row_keys import key_text
 from neumann.cli.rows.node_rows import count
+from neumann.client.undo.packed_change import PackedChange
 from neumann.client.undo.revert import Revert
 from neumann.client.undo.revert_batch import Step
 from neumann.client.undo.revert_rules import Action
@@ -68,6 +69,7 @@ class RevertRun:
         self._checked = 0
         self._counts: Counter[str] = Counter()
         self._patterns: defaultdict[str, Patterns] = defaultdict(Patterns)
+        self._field_sets: defaultdict[str, Patterns] = defaultdict(Patterns)
 
     @property
     def _bounds(self) -> dict[str, str]:
@@ -83,9 +85,15 @@ class RevertRun:
         """Read it only when the conflicts are complete."""
         return self.source.split_transactions(self._work.conflicts()) if self.source else None
 
-    def check(self, *, compare_updates: bool, compare_values: bool) -> None:
-        """`compare_updates` looks for good updates among the bad ones, which decodes every row. Without
-        `compare_values`, it compares only which fields they changed besides those that are put back."""
+    def count_fields(self, change: PackedChange) -> None:
+        """Note all fields of an update that --field has selected. A good update often changes that field
+        together with another one, such as a total and its discount."""
+        if change.before and change.after and change.writes == 1:  # A diff merges unrelated writes.
+            names = changed_fields(unpack_value(change.before[0]), unpack_value(change.after[0]))
+            self._field_sets[change.table].add(", ".join(names))
+
+    def check(self, *, compare_updates: bool) -> None:
+        """`compare_updates` looks for good updates among the bad ones, which decodes every row."""
 
         def observe(step: Step, action: Action) -> None:
             change = step.change
@@ -102,28 +110,12 @@ class RevertRun:
             if action is Action.CONFLICT and step.current is None:
                 self._counts["deleted_later"] += 1
             if compare_updates and action is Action.PUT and step.current is not None:
-                self._patterns[change.table].add(self._pattern(step, compare_values))
+                self._patterns[change.table].add(pattern_of(step.own_change(0, 0)))
             if advance is not None:
                 advance(self._checked, self._work.selected)
 
         with output.progress("checking", quiet=self._call.quiet) as advance:
             self._work.check(observe)
-
-    def _pattern(self, step: Step, compare_values: bool) -> str:
-        """Describe what a step puts back, and which fields of the same update it leaves as they are.
-
-        A good update often changes a field together with another one, such as a total and its discount."""
-        fields = self._work.rules.fields
-        pattern = pattern_of(step.own_change(0, 0)) if compare_values else ", ".join(fields)
-        is_line_of_diff = self.source is None and step.change.writes > 1  # It merges unrelated writes.
-        if not fields or is_line_of_diff:
-            return pattern
-        before, after = step.change.before, step.change.after
-        assert before is not None
-        assert after is not None
-        changed = changed_fields(unpack_value(before[0]), unpack_value(after[0]))
-        kept = [name for name in changed if name not in fields]
-        return f"{pattern}, but not {', '.join(kept)}" if kept else pattern
 
     def preview(self) -> None:
         work = self._work
@@ -207,9 +199,11 @@ class RevertRun:
             yield self._transient_warning(table, transient)
         if self._splits is not None and self._splits.entries:
             yield self._splits_warning(self._splits)
-        for table, patterns in self._patterns.items():
-            if patterns.are_mixed:
-                yield self._mixed_warning(table, patterns)
+        for table in self._summary.counts:
+            if self._field_sets[table].are_mixed:
+                yield self._mixed_warning(table, "They changed", self._field_sets[table])
+            elif self._patterns[table].are_mixed:
+                yield self._mixed_warning(table, "This puts back", self._patterns[table])
         if work.unaltered_fields:
             names = output.one_line(", ".join(sorted(work.unaltered_fields)))
             yield f"Warning: no selected update altered these top-level fields: {names}"
@@ -227,7 +221,7 @@ class RevertRun:
                 " A client may have deleted some of them before that time."
             )
 
-    def _mixed_warning(self, table: str, patterns: Patterns) -> str:
+    def _mixed_warning(self, table: str, heading: str, patterns: Patterns) -> str:
         if self.source is None:
             advice = "delete their lines from the file."
         else:
@@ -235,7 +229,7 @@ class RevertRun:
             advice = f"save only the bad lines of history --format json in bad.jsonl, and run:\n  {command}"
         return (
             f"Warning: the updates of {output.one_line(table)} are not all alike, so some may be good ones."
-            f" This puts back:\n{patterns.text()}\nTo keep good updates, {advice}"
+            f" {heading}:\n{patterns.text()}\nTo keep good updates, {advice}"
         )
 
     def _transient_warning(self, table: str, transient: TransientRows) -> str:

@@ -145,14 +145,22 @@ class Revert:
             return RevertResult(self.reverted, list(self.conflicts()))
 
     @contextmanager
-    def spooled(self, changes: Iterable[RowChange], progress: Progress = no_progress) -> Iterator[None]:
-        """Read and validate all changes, and keep them for the block."""
+    def spooled(
+        self,
+        changes: Iterable[RowChange],
+        progress: Progress = no_progress,
+        observe: Callable[[PackedChange], None] | None = None,
+    ) -> Iterator[None]:
+        """Read and validate all changes, and keep them for the block. `observe` gets each selected one."""
         packed = pack_changes(changes)
         cluster_id = self._call(self._read_status)
         with open_spool() as self._spool:
             for group in _groups(self._selection(packed, cluster_id, progress), _BATCH_ROWS):
                 self._spool.add(group)
                 self.selected += len(group)
+                if observe is not None:
+                    for change in group:
+                        observe(change)
             yield
 
     def check(self, observe: Observe | None = None) -> None:
