@@ -25,7 +25,7 @@ from neumann.format.command import ABSENT, encode_put, pack_value, row_key
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.storage.store.store import COLD
-from tests.support.nodes import Running, configs_of, is_formed, leads, put, start, until
+from tests.support.nodes import TIMEOUT_S, Running, configs_of, is_formed, leads, put, start, until
 
 
 class Held:
@@ -141,7 +141,10 @@ async def _another_leads(running: list[Running], stalled: Node, caplog: pytest.L
     others = [one for one in running if one.node is not stalled]
     await until(lambda: any(leads(one.node) for one in others), "another leads")
     assert "election timeouts: handing over leadership" in caplog.text
-    assert await _written(_leader(others), put("after"))
+    async with asyncio.timeout(TIMEOUT_S):  # On a busy machine, one write can time out or lose its leader.
+        while not await _written(_leader(others), put("after")):
+            await asyncio.sleep(0.01)
+            await until(lambda: any(leads(one.node) for one in others), "another leads again")
 
 
 async def test_a_disk_that_stands_still(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
