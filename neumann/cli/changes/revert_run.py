@@ -131,6 +131,8 @@ class RevertRun:
         if work.planned:
             lines.append("A revert undoes every selected change, including good writes inside the window.")
             action = "add --skip-conflicts to this command" if is_blocked else "run"
+            if any(one.are_mixed for one in (*self._field_sets.values(), *self._patterns.values())):
+                lines.append("Go on only if every group of updates in the warning above is a bad one.")
             lines.append(f"To revert {count(work.planned)}, {action}:\n  {command}")
         self._show({"confirmed": False, "command": command}, lines)
 
@@ -229,7 +231,8 @@ class RevertRun:
             advice = f"save only the bad lines of history --format json in bad.jsonl, and run:\n  {command}"
         return (
             f"Warning: the updates of {output.one_line(table)} are not all alike, so some may be good ones."
-            f" {heading}:\n{patterns.text()}\nTo keep good updates, {advice}"
+            f' {heading}:\n{patterns.text()}\nThe guide "Undo a mistake" has a script that selects updates.'
+            f"\nTo keep good updates, {advice}"
         )
 
     def _transient_warning(self, table: str, transient: TransientRows) -> str:
