@@ -131,7 +131,7 @@ class RevertRun:
         if work.planned:
             lines.append("A revert undoes every selected change, including good writes inside the window.")
             action = "add --skip-conflicts to this command" if is_blocked else "run"
-            if any(one.are_mixed for one in (*self._field_sets.values(), *self._patterns.values())):
+            if any(self._mixed_warnings()):
                 lines.append("Go on only if every group of updates in the warning above is a bad one.")
             lines.append(f"To revert {count(work.planned)}, {action}:\n  {command}")
         self._show({"confirmed": False, "command": command}, lines)
@@ -201,11 +201,7 @@ class RevertRun:
             yield self._transient_warning(table, transient)
         if self._splits is not None and self._splits.entries:
             yield self._splits_warning(self._splits)
-        for table in self._summary.counts:
-            if self._field_sets[table].are_mixed:
-                yield self._mixed_warning(table, "They changed", self._field_sets[table])
-            elif self._patterns[table].are_mixed:
-                yield self._mixed_warning(table, "This puts back", self._patterns[table])
+        yield from self._mixed_warnings()
         if work.unaltered_fields:
             names = output.one_line(", ".join(sorted(work.unaltered_fields)))
             yield f"Warning: no selected update altered these top-level fields: {names}"
@@ -222,6 +218,13 @@ class RevertRun:
                 f"Warning: this restores {count(expired)} whose expiry time has passed."
                 " A client may have deleted some of them before that time."
             )
+
+    def _mixed_warnings(self) -> Iterator[str]:
+        for table in self._summary.counts:
+            if self._field_sets[table].are_mixed:
+                yield self._mixed_warning(table, "They changed", self._field_sets[table])
+            elif self._patterns[table].are_mixed:
+                yield self._mixed_warning(table, "This puts back", self._patterns[table])
 
     def _mixed_warning(self, table: str, heading: str, patterns: Patterns) -> str:
         if self.source is None:
