@@ -9,6 +9,7 @@ from neumann.backup.archive.timelines import Stretch
 from neumann.backup.restore.adjacent import Wanted, lookup_for
 from neumann.backup.restore.replay import Replay
 from neumann.env.interfaces import Disk
+from neumann.format.command import session_in
 from neumann.format.frame import FrameHeader
 from neumann.format.history import History
 from neumann.format.manifest import Manifest
@@ -30,6 +31,8 @@ class AppliedEntry(NamedTuple):
     """Returns a lookup like `before`, which is faster for these rows if they are many and adjacent."""
     start: View
     """The rows before the first entry that this replay reports."""
+    session: int
+    """The client session that sent the entry, or 0."""
 
     def after(self, row: str) -> Version | None:
         """Look up a row in the state after this entry."""
@@ -89,11 +92,11 @@ class TracedReplay(Replay):
         if self._start is not None and not self._observer.is_concerned(written):
             rows.update(written)
         else:
-            for index, own in _entries_of(header, commands, set(skipped), written):
+            for index, session, own in _entries_of(header, commands, set(skipped), written):
                 if index > self._start_index:
                     self._start = self._start or self.view()
                     entry = AppliedEntry(
-                        index, header.time_ns, history, own, lookup, lookup_many, self._start
+                        index, header.time_ns, history, own, lookup, lookup_many, self._start, session
                     )
                     self._observer.observe(entry)
                 rows.update(own)
@@ -102,15 +105,15 @@ class TracedReplay(Replay):
 
 def _entries_of(
     header: FrameHeader, commands: Sequence[object] | None, skipped: set[int], of_frame: Rows
-) -> Iterator[tuple[int, Rows]]:
-    """The index and the rows of each entry that has an effect.
+) -> Iterator[tuple[int, int, Rows]]:
+    """The index, the session and the rows of each entry that has an effect.
 
     The machine decides on a whole frame, so the rows of several entries must be derived again."""
-    if header.first_index == header.last_index and not skipped:
-        yield header.first_index, of_frame
+    if commands and header.first_index == header.last_index and not skipped:
+        yield header.first_index, session_in(commands[0]), of_frame
         return
     for index, command in zip(range(header.first_index, header.last_index + 1), commands or (), strict=False):
         if index not in skipped:
             written: Rows = {}
             derive_rows(header._replace(first_index=index, last_index=index), [command], (), written)
-            yield index, written
+            yield index, session_in(command), written
