@@ -5,5 +5,6 @@ vN.tar.gz has the data of three nodes and their archive, vN-surface.json the fac
 `protect` wrote over two timelines, in a directory and as the objects of a bucket. embedded-vN.tar.gz has the
 stores of test_embedded.py. v3.1 is release 0.4.0, which added typed rows, tuple keys and jobs within version
 3: application-v3.1.tar.gz has them. v3.2 is release 0.5.0, which added reverts, unique jobs and copies with
-backups only: repairs-v3.2.tar.gz has them.
+backups only: repairs-v3.2.tar.gz has them. v3.3 is release 0.6.0, which added reverts by field and cursors
+of `find`: undone-v3.3.tar.gz has them.
 """
