@@ -17,7 +17,7 @@ from typing import Any
 from neumann.env.child import exit_status, start_helper
 from neumann.env.io_thread import RealIoThread
 from neumann.env.worker import (
-    IDLE_PROGRAM,
+    BACKGROUND_PROGRAM,
     LENGTH_BYTES,
     NO_RESOURCES,
     PROGRAM,
@@ -28,11 +28,8 @@ from neumann.env.worker import (
 from neumann.errors import StorageFailed
 from neumann.release_check import are_files_replaced
 
-_NICE = 15
-"""Writes have priority: with 5, a bulk load on two cores was 7 % slower. Beside a busy program, a helper
-still gets a thirtieth of a core, which is enough for about 10,000 rows per second."""
-_AWAITED_JOBS = frozenset({"restore_latest"})
-"""These keep the normal priority: the node serves nothing until they end."""
+_AWAITED_JOBS = frozenset({"flush", "flush_frames", "restore_latest", "list_backups", "summarize_changes"})
+"""These keep the normal priority, because writes, a start or the console wait for them."""
 _AGAIN_S = 1.0
 log = logging.getLogger(__name__)
 
@@ -44,7 +41,7 @@ class RealJobs:
         self._helpers: dict[str, _Helper] = {}
 
     async def run(self, job: str, params: Mapping[str, object], *, is_idle: bool = False) -> dict[str, Any]:
-        helper = self._helpers.setdefault(job, _Helper(is_idle, 0 if job in _AWAITED_JOBS else _NICE))
+        helper = self._helpers.setdefault(job, _Helper(PROGRAM if job in _AWAITED_JOBS else BACKGROUND_PROGRAM))
         request = encode_job(job, params)
         async with helper.turn:
             response = await helper.call(request, job)
@@ -83,10 +80,9 @@ class _Helper:
     The process stays referenced until it has been reaped, so `stop` finds it even after a cancellation.
     """
 
-    def __init__(self, is_idle: bool, nice: int = _NICE) -> None:
+    def __init__(self, program: str) -> None:
         self.turn = asyncio.Lock()
-        self._is_idle = is_idle
-        self._nice = nice
+        self._program = program
         self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None  # only while the process waits for a job
 
@@ -128,8 +124,7 @@ class _Helper:
             await asyncio.sleep(_AGAIN_S)
 
     def _start(self) -> None:
-        code = IDLE_PROGRAM if self._is_idle else f"import os; os.nice({self._nice}); {PROGRAM}"
-        self._process, self._channel = start_helper(code)
+        self._process, self._channel = start_helper(self._program)
         self._channel.setblocking(False)
 
 

@@ -27,11 +27,11 @@ _REMEDY = "run it again; under `taskset -c 0` it uses no helper processes, and l
 
 
 def useful_count(disk: Files) -> int:
-    """The useful number of helpers: 0 on one core, at idle priority, if frozen, or for a simulated disk."""
+    """The useful number of helpers: 0 on one core, in the background, if frozen, or for a simulated disk."""
     if not hasattr(os, "sched_getaffinity"):  # only Linux tells which cores this process may use
         return 0
     cores = len(os.sched_getaffinity(0))
-    if cores == 1 or priority.is_idle() or is_frozen() or not isinstance(disk, RealDisk):
+    if cores == 1 or priority.is_lowered() or is_frozen() or not isinstance(disk, RealDisk):
         return 0
     return min(cores, _HELPERS_MAX)
 

@@ -21,10 +21,10 @@ from typing import IO, Any
 import msgpack
 
 from neumann import __version__
+from neumann.env import priority
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Disk
 from neumann.env.parent_death import exit_with_parent
-from neumann.env.priority import be_idle
 from neumann.errors import Corrupt, NeumannError, RefusedByState, StorageFailed
 from neumann.format.rpc import error_from_wire, error_to_wire
 
@@ -32,7 +32,7 @@ JobFunction = Callable[[Disk, Mapping[str, Any]], dict[str, Any]]
 LENGTH_BYTES = 4
 PROGRAM = f"from {__name__} import main; main(int(sys.argv[1]))"
 """For `child.start_helper`."""
-IDLE_PROGRAM = f"from {__name__} import main; main(int(sys.argv[1]), is_idle=True)"
+BACKGROUND_PROGRAM = f"from {__name__} import main; main(int(sys.argv[1]), is_idle=True)"
 NO_RESOURCES = frozenset({errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM})
 """Transient lack of descriptors, processes or memory."""
 _JOBS = {
@@ -94,16 +94,16 @@ def _unpack(message: bytes) -> Any:
 
 
 def main(channel: int, *, is_idle: bool = False) -> None:
-    """Serve the socket with the descriptor `channel` until the end of its input."""
+    """Serve the socket with the descriptor `channel` until the end of its input.
+
+    With `is_idle`, the jobs run at a low priority."""
     exit_with_parent(channel)
-    if is_idle:
-        be_idle()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.disable()
     is_first = True
     source, sink = os.fdopen(channel, "rb"), os.fdopen(os.dup(channel), "wb")
     while request := read_message(source):
-        answer = _encode(_answer(request))
+        answer = _encode(_answer(request, is_background=is_idle))
         try:
             sink.write(answer)
             sink.flush()
@@ -133,10 +133,13 @@ def function_of(job: str) -> JobFunction:
     return function
 
 
-def _answer(request: bytes) -> tuple[Any, Any]:
+def _answer(request: bytes, *, is_background: bool = False) -> tuple[Any, Any]:
     job, params = _unpack(request)
     try:
-        return None, function_of(job)(RealDisk(), params)
+        function = function_of(job)
+        if is_background:
+            priority.lower()
+        return None, function(RealDisk(), params)
     except NeumannError as error:
         return error_to_wire(error), None
     except OSError as error:

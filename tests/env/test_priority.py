@@ -1,31 +1,77 @@
-"""Work in the background gives way to others, but only after it has started."""
+"""Work that a caller waits for has the normal priority, and the rest runs at nice 10."""
 
 import os
 import subprocess
 import sys
 
-from neumann.env.helper_jobs import _Helper
+import pytest
+
+from neumann.env.helper_jobs import RealJobs
+from neumann.errors import NeumannError
+
+NORMAL = os.nice(0)
+LOW = max(NORMAL, 10)
 
 
-async def test_a_child_starts_with_the_usual_policy():
-    """Bug: it became idle before its exec, and the event loop waits for that. So on a busy machine a backup
-    cost the leader its term, and a backup of one row took half a minute."""
-    helper = _Helper(is_idle=True)
-    helper._start()
-    policy = os.sched_getscheduler(helper._process.pid)
-    await helper.stop()
-    assert policy == os.sched_getscheduler(0)
+def output_of(script, **options):
+    script = f"import os, threading\nfrom neumann.env.priority import lower\n{script}"
+    return subprocess.check_output([sys.executable, "-c", script], text=True, timeout=100, **options).strip()
 
 
-def test_long_work_becomes_idle_in_every_thread():
+@pytest.mark.parametrize(
+    ("job", "nice"),
+    [
+        ("flush", NORMAL),
+        ("restore_latest", NORMAL),
+        ("summarize_changes", NORMAL),
+        ("list_backups", NORMAL),
+        ("merge", LOW),
+        ("take_backup", LOW),
+    ],
+)
+async def test_the_kind_of_a_job_decides_its_priority(job, nice):
+    jobs = RealJobs()
+    try:
+        with pytest.raises(NeumannError):
+            await jobs.run(job, {})
+        helper = jobs._helpers[job]._process.pid
+        assert os.getpriority(os.PRIO_PROCESS, helper) == nice
+        assert os.sched_getscheduler(helper) == os.sched_getscheduler(0)
+    finally:
+        await jobs.close()
+
+
+def test_a_running_thread_is_lowered_too():
     script = """
-import os, threading
-from neumann.env.priority import be_idle
-def work():
-    while os.sched_getscheduler(0) != os.SCHED_IDLE:
-        pass
-    os._exit(7)
-threading.Thread(target=work).start()
-be_idle()
+lowered = threading.Event()
+threading.Thread(target=lambda: lowered.wait() and print(os.nice(0))).start()
+lower()
+lowered.set()
 """
-    assert subprocess.run([sys.executable, "-c", script], timeout=100).returncode == 7
+    assert output_of(script) == str(LOW)
+
+
+def test_a_lower_priority_stays():
+    assert output_of("os.nice(40); lower(); print(os.nice(0))") == "19"
+
+
+@pytest.mark.skipif(not os.path.exists("/proc/self/autogroup"), reason="this kernel has no autogroups")
+def test_only_the_leader_of_a_session_lowers_its_autogroup():
+    script = """
+if os.fork():
+    os.wait()
+lower()
+print(open("/proc/self/autogroup").read().split()[-1])
+"""
+    assert output_of(script, start_new_session=True).split() == ["0", "10"]
+
+
+def test_a_refusal_is_not_an_error():
+    script = """
+def refuse(*_):
+    raise PermissionError
+os.setpriority = refuse
+lower()
+print(os.nice(0))
+"""
+    assert output_of(script) == str(NORMAL)

@@ -24,7 +24,7 @@ _FLAGS = (
     "--disable-sync",
     "--disable-dev-shm-usage",
 )
-_WAIT_S = 90.0  # backups run at idle priority, which is slow on a busy machine
+_WAIT_S = 90.0  # backups run at low priority, which is slow on a busy machine
 
 
 class Browser:

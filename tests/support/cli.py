@@ -132,7 +132,7 @@ def run_admin(
             patch.delenv(name)
         for name, value in environ.items():
             patch.setenv(name, value)
-        patch.setattr("neumann.env.priority.be_idle", lambda: None)  # this process continues
+        patch.setattr("neumann.env.priority.lower", lambda: None)  # this process continues
         patch.setattr(sys, "argv", ["neumann-admin", *map(str, words)])
         patch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin)))
         with pytest.raises(SystemExit) as ended:

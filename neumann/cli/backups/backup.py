@@ -44,7 +44,7 @@ def backup_create(call: Call, name: str, init: bool, repo: str | None) -> None:
     Exits 4 if the repository has a log that ends before the backup, 6 if it belongs to another cluster or
     to a copy of this one, 8 without a quorum, and 9 if it has lost its history file.
     """
-    priority.be_idle()
+    priority.lower()
     with (
         open_repository(call, repo, create=init) as repository,
         output.progress("copying", quiet=call.quiet, in_bytes=True) as progress,

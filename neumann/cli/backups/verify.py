@@ -57,7 +57,7 @@ def backup_verify(call: Call, wanted: str, restores: bool, repo: str | None) -> 
     backup.
     """
     if not restores:  # a restore test belongs on another machine than the leader's
-        priority.be_idle()
+        priority.lower()
     scope = (engine.RESTORE_TEST if restores else engine.ONE_BACKUP)._replace(backup=wanted)
     with open_repository(call, repo) as repository:
         _show(call, check(call, repository, scope), scope)

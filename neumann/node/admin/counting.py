@@ -1,7 +1,7 @@
 """Counts the rows of a published snapshot, for the record of a backup.
 
 A backup is copied from one member. So another one counts, where there is one that has the snapshot: a
-difference between the two would be found. It reads every row, in a process of the lowest priority.
+difference between the two would be found. It reads every row, in a process of low priority.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The heavy steps of protection. They run in a helper process (env/helper_jobs.py), at the lowest priority.
+"""The heavy steps of protection. They run in a helper process (env/helper_jobs.py).
 
 Each job takes and returns a map, because after an upgrade in place the helper runs a later release than the
 node (see env/worker.py).

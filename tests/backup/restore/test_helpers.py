@@ -134,7 +134,7 @@ signal.pause()
 
 
 @pytest.mark.parametrize(
-    "before", ["helpers.priority.be_idle()", "os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])"]
+    "before", ["helpers.priority.lower()", "os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])"]
 )
 def test_idle_work_and_one_core_take_no_helper(before: str) -> None:
     script = f"import os; from neumann.env import helpers; {before}; "
