@@ -41,7 +41,9 @@ class RealJobs:
         self._helpers: dict[str, _Helper] = {}
 
     async def run(self, job: str, params: Mapping[str, object], *, is_idle: bool = False) -> dict[str, Any]:
-        helper = self._helpers.setdefault(job, _Helper(PROGRAM if job in _AWAITED_JOBS else BACKGROUND_PROGRAM))
+        helper = self._helpers.setdefault(
+            job, _Helper(PROGRAM if job in _AWAITED_JOBS else BACKGROUND_PROGRAM)
+        )
         request = encode_job(job, params)
         async with helper.turn:
             response = await helper.call(request, job)
