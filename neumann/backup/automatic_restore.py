@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from neumann.backends import activity
 from neumann.backends.location import resolve
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import opened_in
-from neumann.backup.planning import planned
+from neumann.backup.planning import planned_restore
+from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_automatic
 from neumann.backup.restore.plan import Request
 from neumann.config import Config
@@ -55,15 +55,14 @@ def restore_latest(
 
     While bytes arrive or entries are applied, `report` gets a line on the progress, from any thread."""
     location, key_file = resolve(config.backup.protect), config.backup.encryption_key_file
-    # The snapshots of an outdated directory would add its own timeline to the candidates for `latest`.
-    request = Request.of(LATEST, config, to=to, repository_alone=True, is_automatic=True)
-    request = replace(request, protect="")  # no advice on staging copies
+    # No `data_dir`: the snapshots of an outdated one would add its timeline to the candidates for `latest`.
+    request = Request(LATEST, block_bytes=config.store.block_bytes, is_automatic=True)
     reporter = _Reporter(env.clock, location, report)
     try:
         with (
             activity.listening(reporter.advanced),
             opened_in(env, location, key_file) as repository,
-            planned(env, request, repository) as plan,
+            planned_restore(env, request, Destination.of(config, to=to), repository) as plan,
         ):
             executed = execute_automatic(env, plan, reporter.replayed, reporter.copied)
     except WrongHistory as error:

@@ -8,11 +8,16 @@ import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.files.repository import Backup, RepositoryFiles
 from neumann.backup.integrity import compare_rows
-from neumann.backup.planning import backup_target, planned_in_scratch
+from neumann.backup.planning import backup_target, planned_restore
+from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.path import Survey
+from neumann.backup.restore.plan import Request
 from neumann.backup.restore.replay import ContentSummary
+from neumann.config import Config, NodeConfig
 from neumann.env.interfaces import Env
+from neumann.env.owner import absolute_path
+from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, Corrupt, NotFound
 from neumann.format.restored import Restored
 from neumann.format.times import NS_PER_S
@@ -67,10 +72,12 @@ def run_drill(env: Env, repository: RepositoryFiles, log: Survey, started_ns: in
 def _restore(
     env: Env, repository: RepositoryFiles, target: Target, timeline: str, *, without: str = ""
 ) -> Restored:
-    with planned_in_scratch(
-        env, target, repository, timeline=timeline, repository_alone=True, without=without
-    ) as plan:
-        return execute_plan(env, plan).restored
+    request = Request(target, timeline=timeline, without=without)
+    with scratch_directory() as scratch:
+        node = NodeConfig(id="restore-test", data_dir=absolute_path(f"{scratch}/restored"))
+        destination = Destination.of(Config(node=node), as_new_cluster=True)
+        with planned_restore(env, request, destination, repository) as plan:
+            return execute_plan(env, plan).restored
 
 
 def _random_target(env: Env, log: Survey) -> Target | None:

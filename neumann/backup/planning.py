@@ -11,7 +11,6 @@ import logging
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
-from typing import Any
 
 from neumann.backup.archive import backups_only
 from neumann.backup.archive.catalog import Catalog, restore_points
@@ -19,11 +18,16 @@ from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.files.header_cache import known_files, open_log, remember_read
 from neumann.backup.files.repository import BACKUP, Backup, RepositoryFiles
 from neumann.backup.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
-from neumann.backup.restore.plan import Plan, Request, check_repository_alone, plan_restore
-from neumann.config import Config, NodeConfig
+from neumann.backup.restore.destination import Destination, RestorePlan, with_destination
+from neumann.backup.restore.plan import (
+    BaseCheck,
+    PathFinder,
+    Plan,
+    Request,
+    check_repository_alone,
+    verify_base,
+)
 from neumann.env.interfaces import Env
-from neumann.env.owner import absolute_path
-from neumann.env.scratch import scratch_directory
 from neumann.errors import BadInput, Corrupt, NeumannError
 from neumann.format import names
 
@@ -38,26 +42,47 @@ def planned(
     request: Request,
     repository: RepositoryFiles | None,
     *,
-    cluster: ClusterView = NO_CLUSTER,
-    dry_run: bool = False,
+    check: BaseCheck | None = None,
+    catalog: Catalog | None = None,
 ) -> Iterator[Plan]:
-    """Plan a restore, for use in a `with` block. Changes nothing. `repository` becomes `request.repo`.
-
-    A dry run must also work on a machine that has only the repository. A restore of `latest` next to a
-    running `cluster` must reach all that the cluster has archived. After an automatic restore, the end of the
-    block renews the repository's header cache.
-    """
+    """Plan the way to a target, for use in a `with` block. `repository` becomes `request.repo`. For `check`
+    and `catalog`, see `PathFinder`. After an automatic restore, the end of the block renews the repository's
+    header cache."""
     requested = request.target
-    request = _resolve_backup(repository, replace(request, running=request.running or cluster.timeline))
-    request = replace(request, checks_tables=dry_run)
+    request = _resolve_backup(repository, request, catalog)
     if repository is not None:
-        known = known_files(repository) if request.catalog is None else {}
-        request = replace(request, repo=repository.location, known=known)
-    with plan_restore(env, request) as plan:
+        request = replace(request, repo=repository.location)
+    known = known_files(repository) if repository is not None and catalog is None else {}
+    with contextlib.closing(PathFinder(env, request, check, known)) as finder:
+        plan = finder.plan(request, catalog)
         if request.target != requested and plan.path.rejected:
             raise plan.path.rejected[0]  # the log has other rows at that backup's index
+        yield plan
+        if request.is_automatic and repository is not None and plan.catalog.timelines:
+            _renew_cache(repository, plan)
+
+
+@contextlib.contextmanager
+def planned_restore(
+    env: Env,
+    request: Request,
+    destination: Destination,
+    repository: RepositoryFiles | None,
+    *,
+    cluster: ClusterView = NO_CLUSTER,
+    dry_run: bool = False,
+) -> Iterator[RestorePlan]:
+    """Plan a restore, for use in a `with` block. Changes nothing. DiskFull if there is no disk space.
+
+    A dry run reads every byte that the restore will use, and must also work on a machine that has only the
+    repository. A restore of `latest` next to a running `cluster` must reach all that it has archived.
+    """
+    request = replace(request, running=request.running or cluster.timeline)
+    with planned(env, request, repository, check=verify_base if dry_run else destination.check_base) as way:
+        plan = with_destination(env, way, destination)
+        plan.require_space()
         if dry_run:
-            check_repository_alone(env, plan)
+            check_repository_alone(plan)
         has_log = not backups_only.is_on(plan.catalog.names)
         if request.target.kind is TargetKind.LATEST and not request.timeline and has_log:
             if cluster.refusal is not None:
@@ -65,8 +90,6 @@ def planned(
             if cluster.archived is not None and cluster.is_running:
                 _compare(plan, cluster.archived)
         yield plan
-        if request.is_automatic and repository is not None and plan.catalog.timelines:
-            _renew_cache(repository, plan)
 
 
 def _renew_cache(repository: RepositoryFiles, plan: Plan) -> None:
@@ -83,20 +106,6 @@ def _renew_cache(repository: RepositoryFiles, plan: Plan) -> None:
         _log.warning("the next restore from %s will be slower: %s", repository.location, error)
 
 
-@contextlib.contextmanager
-def planned_in_scratch(
-    env: Env, target: Target, repository: RepositoryFiles | None, data_dir: str = "", **options: Any
-) -> Iterator[Plan]:
-    """Plan a restore as a new cluster in a temporary directory, which the end of the `with` block removes.
-    The snapshots in `data_dir` may serve as its base. `options` are fields of `Request`."""
-    with scratch_directory() as scratch:
-        root = absolute_path(f"{scratch}/restored")
-        config = Config(node=NodeConfig(id="scratch", data_dir=data_dir or root))
-        request = Request.of(target, config, to=root, as_new_cluster=True, **options)
-        with planned(env, request, repository) as plan:
-            yield plan
-
-
 def backup_target(backup: Backup) -> tuple[Target, str]:
     """The recovery target and the timeline of the state that a backup holds."""
     if backup.manifest is None:
@@ -107,14 +116,14 @@ def backup_target(backup: Backup) -> tuple[Target, str]:
     return target, str(backup.manifest.history.timeline)
 
 
-def _resolve_backup(repository: RepositoryFiles | None, request: Request) -> Request:
+def _resolve_backup(repository: RepositoryFiles | None, request: Request, catalog: Catalog | None) -> Request:
     """Replace the name or id of a backup by its index and timeline."""
     target = request.target
     if target.kind is TargetKind.BACKUP and repository is None:
         raise BadInput(f"{target.text} needs a repository", remedy="give --repo R")
     if target.kind not in (TargetKind.BACKUP, TargetKind.NAME) or repository is None:
         return request
-    if target.kind is TargetKind.NAME and not _means_backup(repository, target.name, request.catalog):
+    if target.kind is TargetKind.NAME and not _means_backup(repository, target.name, catalog):
         return request
     if target.exclusive:
         raise BadInput("--exclusive does not apply to a backup", remedy="use --until-index N --exclusive")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import signal
 import time
 
-from neumann.backup.planning import planned_in_scratch
+from neumann.backup.planning import planned
+from neumann.backup.restore.plan import Request
 from neumann.cli import output, settings
 from neumann.cli.call import Call
 from neumann.cli.options import (
@@ -21,7 +22,7 @@ from neumann.cli.options import (
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput
 from neumann.format.times import time_text
-from neumann.offline.past import PastState, check_same_cluster, open_newest, open_planned, open_snapshot
+from neumann.offline.past import PastState, check_same_cluster, open_in_place, open_newest, open_snapshot
 from neumann.offline.tools.stopped_store import StoppedStore, read_stopped
 from neumann.runtime import file_env
 
@@ -66,22 +67,21 @@ def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_
     """The rows at a recovery target. The snapshots in the node's data directory may serve as a base too."""
     root = find_node(call, NodeOptions(data_dir), needed=False).node.data_dir
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # unwinding removes the scratch directory
+    request = Request(
+        target.parse(),
+        repo=configured_repo(call, archive),
+        wal_dir=local(archive.wal_dir),
+        snapshot_dir=local(archive.snapshot_dir),
+        data_dir=root,
+        timeline=target.timeline,
+        running=running_timeline(call),
+    )
     with (
-        open_archive(call, configured_repo(call, archive)) as (files, repository),
-        planned_in_scratch(
-            env := file_env(files),
-            target.parse(),
-            repository,
-            root,
-            wal_dir=local(archive.wal_dir),
-            snapshot_dir=local(archive.snapshot_dir),
-            timeline=target.timeline,
-            running=running_timeline(call),
-            in_place=True,
-        ) as plan,
+        open_archive(call, request.repo) as (files, repository),
+        planned(env := file_env(files), request, repository) as plan,
     ):
         if not (archive.repo or archive.wal_dir) and call.config and root != call.config.node.data_dir:
             check_same_cluster(env.disk, root, plan)  # the repository is the configured node's
         call.note(f"reading the rows of index {plan.path.cut.index:,}, {time_text(plan.path.cut.time_ns)}")
         with output.progress("replaying", quiet=call.quiet) as progress:
-            return open_planned(env, plan, progress)
+            return open_in_place(env, plan, progress)

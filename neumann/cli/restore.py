@@ -10,11 +10,12 @@ from typing import Any
 import click
 
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.planning import planned
+from neumann.backup.planning import planned_restore
 from neumann.backup.restore.coverage import NO_CLUSTER, compare_restored
+from neumann.backup.restore.destination import Destination, RestorePlan
 from neumann.backup.restore.entries import EntrySummary, entries_around
 from neumann.backup.restore.execute import PeerReplies, RestoreReport, execute_plan, query_peers
-from neumann.backup.restore.plan import Plan, Request
+from neumann.backup.restore.plan import Request
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import (
@@ -90,33 +91,41 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, **options: Any) -> None:
     full or was modified concurrently, 9 if the state forbids it, and 10 if a location is missing, or has no
     log although the log was archived.
     """
-    request = _request(call, dry_run=dry_run, **options)
-    with changing(request.root), open_archive(call, request.repo) as (files, repository):
-        summary, report = _run(call, file_env(files), repository, request, dry_run, yes)
+    request, destination = _parse(call, dry_run=dry_run, **options)
+    with changing(destination.root), open_archive(call, request.repo) as (files, repository):
+        summary, report = _run(call, file_env(files), repository, request, destination, dry_run, yes)
     if report is None:
         text = "\n".join([*plan_lines(summary), "the same command without --dry-run will reach this point"])
         call.show({"dry_run": True, "plan": summary}, lambda: text)
         return
-    give_to_owner(request.root)
+    give_to_owner(destination.root)
     done = _report_json(report)
-    call.show({"dry_run": False, "plan": summary, "restored": done}, lambda: _report_text(report, request))
-    if request.is_restore_test and not report.already:
+    call.show(
+        {"dry_run": False, "plan": summary, "restored": done}, lambda: _report_text(report, destination)
+    )
+    if destination.is_restore_test and not report.already:
         _compare_rows(call, summary, report.restored)
 
 
-def _request(call: Call, *, dry_run: bool, **options: Any) -> Request:
+def _parse(call: Call, *, dry_run: bool, **options: Any) -> tuple[Request, Destination]:
     target, timeline = options["target"].parse(options["backup"]), options["target"].timeline
     needed = not dry_run and not options["to"]
     archive, wal_dir = options["archive"], local(options["archive"].wal_dir)
     repo = configured_repo(call, archive)
-    return Request.of(
+    config = find_node(call, options["node"], needed=needed)
+    request = Request(
         target,
-        find_node(call, options["node"], needed=needed),
         repo=repo,
         wal_dir=wal_dir,
         snapshot_dir=local(archive.snapshot_dir),
         include_tail=local(options["include_tail"]),
+        data_dir=config.node.data_dir,
         timeline=timeline,
+        block_bytes=config.store.block_bytes,
+        jobs=options["jobs"] or 0,
+    )
+    return request, Destination.of(
+        config,
         to=resolve_location(options["to"]),
         index_jump=options["index_jump"],
         as_new_cluster=options["as_new_cluster"],
@@ -124,15 +133,20 @@ def _request(call: Call, *, dry_run: bool, **options: Any) -> Request:
         delta=options["delta"],
         again=options["again"],
         if_log_end=options["if_log_end"],
-        jobs=options["jobs"] or 0,
     )
 
 
 def _run(
-    call: Call, env: Env, repository: RepositoryFiles | None, request: Request, dry_run: bool, yes: bool
+    call: Call,
+    env: Env,
+    repository: RepositoryFiles | None,
+    request: Request,
+    destination: Destination,
+    dry_run: bool,
+    yes: bool,
 ) -> tuple[dict[str, Any], RestoreReport | None]:
-    cluster = query_cluster(call) if dry_run or request.is_restore_test else NO_CLUSTER
-    with planned(env, request, repository, cluster=cluster, dry_run=dry_run) as plan:
+    cluster = query_cluster(call) if dry_run or destination.is_restore_test else NO_CLUSTER
+    with planned_restore(env, request, destination, repository, cluster=cluster, dry_run=dry_run) as plan:
         summary = plan_json(plan)
         if dry_run:
             return summary, None
@@ -141,7 +155,7 @@ def _run(
         if plan.set_aside_bytes and sys.stdin.isatty():
             call.confirm("Continue?", yes)
         report = _execute(env, plan, call)
-        if report.plan.request.corrupt:  # the copy found corruption, so the printed plan is out of date
+        if report.plan.corrupt:  # the copy found corruption, so the printed plan is out of date
             summary = plan_json(report.plan)
             for line in plan_lines(summary):
                 call.note(line)
@@ -162,13 +176,13 @@ def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) ->
         call.note(f"the running cluster has the same {output.count(restored.rows)} rows")
 
 
-def _execute(env: Env, plan: Plan, call: Call) -> RestoreReport:
+def _execute(env: Env, plan: RestorePlan, call: Call) -> RestoreReport:
     """asyncio takes as long to import as a small restore, so it is left out if there are no peers to
     query."""
     gc.disable()  # a replay creates no cycles, and the search for them takes a quarter of its time
     try:
         with output.progress("replaying", quiet=call.quiet) as progress:
-            if not plan.request.peers or plan.request.is_restore_test:
+            if not plan.destination.peers or plan.destination.is_restore_test:
                 return execute_plan(env, plan, progress)
             import asyncio
 
@@ -177,21 +191,21 @@ def _execute(env: Env, plan: Plan, call: Call) -> RestoreReport:
         gc.enable()
 
 
-async def _query_peers(plan: Plan, call: Call) -> PeerReplies:
+async def _query_peers(plan: RestorePlan, call: Call) -> PeerReplies:
     from neumann.env.net import RealNet
     from neumann.env.tls import tls_of
 
     assert call.config is not None, "it names the peers"
     net = RealNet(tls_of(call.config.security))  # peers accept only a node's certificate, not a token
     try:
-        return await query_peers(net, plan.request.peers, plan.path.cut.history.cluster_id)
+        return await query_peers(net, plan.destination.peers, plan.path.cut.history.cluster_id)
     finally:
         await net.close()
 
 
-def plan_json(plan: Plan) -> dict[str, Any]:
+def plan_json(plan: RestorePlan) -> dict[str, Any]:
     """The plan as values for JSON. Times are in ISO 8601 with milliseconds, and in nanoseconds."""
-    request, catalog, path = plan.request, plan.catalog, plan.path
+    destination, catalog, path = plan.destination, plan.catalog, plan.path
     manifest, cut = path.snapshot.manifest, path.cut
     taken, not_taken = entries_around(catalog, cut)
     return {
@@ -221,9 +235,9 @@ def plan_json(plan: Plan) -> dict[str, Any]:
         },
         "taken": _entry_json(taken),
         "not_taken": _entry_json(not_taken),
-        "as_new_cluster": request.as_new_cluster,
+        "as_new_cluster": destination.as_new_cluster,
         "becomes": path.seen.number + 1,
-        "sole_voter": request.node_id,
+        "sole_voter": destination.node_id,
         "set_aside_bytes": plan.set_aside_bytes,
         "needed_bytes": plan.needed_bytes,
         "free_bytes": plan.free_bytes,
@@ -286,8 +300,8 @@ def _report_json(report: RestoreReport) -> dict[str, Any]:
     }
 
 
-def _report_text(report: RestoreReport, request: Request) -> str:
-    restored, root = report.restored, request.root
+def _report_text(report: RestoreReport, destination: Destination) -> str:
+    restored, root = report.restored, destination.root
     if report.has_advanced:
         return (
             f"already restored: {root} was restored to this point at {_made(restored)}, and has since "
@@ -297,13 +311,13 @@ def _report_text(report: RestoreReport, request: Request) -> str:
     if report.already:
         return f"already restored: {root} is at this point since {_made(restored)}; nothing was changed"
     assert report.adopted is not None
-    cluster, following = "", steps_after_bootstrap(request.node_id, request.peers)
+    cluster, following = "", steps_after_bootstrap(destination.node_id, destination.peers)
     if report.silent:
         following += (
             f"\nbut        {', '.join(report.silent)} did not respond. If they are serving behind a network "
             "partition, they keep running and this node is fenced"
         )
-    if request.as_new_cluster:
+    if destination.as_new_cluster:
         cluster = f"cluster {report.adopted.base.history.cluster_id.hex()}, "
         begin = admin_command("archive-check", "--begin")
         following = f"start this node: a cluster of its own. It archives nothing before {begin}"
@@ -311,7 +325,7 @@ def _report_text(report: RestoreReport, request: Request) -> str:
         f"restored   {output.count(restored.reached_index)}  {time_text(restored.reached_time_ns)}",
         f"holds      {output.count(restored.rows)} rows, content digest {restored.digest.hex()}",
         f"is now     {cluster}timeline {restored.timeline}, index {output.count(restored.base_index)}, "
-        f"sole voter {request.node_id}",
+        f"sole voter {destination.node_id}",
         f"took       {report.seconds:.1f} s for {output.count(report.entries)} entries",
     ]
     if report.adopted.aside_id:

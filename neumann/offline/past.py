@@ -9,7 +9,8 @@ from typing import Self
 
 from neumann.backup.files.access import backends_of
 from neumann.backup.restore.adopt import read_identity
-from neumann.backup.restore.execute import replay_into
+from neumann.backup.restore.destination import bytes_to_replay
+from neumann.backup.restore.execute import copy_base, replay_into
 from neumann.backup.restore.in_place import BackupRows, InPlaceReader
 from neumann.backup.restore.plan import Plan
 from neumann.client.arguments import text
@@ -17,7 +18,8 @@ from neumann.client.results import SyncRows
 from neumann.client.rows import Row
 from neumann.config import LimitsConfig, StoreConfig
 from neumann.env.interfaces import Disk, Env
-from neumann.errors import BadInput, NotFound, StorageFailed, WrongHistory
+from neumann.env.scratch import scratch_directory
+from neumann.errors import BadInput, DiskFull, NotFound, StorageFailed, WrongHistory
 from neumann.format.command import row_key, split_row_key, unpack_value
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
@@ -159,17 +161,23 @@ def check_same_cluster(disk: Disk, root: str, plan: Plan) -> None:
         )
 
 
-def open_planned(env: Env, plan: Plan, progress: Progress | None = None) -> PastState:
-    """Replay to the target of a plan from `planned_in_scratch`. The open files outlive their directory."""
-    if plan.request.in_place:
-        return _open_in_place(env, plan, progress)
-    root = plan.request.root
-    manifest = replay_into(env, plan, root, progress).manifest
-    return _open(env.disk, root, manifest, plan.path.target.time_ns)
+def open_downloaded(env: Env, plan: Plan, progress: Progress | None) -> PastState:
+    """The rows at the plan's target, from a copy of its backup. The open files outlive their directory."""
+    with scratch_directory() as directory:
+        needed, free = bytes_to_replay(env, plan.path, directory), env.disk.free_bytes(directory)
+        if needed > free:
+            raise DiskFull(
+                f"{directory} has {free} bytes free and {needed} are needed",
+                remedy="free disk space, set TMPDIR to a directory on another disk, or pass download=False",
+            )
+        plan, _ = copy_base(env, plan, directory, root=directory)
+        manifest = replay_into(env.disk, plan, directory, progress)
+        return _open(env.disk, directory, manifest, plan.path.target.time_ns)
 
 
-def _open_in_place(env: Env, plan: Plan, progress: Progress | None) -> PastState:
-    """Later reads connect to the repository again. Those connections end when the rows are released."""
+def open_in_place(env: Env, plan: Plan, progress: Progress | None) -> PastState:
+    """The rows at the plan's target. Later reads connect to the repository again. Those connections end when
+    the rows are released."""
     reader = InPlaceReader(env, plan)
     view, manifest = reader.replay(plan.path, [BackupRows(reader, plan.path.snapshot)], progress)
     weakref.finalize(view, backends_of(env).close)

@@ -12,10 +12,11 @@ from neumann.backends.location import resolve
 from neumann.backup import copy, expire, listing, manage, verify
 from neumann.backup.archive.targets import Target, TargetKind, datetime_text, parse_target, parse_time
 from neumann.backup.files.access import opened
-from neumann.backup.planning import planned, planned_in_scratch
+from neumann.backup.planning import planned, planned_restore
 from neumann.backup.restore.adopt import stored_node_id
+from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_plan
-from neumann.backup.restore.plan import Plan, Request
+from neumann.backup.restore.plan import Plan, Request, locate_base
 from neumann.backup.retention.policy import Keep
 from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.interfaces import Env
@@ -146,10 +147,9 @@ class Repository:
             node_id = node_id or stored_node_id(env.disk, root) or _EMBEDDED
             config = Config(node=NodeConfig(id=node_id, data_dir=root))
             target, timeline = _target(env, until, until_index, until_name, exclusive, timeline)
-            request = Request.of(
-                target, config, timeline=timeline, as_new_cluster=as_new_cluster, again=again
-            )
-            with planned(env, request, files, dry_run=dry_run) as plan:
+            request = Request(target, data_dir=root, timeline=timeline)
+            destination = Destination.of(config, as_new_cluster=as_new_cluster, again=again)
+            with planned_restore(env, request, destination, files, dry_run=dry_run) as plan:
                 if dry_run:
                     return RestoreResult(*_reached(plan), dry_run=True)
                 report = execute_plan(env, plan, progress)
@@ -198,12 +198,13 @@ class Repository:
             Corrupt: A file that is needed is corrupt.
             WrongHistory: Two timelines conflict, and `timeline` names neither.
         """
-        from neumann.offline.past import open_planned
+        from neumann.offline.past import open_downloaded, open_in_place
 
         with opened(self.location, self._key_file) as (env, files):
             target, timeline = _target(env, until, until_index, until_name, exclusive, timeline)
-            with planned_in_scratch(env, target, files, timeline=timeline, in_place=not download) as plan:
-                return open_planned(env, plan, progress)
+            check, open_state = (locate_base, open_downloaded) if download else (None, open_in_place)
+            with planned(env, Request(target, timeline=timeline), files, check=check) as plan:
+                return open_state(env, plan, progress)
 
     def diff(
         self,

@@ -12,7 +12,6 @@ from neumann.backup.archive.targets import parse_target
 from neumann.backup.copy import copy
 from neumann.backup.files.check_records import READ, Check, write_check
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.backup.retention import inventory
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
@@ -21,7 +20,7 @@ from neumann.format import manifest as manifest_format
 from neumann.format.ids import LogPoint
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, copy_tree, make_env
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 DAY = 86_400 * SECOND
 
@@ -61,7 +60,7 @@ class Months:
     def restore(self, index: int, timeline: str = "") -> None:
         """Go back to this index, on a new timeline. Its first state is a backup too, and is not verified."""
         disk, old = RealDisk(), self.cluster
-        wanted = Request(
+        wanted = RestoreOptions(
             parse_target(until_index=index),
             old.root,
             "n1",

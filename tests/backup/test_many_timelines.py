@@ -13,8 +13,9 @@ from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.files.access import open_repository
 from neumann.backup.files.header_cache import known_files, open_log, remember_log
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.planning import planned_in_scratch
+from neumann.backup.planning import planned
 from neumann.backup.restore.path import RecoveryPath, all_windows, empty_snapshots, snapshots_in, windows
+from neumann.backup.restore.plan import Request
 from neumann.backup.retention.policy import DAY_NS, Keep
 from neumann.config import Config
 from neumann.config.by_name import encode_config
@@ -34,7 +35,7 @@ def opened(location: Path | str) -> RepositoryFiles:
 
 
 def path_to(location: Path | str, target: Target = LATEST, **options: object) -> RecoveryPath:
-    with planned_in_scratch(file_env(), target, opened(location), **options) as plan:
+    with planned(file_env(), Request(target, **options), opened(location)) as plan:
         return plan.path
 
 

@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import shlex
 import shutil
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -18,7 +17,6 @@ from neumann.backup.copy import copy
 from neumann.backup.expire import expire
 from neumann.backup.files import retire
 from neumann.backup.listing import list_repository
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.backup.retention.policy import Keep
 from neumann.backup.standing import standing_of
 from neumann.env.disk import RealDisk
@@ -26,14 +24,14 @@ from neumann.errors import RefusedByState, WrongHistory
 from tests.backup.months import DAY, Months, files_in
 from tests.support.cli import run_admin
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 KEEP = Keep(1, 1, 1)
 
 
 def request(months, target=LATEST, repo=None, **more):
     root, repo = str(months.root / "restored"), str(repo or months.path)
-    return Request(target, root, "n1", "h1:7878", repo=repo, segment_bytes=SEGMENT_BYTES, **more)
+    return RestoreOptions(target, root, "n1", "h1:7878", repo=repo, segment_bytes=SEGMENT_BYTES, **more)
 
 
 def plan(months, wanted):
@@ -42,9 +40,9 @@ def plan(months, wanted):
 
 def restored_rows(months, *target, **more):
     wanted = request(months, *target, **more)
-    shutil.rmtree(wanted.root, ignore_errors=True)
+    shutil.rmtree(wanted.destination.root, ignore_errors=True)
     asyncio.run(restore(make_env(RealDisk(), months.cluster.wall_ns + DAY), plan(months, wanted)))
-    return rows_in(RealDisk(), wanted.root)
+    return rows_in(RealDisk(), wanted.destination.root)
 
 
 def expire_twice(months, running=""):
@@ -153,9 +151,9 @@ def staged(tmp_path):
     months = Months(tmp_path)
     months.pass_days(4)
     env, wanted = make_env(RealDisk(), months.cluster.wall_ns + SECOND), request(months)
-    wanted = replace(wanted, data_dir=str(tmp_path / "staging"))
+    wanted = wanted.replace(data_dir=str(tmp_path / "staging"))
     asyncio.run(restore(env, plan_restore(env, wanted)))
-    staging = Cluster.restored(months.cluster, wanted.root, months.cluster.rows)
+    staging = Cluster.restored(months.cluster, wanted.destination.root, months.cluster.rows)
     write_ns = months.cluster.wall_ns + 2 * SECOND
     staging.wall_ns = write_ns
     staging.put("staging", 1)

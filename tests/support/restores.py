@@ -1,13 +1,42 @@
-"""A restore for tests that run on an event loop."""
+"""Plans and executes restores for tests, without the records of a repository."""
 
+from __future__ import annotations
+
+import contextlib
+from dataclasses import fields
+from typing import Any
+
+from neumann.backup.archive.targets import Target
+from neumann.backup.restore.destination import Destination, RestorePlan, with_destination
 from neumann.backup.restore.execute import RestoreReport, execute_plan, query_peers
-from neumann.backup.restore.plan import Plan
+from neumann.backup.restore.plan import PathFinder, Request, verify_base
 from neumann.env.interfaces import Env
 from neumann.progress import Progress
 
 
-async def restore(env: Env, plan: Plan, progress: Progress | None = None) -> RestoreReport:
-    """Query the peers of the request, then execute the plan, as the command does."""
-    peers = {} if plan.request.is_restore_test else plan.request.peers
+class RestoreOptions:
+    """The fields of a `Request` and a `Destination` in one list, as on the command line."""
+
+    def __init__(self, target: Target, data_dir: str, node_id: str, address: str, **options: Any) -> None:
+        self._given = dict(options, target=target, data_dir=data_dir, node_id=node_id, address=address)
+        search = {field.name: options.pop(field.name) for field in fields(Request) if field.name in options}
+        self.request = Request(target, data_dir=data_dir, **search)
+        self.destination = Destination(data_dir, node_id, address, **options)
+
+    def replace(self, **changes: Any) -> RestoreOptions:
+        return RestoreOptions(**self._given | changes)
+
+
+def plan_restore(env: Env, options: RestoreOptions) -> RestorePlan:
+    """Plan a restore, and verify the table files of its snapshot."""
+    with contextlib.closing(PathFinder(env, options.request, verify_base)) as finder:
+        plan = with_destination(env, finder.plan(options.request), options.destination)
+    plan.require_space()
+    return plan
+
+
+async def restore(env: Env, plan: RestorePlan, progress: Progress | None = None) -> RestoreReport:
+    """Query the peers of the destination, then execute the plan, as the command does."""
+    peers = {} if plan.destination.is_restore_test else plan.destination.peers
     replies = await query_peers(env.net, peers, plan.path.cut.history.cluster_id)
     return execute_plan(env, plan, progress, replies)

@@ -7,7 +7,8 @@ bases.py          preselects backups by their names
 newest_backup.py  `latest` in a backups-only copy
 clock_errors.py   unreliable timestamps
 entries.py        describes the entries around a target
-plan.py           the request, and what a restore will do
+plan.py           the request, and the way to its target
+destination.py    the directory and node of a restore, and what it will do to them
 execute.py        executes a plan
 download.py       copies table files, and verifies them on the way
 downloaded.py     remembers them for the check of the next backup

@@ -9,7 +9,7 @@ the first run and changes nothing. An automatic restore neither counts nor write
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from neumann.backup.archive.catalog import Catalog, log_end
@@ -24,9 +24,10 @@ from neumann.backup.restore.adopt import (
     has_member_state,
     read_identity,
 )
+from neumann.backup.restore.destination import RestorePlan, with_destination
 from neumann.backup.restore.download import Original
 from neumann.backup.restore.merging import finish_compaction
-from neumann.backup.restore.plan import Plan, Request, make_plan, plan_without_base, reused_directories
+from neumann.backup.restore.plan import Plan, plan_without_base
 from neumann.backup.restore.replay import Replay, copy_tables
 from neumann.env.files import FULL, read_file
 from neumann.env.interfaces import Disk, Env, Net
@@ -62,7 +63,7 @@ class RestoreReport(NamedTuple):
     of its log. `silent`: the configured peers that did not respond. `plan` is the one that was executed: it
     begins with another snapshot than the first plan if that one's was corrupt."""
 
-    plan: Plan
+    plan: RestorePlan
     restored: Restored
     adopted: Adopted | None
     entries: int
@@ -80,15 +81,6 @@ class RestoreReport(NamedTuple):
     def has_advanced(self) -> bool:
         """Whether the node has written since it was restored."""
         return self.end_index > self.restored.base_index
-
-
-class Replayed(NamedTuple):
-    """The state at the target, the plan that led to it, the entries replayed, and the files copied."""
-
-    manifest: Manifest
-    plan: Plan
-    entries: int
-    copied: list[Original]
 
 
 class PeerReplies(NamedTuple):
@@ -124,22 +116,24 @@ _NO_PEERS = PeerReplies(Seen())
 
 
 def execute_plan(
-    env: Env, plan: Plan, progress: Progress | None = None, peers: PeerReplies = _NO_PEERS
+    env: Env, plan: RestorePlan, progress: Progress | None = None, peers: PeerReplies = _NO_PEERS
 ) -> RestoreReport:
     """Execute a plan; needs no event loop. `progress` counts log entries.
 
     InUse if the directory is locked or a peer serves the cluster: nothing has changed then.
     """
-    request, disk = plan.request, env.disk
+    destination, disk = plan.destination, env.disk
     started_ns = env.clock.monotonic_ns()
-    paths = Paths(request.root)
+    paths = Paths(destination.root)
+    store = swap.staging(paths).store
     with _locked(env, paths, plan) as current:
         done = read_restored(env, paths)
-        if done is not None and done.fingerprint == current.fingerprint and not request.again:
-            end_index = _log_end(disk, paths, done, bool(request.to))
+        if done is not None and done.fingerprint == current.fingerprint and not destination.again:
+            end_index = _log_end(disk, paths, done, bool(destination.to))
             return RestoreReport(current, done, None, 0, 0.0, end_index=end_index)
         with _replacing(env, paths, current, peers):
-            reached, plan, entries, copied = replay_into(env, current, swap.staging(paths).store, progress)
+            plan, copied = _stage_base(env, current, store)
+            reached = replay_into(env.disk, plan, store, progress)
             voter, fork = _new_timeline(env, plan, peers.seen)
             adopted = begin_timeline(
                 env, paths, reached, voter, fork, purpose="restore", fingerprint=plan.fingerprint
@@ -147,38 +141,41 @@ def execute_plan(
         _remember(env, paths, plan, copied)
     seconds = (env.clock.monotonic_ns() - started_ns) / 1e9
     copied_bytes = sum(original.size for original in copied)
-    return RestoreReport(plan, adopted.record, adopted, entries, seconds, copied_bytes, silent=peers.silent)
+    return RestoreReport(
+        plan, adopted.record, adopted, plan.path.entries, seconds, copied_bytes, silent=peers.silent
+    )
 
 
 def execute_automatic(
-    env: Env, plan: Plan, progress: Progress | None = None, copying: Progress = no_progress
-) -> Plan:
+    env: Env, plan: RestorePlan, progress: Progress | None = None, copying: Progress = no_progress
+) -> RestorePlan:
     """Execute the plan of an automatic restore, and return the plan that was executed. Applications wait for
     it, so it counts no rows. `progress` counts log entries, and `copying` bytes."""
-    paths = Paths(plan.request.root)
+    paths = Paths(plan.destination.root)
     store = swap.staging(paths).store
     with _locked(env, paths, plan) as current:
         with _replacing(env, paths, current, _NO_PEERS):
-            reached, plan, _, copied = replay_into(env, current, store, progress, copying)
+            plan, copied = _stage_base(env, current, store, copying)
+            reached = replay_into(env.disk, plan, store, progress)
             backup = plan.path.snapshot.manifest
-            reached = finish_compaction(env.disk, store, backup, reached, plan.request.segment_bytes)
+            reached = finish_compaction(env.disk, store, backup, reached, plan.destination.segment_bytes)
             begin_uncounted_timeline(env, paths, reached, *_new_timeline(env, plan, Seen()))
         _remember(env, paths, plan, copied)
     return plan
 
 
-def _remember(env: Env, paths: Paths, plan: Plan, copied: list[Original]) -> None:
-    if not plan.request.as_new_cluster:  # a new cluster needs another repository
+def _remember(env: Env, paths: Paths, plan: RestorePlan, copied: list[Original]) -> None:
+    if not plan.destination.as_new_cluster:  # a new cluster needs another repository
         backup = plan.path.snapshot.manifest.snapshot_id
         downloaded.remember(env.disk, paths, plan.request.repo, backup, copied)
 
 
 @contextlib.contextmanager
-def _locked(env: Env, paths: Paths, plan: Plan) -> Iterator[Plan]:
+def _locked(env: Env, paths: Paths, plan: RestorePlan) -> Iterator[RestorePlan]:
     """Lock the directory, and finish an interrupted swap. Yields the plan that is valid after that."""
     disk = env.disk
     with plan, contextlib.ExitStack() as cleanup:
-        if plan.request.to:
+        if plan.destination.to:
             _check_new(disk, paths, names.OURS)
         else:
             _refuse_foreign(disk, paths)
@@ -188,11 +185,11 @@ def _locked(env: Env, paths: Paths, plan: Plan) -> Iterator[Plan]:
 
 
 @contextlib.contextmanager
-def _replacing(env: Env, paths: Paths, plan: Plan, peers: PeerReplies) -> Iterator[None]:
+def _replacing(env: Env, paths: Paths, plan: RestorePlan, peers: PeerReplies) -> Iterator[None]:
     """Check that the state may be replaced. If the block fails before its swap, remove what it has staged."""
     disk = env.disk
-    refuse_changed(disk, paths, plan.request.if_log_end)
-    if plan.request.to:
+    refuse_changed(disk, paths, plan.destination.if_log_end)
+    if plan.destination.to:
         _check_new(disk, paths, _DEBRIS)
     _check_own_cluster(env, paths, plan)
     peers.refuse_if_serving(plan.path.cut.history.cluster_id)
@@ -350,54 +347,67 @@ def read_restored(env: Env, paths: Paths) -> Restored | None:
         return None
 
 
-def _plan_again(env: Env, plan: Plan) -> Plan:
+def _plan_again(env: Env, plan: RestorePlan) -> RestorePlan:
     """Plan again, because snapshots of the data directory may be elsewhere after a finished swap."""
-    again = make_plan(env, plan.request, plan.prefetcher)
+    again = with_destination(env, plan.finder.plan(plan.request), plan.destination)
     if again.fingerprint != plan.fingerprint:
         raise Unavailable("a swap that had been interrupted was finished first", remedy="run it again")
     return again
 
 
-def _new_timeline(env: Env, plan: Plan, seen_by_peers: Seen) -> tuple[SoleVoter, Fork]:
-    request = plan.request
+def _new_timeline(env: Env, plan: RestorePlan, seen_by_peers: Seen) -> tuple[SoleVoter, Fork]:
+    destination = plan.destination
     fork = Fork(
-        _reason(request),
+        _reason(plan),
         plan.path.seen | seen_by_peers,
-        request.index_jump,
-        env.entropy.token(ID_BYTES) if request.as_new_cluster else None,
-        request.start_paused,
+        destination.index_jump,
+        env.entropy.token(ID_BYTES) if destination.as_new_cluster else None,
+        destination.start_paused,
     )
-    return SoleVoter(request.node_id, request.address, request.segment_bytes), fork
+    return SoleVoter(destination.node_id, destination.address, destination.segment_bytes), fork
 
 
-def _reason(request: Request) -> str:
+def _reason(plan: RestorePlan) -> str:
     """The reason in the new timeline's history. It tells later restores what this one meant to keep."""
-    if request.target.kind is not TargetKind.LATEST or request.as_new_cluster:
+    request = plan.request
+    if request.target.kind is not TargetKind.LATEST or plan.destination.as_new_cluster:
         return f"restored to {request.target.text}"
     if request.timeline or request.running:
         return history_format.LATEST_OF_TIMELINE
     return history_format.LATEST_IF_MISSING if request.is_automatic else history_format.LATEST_BY_OPERATOR
 
 
-def replay_into(
-    env: Env, plan: Plan, directory: str, progress: Progress | None, copying: Progress = no_progress
-) -> Replayed:
-    """Write the table files of the state at the plan's target into `directory`, which has no other files.
-    `progress` counts log entries, and `copying` bytes."""
-    env.disk.make_dirs(directory)
-    plan, copied = _copy_base(env, plan, directory, copying)
+def replay_into(disk: Disk, plan: Plan, directory: str, progress: Progress | None) -> Manifest:
+    """Add the table files of the plan's log to those from `copy_base`. `progress` counts log entries."""
     path = plan.path
-    replay = Replay(env.disk, directory, path.snapshot.manifest, path.stretches)
+    replay = Replay(disk, directory, path.snapshot.manifest, path.stretches)
     reached = replay.run(plan.catalog, path.parts, path.cut.history, progress)
     if reached.point.index != path.cut.index:
         raise Corrupt(f"the replay ended at {reached.point.index} where {path.cut.index} was planned")
-    return Replayed(reached, plan, replay.entries, copied)
+    return reached
 
 
-def _copy_base(env: Env, plan: Plan, directory: str, copying: Progress) -> tuple[Plan, list[Original]]:
-    """Copy the plan's snapshot, or an older one if it is corrupt. Returns the plan that begins there."""
-    disk, request = env.disk, plan.request
-    reuse = reused_directories(disk, request)
+def _stage_base(
+    env: Env, plan: RestorePlan, directory: str, copying: Progress = no_progress
+) -> tuple[RestorePlan, list[Original]]:
+    destination = plan.destination
+    reuse = destination.reused_directories(env.disk)
+    used, copied = copy_base(env, plan, directory, destination.root, reuse, copying)
+    return (plan if used is plan else with_destination(env, used, destination)), copied
+
+
+def copy_base(
+    env: Env,
+    plan: Plan,
+    directory: str,
+    root: str,
+    reuse: Sequence[str] = (),
+    copying: Progress = no_progress,
+) -> tuple[Plan, list[Original]]:
+    """Copy the plan's snapshot, or an older one if it is corrupt, into a new directory, as `copy_tables`
+    does. Returns the plan that begins there, and the files that were copied."""
+    disk = env.disk
+    disk.make_dirs(directory)
     while (base := plan.path.snapshot).directory:
         try:
             return plan, copy_tables(
@@ -405,21 +415,21 @@ def _copy_base(env: Env, plan: Plan, directory: str, copying: Progress) -> tuple
                 base.directory,
                 directory,
                 base.manifest.tables,
-                request.root,
+                root,
                 env.backends,
                 reuse,
-                jobs=request.jobs,
+                jobs=plan.request.jobs,
                 progress=copying,
             )
         except Corrupt as error:
-            plan = plan_without_base(env, plan, error)
+            plan = plan_without_base(plan, error)
         shared = {names.table_name(ref.digest) for ref in plan.path.snapshot.manifest.tables}
         for name in sorted(set(disk.list(directory)) - shared):
             disk.unlink(f"{directory}/{name}")
     return plan, []
 
 
-def _check_own_cluster(env: Env, paths: Paths, plan: Plan) -> None:
+def _check_own_cluster(env: Env, paths: Paths, plan: RestorePlan) -> None:
     """Refuse to replace a member of another cluster: the operator has named the wrong directory or
     archive."""
     if not has_member_state(env.disk, paths) or not env.disk.exists(paths.identity):
@@ -429,7 +439,7 @@ def _check_own_cluster(env: Env, paths: Paths, plan: Plan) -> None:
     except Corrupt:  # a restore is the way out of that
         return
     cluster_id = plan.path.cut.history.cluster_id
-    if own.cluster_id != cluster_id and not plan.request.as_new_cluster:
+    if own.cluster_id != cluster_id and not plan.destination.as_new_cluster:
         rejoin = admin_command("rejoin", "--data-dir", paths.root)
         raise WrongHistory(
             f"{paths.root} is a member of cluster {own.cluster_id.hex()}, and the archive is of "

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 from neumann.backends.router import find_cold, is_cold, is_plain_file, open_exact, require_warm
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore.path import RecoveryPath, Snapshot
-from neumann.backup.restore.plan import Plan, make_plan
+from neumann.backup.restore.plan import Plan
 from neumann.backup.restore.replay import Replay
 from neumann.env.interfaces import Env, Files, ReadableFile
 from neumann.env.mutex import Mutex
@@ -35,8 +35,7 @@ _CACHE_BYTES = 64 * 1024 * 1024
 
 
 class InPlaceReader:
-    """Reads the backups in the source of a plan with `in_place`. What it returns needs the backends of `env`,
-    but not the plan's directory."""
+    """Reads the backups in the source of a plan. What it returns needs the backends of `env`."""
 
     def __init__(self, env: Env, plan: Plan) -> None:
         self.env = env
@@ -166,10 +165,8 @@ class BackupRows:
             plan.request,
             target=parse_target(until_index=manifest.point.index),
             timeline=str(manifest.history.timeline),
-            catalog=plan.catalog,
-            corrupt=corrupt,
         )
-        return make_plan(self._reader.env, request, plan.prefetcher).path
+        return plan.finder.plan(request, plan.catalog, corrupt).path
 
 
 def _first_run(start: str, stop: str | None, reverse: bool, blocks_per_read: int, view: View) -> object:

@@ -11,9 +11,9 @@ from functools import cached_property
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import Target, TargetKind, datetime_text, is_time, parse_target
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.planning import planned_in_scratch
+from neumann.backup.planning import planned
 from neumann.backup.restore.path import CutPoint, Snapshot, empty_snapshots, oldest_with_log, snapshots_in
-from neumann.backup.restore.plan import Plan
+from neumann.backup.restore.plan import Plan, Request
 from neumann.env.interfaces import Env
 from neumann.errors import BadInput, BeyondArchive, WrongHistory
 from neumann.format.history import History
@@ -155,16 +155,8 @@ class Planner(ExitStack):
             ) from refusal
 
     def _plan(self, target: Target, timeline: str) -> Plan:
-        planning = planned_in_scratch(
-            self._env,
-            target,
-            self._files,
-            timeline=timeline,
-            running=self._running,
-            in_place=True,
-            catalog=self._catalog,
-        )
-        plan = self.enter_context(planning)
+        request = Request(target, timeline=timeline, running=self._running)
+        plan = self.enter_context(planned(self._env, request, self._files, catalog=self._catalog))
         self._catalog = plan.catalog
         return plan
 

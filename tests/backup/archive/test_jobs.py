@@ -13,12 +13,11 @@ import pytest
 from neumann.backends.router import Backends
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore.execute import RestoreReport
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt, InUse, RefusedByState
 from tests.support import programs, remotes
 from tests.support.histories import Cluster, make_env, rows_in
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +55,7 @@ def upload(location: tuple[Path, str]) -> None:
 
 def run(source: str, target: Path, jobs: int, index: int) -> None:
     """One restore."""
-    request = Request(
+    request = RestoreOptions(
         parse_target(None, index, None, False), str(target), "n1", "h1:7878", wal_dir=source, jobs=jobs
     )
     env = make_env()
@@ -106,7 +105,7 @@ def test_however_a_restore_ends_its_threads_do(cluster: Cluster, tmp_path: Path)
     def ask(target: Path, to: str = "") -> RestoreReport:
         env = make_env()
         wanted = parse_target(None, cluster.frames[-1].last, None, False)
-        request = Request(
+        request = RestoreOptions(
             wanted, str(target), "n1", "h1:7878", wal_dir=cluster.archive, jobs=4, index_jump=1, to=to
         )
         plan = plan_restore(env, request)

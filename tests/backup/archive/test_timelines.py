@@ -13,8 +13,8 @@ from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import LATEST, Target, parse_target
 from neumann.backup.archive.timelines import lineage_of
 from neumann.backup.restore import swap
+from neumann.backup.restore.destination import RestorePlan
 from neumann.backup.restore.path import survey
-from neumann.backup.restore.plan import Plan, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, BadInput, BeyondArchive, WrongHistory
 from neumann.format import history as history_format
@@ -24,6 +24,7 @@ from neumann.format.special import Ended
 from tests.backup.archive.restored import number_of, restored
 from tests.backup.restore.restoring import by_time, own, recover, request, run_restore
 from tests.support.histories import SECOND, T0, Cluster, Peers, make_env, segment_files
+from tests.support.restores import plan_restore
 
 DISK = RealDisk()
 HOUR = 3600 * SECOND
@@ -39,7 +40,7 @@ def production(tmp_path: Path) -> Cluster:
     return made
 
 
-def plan(cluster: Cluster, target: Target, timeline: str = "") -> Plan:
+def plan(cluster: Cluster, target: Target, timeline: str = "") -> RestorePlan:
     return plan_restore(make_env(DISK), request(target, cluster, f"{cluster.archive}-to", timeline=timeline))
 
 
@@ -220,7 +221,7 @@ def test_a_restore_gives_its_timeline_a_number_above_all_that_it_can_see(
     assert old_id
     again = run_restore(request(parse_target(until_index=2), production)).restored
     assert again.timeline.counter == 9, "the one in aside/ was 8"
-    to = replace(request(parse_target(until_index=2), production, f"{tmp_path}/r"), data_dir=production.root)
+    to = request(parse_target(until_index=2), production, f"{tmp_path}/r").replace(data_dir=production.root)
     third = run_restore(to).restored
     assert third.timeline.counter == 10 and third.base_index > again.base_index
 

@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from neumann.backup.archive.targets import Target, TargetKind
-from neumann.backup.restore.plan import Request
 from neumann.env.interfaces import Disk
 from neumann.format import names
 from neumann.format.history import HistoryRecord
 from neumann.format.ids import Timeline
 from neumann.format.special import Ended
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, Frame, Rows
+from tests.support.restores import RestoreOptions
 
 BAD_INPUT, BEYOND, AMBIGUOUS = 2, 3, 6
 ANY_TIMELINE = ""
@@ -160,9 +160,9 @@ class Branches:
 
     # --- targets ---------------------------------------------------------------------------------
 
-    def request(self, target: Target, timeline: str, to: str) -> Request:
+    def request(self, target: Target, timeline: str, to: str) -> RestoreOptions:
         """A restore to a new directory."""
-        return Request(
+        return RestoreOptions(
             target=target,
             data_dir=f"{self.base}/nowhere",
             node_id="n1",

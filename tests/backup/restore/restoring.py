@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from neumann.backup.archive.targets import Target, parse_target
+from neumann.backup.restore.destination import RestorePlan
 from neumann.backup.restore.execute import RestoreReport
-from neumann.backup.restore.plan import Plan, Request, plan_restore
 from neumann.env.disk import RealDisk
 from tests.support.histories import (
     SEGMENT_BYTES,
@@ -16,14 +16,14 @@ from tests.support.histories import (
     make_env,
     rows_in,
 )
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 DISK = RealDisk()
 
 
-def request(target: Target, cluster: Cluster, to: str = "", **more: object) -> Request:
+def request(target: Target, cluster: Cluster, to: str = "", **more: object) -> RestoreOptions:
     snapshots = f"{cluster.archive}-snapshots"
-    return Request(
+    return RestoreOptions(
         target=target,
         data_dir=f"{cluster.archive}-none" if to else cluster.root,
         node_id="n1",
@@ -36,7 +36,7 @@ def request(target: Target, cluster: Cluster, to: str = "", **more: object) -> R
     )
 
 
-def run_restore(wanted: Request, peers: Peers | None = None) -> RestoreReport:
+def run_restore(wanted: RestoreOptions, peers: Peers | None = None) -> RestoreReport:
     env = make_env(DISK, peers=peers)
     return asyncio.run(restore(env, plan_restore(env, wanted)))
 
@@ -58,8 +58,8 @@ def by_time(time_ns: int, exclusive: bool = False) -> Target:
 DISK = RealDisk()
 
 
-def plan(cluster: Cluster, target: Target | None = None, **more: object) -> Plan:
-    wanted = Request(
+def plan(cluster: Cluster, target: Target | None = None, **more: object) -> RestorePlan:
+    wanted = RestoreOptions(
         target or parse_target(until="latest"),
         data_dir=f"{cluster.archive}-none",
         node_id="n1",

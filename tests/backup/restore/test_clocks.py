@@ -8,14 +8,15 @@ import pytest
 
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import parse_target
+from neumann.backup.restore.destination import RestorePlan
 from neumann.backup.restore.path import survey
-from neumann.backup.restore.plan import Plan, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import BeyondArchive, RefusedByState
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.special import Marker, Noop
 from tests.backup.restore.restoring import by_time, own, request, run_restore
 from tests.support.histories import SECOND, Cluster, Frame, make_env
+from tests.support.restores import plan_restore
 
 DISK = RealDisk()
 HOUR = 3600 * SECOND
@@ -45,7 +46,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Cluster:
     return made
 
 
-def plan(cluster: Cluster, time_ns: int, *, exclusive: bool = False) -> Plan:
+def plan(cluster: Cluster, time_ns: int, *, exclusive: bool = False) -> RestorePlan:
     return plan_restore(
         make_env(DISK), request(by_time(time_ns, exclusive), cluster, f"{cluster.archive}-to")
     )

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore.plan import plan_restore
 from neumann.errors import WrongHistory
 from neumann.format.names import Paths
 from neumann.storage.store.manifests import load_newest
 from tests.backup.restore.restoring import DISK, own, recover, request, run_restore
 from tests.support.histories import Cluster, make_env
+from tests.support.restores import plan_restore
 
 LATEST = parse_target(until="latest")
 

@@ -8,13 +8,13 @@ from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.restore.execute import execute_automatic, execute_plan
-from neumann.backup.restore.plan import plan_restore
 from neumann.errors import WrongHistory
 from neumann.format import command, names
 from neumann.format.frame import Kind
 from neumann.format.special import Ended
 from tests.backup.restore.restoring import DISK, own, recover, request
 from tests.support.histories import SECOND, T0, Cluster, make_env
+from tests.support.restores import plan_restore
 
 HOUR = 3600 * SECOND
 EITHER_CLOCK_IS_FAST = pytest.mark.parametrize("hours", [(1, 9), (9, 1)])

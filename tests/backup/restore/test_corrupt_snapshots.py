@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore.plan import plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt
 from tests.backup.restore.restoring import request
 from tests.support.histories import Cluster, make_env, segment_files
+from tests.support.restores import plan_restore
 
 DISK = RealDisk()
 

@@ -8,7 +8,6 @@ import os
 import posixpath
 import shutil
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,7 +15,6 @@ import pytest
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
 from neumann.backup.archive.targets import Target, TargetKind, parse_target
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk, RealFile
 from neumann.errors import (
     ArchiveGap,
@@ -35,7 +33,7 @@ from neumann.format.command import row_key
 from neumann.format.table import fingerprints_of
 from tests.backup.restore.restoring import DISK, plan
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in, segment_files
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 
 @pytest.fixture
@@ -250,7 +248,9 @@ def test_invalid_sources(cluster: Cluster, tmp_path: Path) -> None:
     with pytest.raises(BadInput, match="name a directory, host:path or s3://bucket/prefix"):
         plan_restore(
             make_env(DISK),
-            Request(parse_target(until="latest"), str(tmp_path / "d"), "n1", "h:1", wal_dir="ftp://b/wal"),
+            RestoreOptions(
+                parse_target(until="latest"), str(tmp_path / "d"), "n1", "h:1", wal_dir="ftp://b/wal"
+            ),
         )
 
 
@@ -278,7 +278,7 @@ def test_an_archive_that_changes_after_the_plan(
     """A file is corrupt or gone when the real run reads it. The error names it, and nothing in place has
     changed. Bug: half-written files stayed, so a full disk stayed full."""
     env = make_env(DISK)
-    planned = plan_restore(env, replace(in_place(cluster), target=parse_target(until_index=12)))
+    planned = plan_restore(env, in_place(cluster).replace(target=parse_target(until_index=12)))
     path = segment_files(cluster.archive)[2]
     change(path)
     before = sorted(str(p) for p in Path(cluster.root, "raft").rglob("*"))
@@ -349,8 +349,8 @@ class FailingDisk(RealDisk):
         return file
 
 
-def in_place(cluster: Cluster) -> Request:
-    return Request(
+def in_place(cluster: Cluster) -> RestoreOptions:
+    return RestoreOptions(
         parse_target(until_index=6),
         data_dir=cluster.root,
         node_id="n1",
@@ -376,7 +376,7 @@ def test_a_swap_that_fails_midway_is_finished_by_the_same_command(cluster: Clust
     for renames in range(1, 30):
         env = make_env(FailingDisk(renames))
         try:
-            asyncio.run(restore(env, plan_restore(env, replace(in_place(cluster), again=True))))
+            asyncio.run(restore(env, plan_restore(env, in_place(cluster).replace(again=True))))
             break
         except (OSError, NeumannError):
             failures += 1

@@ -4,19 +4,17 @@ begins."""
 from __future__ import annotations
 
 import shutil
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import DiskFull
 from neumann.format import names
 from tests.backup.restore.restoring import request
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 DISK = RealDisk()
 LATEST = parse_target(until="latest")
@@ -51,7 +49,7 @@ def table_bytes(cluster: Cluster) -> int:
     return size
 
 
-def needed_bytes(cluster: Cluster, wanted: Request) -> int:
+def needed_bytes(cluster: Cluster, wanted: RestoreOptions) -> int:
     """What the plan says is needed. That is enough, and with one byte less even a dry run is refused."""
     plan = plan_restore(make_env(DISK), wanted)
     needed = plan.needed_bytes
@@ -65,7 +63,7 @@ def needed_bytes(cluster: Cluster, wanted: Request) -> int:
 async def test_linked_tables_need_no_disk_space(cluster: Cluster) -> None:
     """Bug: the uncompressed size of all tables had to be free, even of linked ones. A half-full disk could
     not be restored in place, although the dry run had succeeded."""
-    wanted = replace(request(LATEST, cluster), snapshot_dir="")
+    wanted = request(LATEST, cluster).replace(snapshot_dir="")
     assert needed_bytes(cluster, wanted) == 0
     env = make_env(Room(table_bytes(cluster) + 2 * SEGMENT_BYTES))
     plan = plan_restore(env, wanted)
@@ -82,7 +80,7 @@ def test_copied_tables_need_their_disk_space(cluster: Cluster, tmp_path: Path) -
         manifest.unlink()
     wanted = request(LATEST, cluster)
     assert needed_bytes(cluster, wanted) == size
-    delta = replace(wanted, delta=True)
+    delta = wanted.replace(delta=True)
     assert needed_bytes(cluster, delta) == 0
     (table,) = Path(cluster.paths.store).glob("*.table")
     table.write_bytes(table.read_bytes()[:-1] + b"x")

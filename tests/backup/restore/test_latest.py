@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import shutil
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import NotFound
 from neumann.format.special import Noop
 from tests.backup.restore.restoring import by_time, request, run_restore
 from tests.support.histories import Cluster, make_env, rows_in, segment_files
+from tests.support.restores import RestoreOptions, plan_restore
 
 DISK = RealDisk()
 LATEST = parse_target(until="latest")
 
 
-def repository(tmp_path: Path) -> tuple[Cluster, Path, Request]:
+def repository(tmp_path: Path) -> tuple[Cluster, Path, RestoreOptions]:
     """A cluster, `wal/` and `snapshots/` of its repository, and the request for its latest state."""
     repo = tmp_path / "repo"
     cluster = Cluster.fresh(DISK, str(tmp_path), 1, archive=f"{repo}/wal")
@@ -28,7 +27,7 @@ def repository(tmp_path: Path) -> tuple[Cluster, Path, Request]:
     cluster.snapshot(f"{repo}/snapshots")
     cluster.put("b", 2)
     cluster.seal()
-    wanted = replace(request(LATEST, cluster, f"{tmp_path}/r"), repo=str(repo), wal_dir="", snapshot_dir="")
+    wanted = request(LATEST, cluster, f"{tmp_path}/r").replace(repo=str(repo), wal_dir="", snapshot_dir="")
     return cluster, repo, wanted
 
 
@@ -47,7 +46,7 @@ def test_a_log_that_is_not_mounted_is_not_the_end_of_the_log(tmp_path: Path, lef
         plan_restore(make_env(DISK), wanted)
     assert "mounted" in refused.value.remedy and f"--until-index {at}" in refused.value.remedy
     for target in (parse_target(until_index=at), by_time(cluster.manifest.time_ns)):
-        assert plan_restore(make_env(DISK), replace(wanted, target=target)).path.cut.index == at
+        assert plan_restore(make_env(DISK), wanted.replace(target=target)).path.cut.index == at
 
 
 def test_a_log_that_is_not_mounted_beside_the_log_of_a_node(tmp_path: Path) -> None:
@@ -56,13 +55,13 @@ def test_a_log_that_is_not_mounted_beside_the_log_of_a_node(tmp_path: Path) -> N
     cluster, repo, wanted = repository(tmp_path)
     shutil.rmtree(repo / "wal")
     cluster.log.close()
-    plan = plan_restore(make_env(DISK), replace(wanted, include_tail=cluster.root))
+    plan = plan_restore(make_env(DISK), wanted.replace(include_tail=cluster.root))
     assert plan.path.cut.index == cluster.log.last.index
     assert any("holds no log" in note for note in plan.notes)
     segment_files(cluster.paths.wal)[-1].unlink()
     segment_files(cluster.paths.wal)[-1].unlink()
     with pytest.raises(NotFound) as refused:
-        plan_restore(make_env(DISK), replace(wanted, include_tail=cluster.root))
+        plan_restore(make_env(DISK), wanted.replace(include_tail=cluster.root))
     assert "snapshot_index" in refused.value.detail
 
 
@@ -70,7 +69,7 @@ def test_a_tail_without_segments_is_refused(tmp_path: Path) -> None:
     """Bug: a wrong directory counted as an empty log, and the restore left out the node's writes."""
     cluster, _, wanted = repository(tmp_path)
     with pytest.raises(NotFound):
-        plan_restore(make_env(DISK), replace(wanted, include_tail=cluster.paths.raft))
+        plan_restore(make_env(DISK), wanted.replace(include_tail=cluster.paths.raft))
 
 
 def test_a_cluster_that_did_not_archive_has_no_log(tmp_path: Path) -> None:
@@ -92,12 +91,12 @@ def test_an_empty_source_is_not_replaced_by_the_data_directory(tmp_path: Path) -
     at = cluster.snapshot().point.index
     cluster.put("a", 1)
     (tmp_path / "unmounted").mkdir()
-    wanted = replace(request(LATEST, cluster), wal_dir=f"{tmp_path}/unmounted")
+    wanted = request(LATEST, cluster).replace(wal_dir=f"{tmp_path}/unmounted")
     with pytest.raises(NotFound):
         plan_restore(make_env(DISK), wanted)
-    by_index = replace(wanted, target=parse_target(until_index=at))
+    by_index = wanted.replace(target=parse_target(until_index=at))
     assert plan_restore(make_env(DISK), by_index).path.cut.index == at
-    with_tail = replace(wanted, include_tail=cluster.root)
+    with_tail = wanted.replace(include_tail=cluster.root)
     assert plan_restore(make_env(DISK), with_tail).path.cut.index == cluster.log.last.index
 
 
@@ -116,8 +115,8 @@ def test_the_own_log_goes_further_than_the_archive(tmp_path: Path) -> None:
     (note,) = plan.notes
     assert plan.path.cut.index == archived.last
     assert f"continues to index {last.last}" in note and f"--include-tail {cluster.root}" in note
-    assert not plan_restore(make_env(DISK), replace(wanted, target=parse_target(until_index=1))).notes
-    run_restore(replace(wanted, include_tail=cluster.root))
+    assert not plan_restore(make_env(DISK), wanted.replace(target=parse_target(until_index=1))).notes
+    run_restore(wanted.replace(include_tail=cluster.root))
     assert rows_in(DISK, cluster.root) == cluster.rows
 
 

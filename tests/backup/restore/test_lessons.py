@@ -6,23 +6,22 @@ import asyncio
 import errno
 import shutil
 import tracemalloc
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import Target, TargetKind, parse_target
+from neumann.backup.restore.destination import RestorePlan
 from neumann.backup.restore.execute import RestoreReport
 from neumann.backup.restore.path import survey
-from neumann.backup.restore.plan import Plan, Request, plan_restore
 from neumann.env.disk import RealDisk, RealFile
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, WrongHistory
 from neumann.format.names import Paths
 from neumann.storage.snapshot.publish import list_published
 from neumann.storage.store.manifests import load_newest
 from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, make_env, rows_in, segment_files
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 DISK = RealDisk()
 LATEST = parse_target(until="latest")
@@ -50,8 +49,8 @@ def at(time_ns: int) -> Target:
     return Target(TargetKind.TIME, "then", time_ns)
 
 
-def request(cluster: Cluster, target: Target, to: str = "", **more: object) -> Request:
-    return Request(
+def request(cluster: Cluster, target: Target, to: str = "", **more: object) -> RestoreOptions:
+    return RestoreOptions(
         target,
         data_dir=f"{cluster.archive}-none" if to else cluster.root,
         node_id="n1",
@@ -64,11 +63,11 @@ def request(cluster: Cluster, target: Target, to: str = "", **more: object) -> R
     )
 
 
-def plan(cluster: Cluster, target: Target, disk: RealDisk = DISK) -> Plan:
+def plan(cluster: Cluster, target: Target, disk: RealDisk = DISK) -> RestorePlan:
     return plan_restore(make_env(disk), request(cluster, target, f"{cluster.archive}-to"))
 
 
-def run_restore(wanted: Request) -> RestoreReport:
+def run_restore(wanted: RestoreOptions) -> RestoreReport:
     env = make_env(DISK)
     return asyncio.run(restore(env, plan_restore(env, wanted)))
 
@@ -195,7 +194,7 @@ def test_etcd_9096_8169_another_cluster_is_reported_in_one_line_with_the_remedy(
 ) -> None:
     other = Cluster.fresh(DISK, str(tmp_path / "other"), 2)
     with pytest.raises(WrongHistory) as refused:
-        run_restore(replace(request(cluster, LATEST), data_dir=other.root))
+        run_restore(request(cluster, LATEST).replace(data_dir=other.root))
     text = str(refused.value)
     for cluster_id in (cluster.manifest.history.cluster_id, other.manifest.history.cluster_id):
         assert cluster_id.hex() in text

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import shutil
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore.plan import plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError, RefusedByState
 from tests.backup.restore.restoring import by_time, own, request, run_restore
 from tests.support.histories import Cluster, make_env, rows_in
+from tests.support.restores import plan_restore
 
 DISK = RealDisk()
 
@@ -31,7 +30,7 @@ def test_to_resumes_after_a_kill_and_knows_its_own_result(tmp_path: Path) -> Non
     assert not run_restore(wanted).already
     assert run_restore(wanted).already
     other = request(parse_target(until_index=2), cluster, str(to))
-    for refused in (other, replace(wanted, again=True)):
+    for refused in (other, wanted.replace(again=True)):
         with pytest.raises(RefusedByState) as refusal:
             run_restore(refused)
         assert refusal.value.detail["reason"] == "not_empty"
@@ -53,7 +52,7 @@ def test_a_repeat_reports_that_the_directory_has_advanced(tmp_path: Path) -> Non
     written = Cluster.restored(cluster, cluster.root, rows).put("since", 4)
     again = run_restore(wanted)
     assert again.already and again.has_advanced and again.end_index == written.last
-    anew = run_restore(replace(wanted, again=True, timeline=own(cluster)))
+    anew = run_restore(wanted.replace(again=True, timeline=own(cluster)))
     assert not anew.already and rows_in(DISK, cluster.root) == rows
 
 
@@ -79,11 +78,11 @@ def test_what_was_restored_and_is_not_there_is_not_called_restored(
     cluster.seal()
     wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/r" if is_to else "")
     run_restore(wanted)
-    root = Path(wanted.to or wanted.data_dir)
+    root = Path(wanted.destination.root)
     for path in root.glob(gone):
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     left = sorted(root.rglob("*"))
-    wanted = replace(wanted, target=parse_target(until_index=cluster.archived_end.last))
+    wanted = wanted.replace(target=parse_target(until_index=cluster.archived_end.last))
     with pytest.raises(RefusedByState, match=f"is not intact: .*{what}") as refused:
         run_restore(wanted)
     assert sorted(root.rglob("*")) == left
@@ -91,7 +90,7 @@ def test_what_was_restored_and_is_not_there_is_not_called_restored(
         assert "new directory" in refused.value.remedy
     else:
         assert "--again" in refused.value.remedy
-        assert not run_restore(replace(wanted, again=True)).already
+        assert not run_restore(wanted.replace(again=True)).already
         assert rows_in(DISK, str(root)) == cluster.rows and run_restore(wanted).already
 
 

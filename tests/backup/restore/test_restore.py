@@ -9,7 +9,6 @@ import gc
 import os
 import random
 import shutil
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,7 +18,6 @@ from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore import replay
 from neumann.backup.restore.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
 from neumann.backup.restore.path import survey
-from neumann.backup.restore.plan import plan_restore
 from neumann.cli.restore import plan_json, plan_lines
 from neumann.env.disk import RealDisk
 from neumann.errors import (
@@ -46,7 +44,7 @@ from tests.support.histories import (
     rows_in,
     segment_files,
 )
-from tests.support.restores import restore
+from tests.support.restores import plan_restore, restore
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -258,7 +256,7 @@ def test_a_living_cluster_and_a_locked_directory_are_refused(tmp_path: Path) -> 
     alive = {"cluster_id": cluster.manifest.history.cluster_id, "serves": True}
     wanted = request(parse_target(until="latest"), cluster, peers={"n2": "h2:7878", "n3": "h3:7878"})
     before = rows_in(DISK, cluster.root)
-    for name, address in wanted.peers.items():
+    for name, address in wanted.destination.peers.items():
         with pytest.raises(InUse, match=f"{name} at {address}"):
             run_restore(wanted, Peers({address: alive}))
     release = DISK.lock(Paths(cluster.root).lock)
@@ -435,8 +433,8 @@ def test_a_delta_restore_copies_only_what_is_missing_or_corrupt(tmp_path: Path) 
             (root / "store" / name).write_bytes(data)
         elif case == "missing":
             (root / "store" / name).unlink()
-        wanted = replace(
-            request(parse_target(until="latest"), cluster, delta="not" not in case), data_dir=str(root)
+        wanted = request(parse_target(until="latest"), cluster, delta="not" not in case).replace(
+            data_dir=str(root)
         )
         copies[case] = run_restore(wanted).copied_bytes
         assert rows_in(DISK, str(root)) == cluster.rows

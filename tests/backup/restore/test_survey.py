@@ -12,12 +12,11 @@ from neumann.backup.archive.log_check import exit_code_of
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore.path import survey
-from neumann.backup.restore.plan import plan_restore
 from neumann.errors import ArchiveGap, BeyondArchive, NeumannError, NotFound
 from neumann.format.manifest import Archiving
 from tests.backup.restore.restoring import DISK, request, run_restore
 from tests.support.histories import SECOND, T0, Cluster, make_env, segment_files
-from tests.support.restores import restore
+from tests.support.restores import plan_restore, restore
 
 LATEST = parse_target(until="latest")
 

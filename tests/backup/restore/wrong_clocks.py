@@ -15,7 +15,6 @@ from random import Random
 from typing import NamedTuple
 
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.config import Config
 from neumann.errors import BeyondArchive, NeumannError
 from neumann.format.command import encode_put, pack_value
@@ -25,7 +24,7 @@ from tests.campaigns.sim.loop import ProcessDied
 from tests.campaigns.sim.settings import ARCHIVE, make_config
 from tests.campaigns.sim.world import World
 from tests.support.histories import make_env, rows_in
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 SECOND_NS = 1_000_000_000
 LIMIT_S = 30.0
@@ -137,7 +136,7 @@ class _Run:
         """Restore to that time, compare, and return the outcome."""
         disk, root = self.world.shared, f"/restored-{number}"
         target = parse_target(until=time_text(at_ns, 3))
-        request = Request(target, root, "n1", "h1:7878", wal_dir=ARCHIVE, as_new_cluster=True)
+        request = RestoreOptions(target, root, "n1", "h1:7878", wal_dir=ARCHIVE, as_new_cluster=True)
         try:
             env = make_env(disk)
             asyncio.run(restore(env, plan_restore(env, request)))

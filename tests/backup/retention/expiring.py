@@ -7,12 +7,11 @@ import random
 
 from neumann.backup import expire
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.backup.retention.policy import Keep
 from neumann.env.disk import RealDisk
 from tests.backup.months import DAY, Months
 from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, make_env, rows_in
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 HOUR = 3600 * SECOND
 KEEP = Keep(2, 4, 20)
@@ -32,7 +31,7 @@ def check_restores(months: Months, index: int, truth: Cluster | None = None) -> 
     that a restore has left."""
     truth = truth or months.cluster
     root = months.root / f"restored-{random.random()}"
-    wanted = Request(
+    wanted = RestoreOptions(
         parse_target(until_index=index),
         str(root),
         "n1",

@@ -15,7 +15,6 @@ from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import LOG, PIN
 from neumann.backup.files.retire import retire
 from neumann.backup.restore.init_cluster import InitRequest, init_cluster
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.backup.retention.policy import Keep
 from neumann.backup.verify import Scope, verify
 from neumann.env.disk import RealDisk
@@ -24,7 +23,7 @@ from tests.backup.conftest import problems_in
 from tests.backup.months import DAY, Months
 from tests.backup.retention.expiring import HOUR, check_restores, run_expire
 from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, copy_tree, make_env
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 KEEP = Keep(1, 4, 4)
 
@@ -41,7 +40,7 @@ def fork(months: Months, how: str = "restore") -> None:
         asyncio.run(init_cluster(env, init))
     else:
         tail = old.root if how == "include-tail" else ""
-        wanted = Request(
+        wanted = RestoreOptions(
             LATEST,
             root,
             "n1",

@@ -23,7 +23,6 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore import swap
 from neumann.backup.restore.init_cluster import InitRequest, init_cluster
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.config import BackupConfig, Config
 from neumann.env import Env
 from neumann.errors import Corrupt, InUse, NeumannError
@@ -38,7 +37,7 @@ from tests.campaigns.sim.machine import SHARED_ROOT, Machine
 from tests.campaigns.sim.rot import log_spots
 from tests.campaigns.sim.settings import ARCHIVE, make_config
 from tests.campaigns.sim.world import World
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 FATES = {
     "whole": 6,
@@ -443,7 +442,7 @@ class DeadEnd:
                     error.remedy = await remedy_elsewhere(env, config) or error.remedy
                     raise
             case "restore":
-                request = Request(
+                request = RestoreOptions(
                     parse_target(given.get("--until"), _number(given.get("--until-index"))),
                     own.data_dir,
                     own.id,

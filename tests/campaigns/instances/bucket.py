@@ -9,7 +9,8 @@ from neumann.backends.router import Backends
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import open_repository
 from neumann.backup.files.retire import retire
-from neumann.backup.planning import planned
+from neumann.backup.planning import planned_restore
+from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.plan import Request
 from neumann.embedded.options import NODE_ID, config_of
@@ -133,9 +134,11 @@ class Bucket:
 
     def restore(self, disk, target, timeline=""):
         env, repository = self._open(disk)
-        request = replace(Request.of(target, config_of(DATA_DIR, NODE_ID, {})), timeline=timeline)
+        config = config_of(DATA_DIR, NODE_ID, {})
+        request = Request(target, data_dir=DATA_DIR, timeline=timeline, block_bytes=config.store.block_bytes)
+        destination = replace(Destination.of(config), segment_bytes=16384)
         try:
-            with planned(env, replace(request, segment_bytes=16384), repository) as plan:
+            with planned_restore(env, request, destination, repository) as plan:
                 execute_plan(env, plan)
         except NeumannError as error:
             return Restored(refusal=error)

@@ -76,7 +76,13 @@ FAULTS = {
     "one-fast-clock-blocks-restores": Fault(
         11,
         ("lost", "refused"),
-        [_patch("backup.restore.plan:_refuse_slow_clock", " and _has_several_members(catalog, path)", "")],
+        [
+            _patch(
+                "backup.restore.destination:_refuse_slow_clock",
+                " and _has_several_members(catalog, path)",
+                "",
+            )
+        ],
     ),
     "token-outlives-its-time-without-a-volume": Fault(
         0, ("expiry",), [_patch("format.history:History.undone_ns", " and not record.is_automatic", "")]

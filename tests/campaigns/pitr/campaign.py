@@ -25,13 +25,12 @@ from pathlib import Path
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import Target, TargetKind, parse_target
 from neumann.backup.restore.path import survey
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError
 from tests.backup.restore.branches import BEYOND, Branch, Branches
 from tests.backup.restore.wrong_clocks import KINDS, WrongResult, run_clocks
 from tests.support.histories import make_env, rows_in
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 TARGETS_A_SEED = 20
 DISK = RealDisk()
@@ -52,7 +51,7 @@ def run_seed(seed: int, base: str, targets: int = TARGETS_A_SEED) -> Counter[str
     return counted
 
 
-def _restore(request: Request) -> None:
+def _restore(request: RestoreOptions) -> None:
     env = make_env(DISK)
     asyncio.run(restore(env, plan_restore(env, request)))
 

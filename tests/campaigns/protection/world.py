@@ -9,7 +9,6 @@ from neumann.backends.router import Backends
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.execute import execute_plan
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.config import (
     BackupConfig,
     Config,
@@ -35,6 +34,7 @@ from tests.campaigns.sim.machine import Machine
 from tests.campaigns.sim.net import Network
 from tests.campaigns.sim.trace import Trace
 from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE, MemoryBackend, Storage
+from tests.support.restores import RestoreOptions, plan_restore
 
 DAY_S = 86_400
 HANG_S = 25.0
@@ -189,7 +189,7 @@ class World:
         """Restore `latest` from the repository alone. Returns (timeline, index, keys)."""
         env, _ = self.direct(disk, is_copy=True)
         own = config.node
-        request = Request(
+        request = RestoreOptions(
             LATEST, own.data_dir, own.id, own.advertise, repo=self.location, segment_bytes=16384
         )
         plan = plan_restore(env, request)

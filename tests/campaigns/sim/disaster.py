@@ -10,13 +10,11 @@ last node has joined again.
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from random import Random
 
 from neumann.backup.archive.targets import Target, parse_target
 from neumann.backup.restore import swap
 from neumann.backup.restore.execute import RestoreReport
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.env.interfaces import Env
 from neumann.errors import NotFound, Unavailable
 from neumann.storage.store.manifests import load_newest
@@ -25,7 +23,7 @@ from tests.campaigns.sim.disk import SimCrash
 from tests.campaigns.sim.machine import Machine
 from tests.campaigns.sim.settings import ARCHIVE
 from tests.campaigns.sim.world import World
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 STARTED_LIMIT_S = 20.0
 WATCHED_S = 2.0
@@ -133,7 +131,7 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
     target = _target(world, random)
     world.note("restore", machine.name, target.text)
     config = machine.config
-    request = Request(
+    options = RestoreOptions(
         target,
         config.node.data_dir,
         config.node.id,
@@ -153,7 +151,7 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
 
         archived = world.archive.last.index  # a running cluster archives more meanwhile
         try:
-            report = await process.call(_replay(env, request))
+            report = await process.call(_replay(env, options))
         except SimCrash:
             process.kill()
             continue
@@ -166,13 +164,13 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
         except NotFound as error:  # of `latest`, if nothing was archived yet
             require(not world.archive.last.index, f"the archive has a log, and the restore says {error}")
             world.note("restore the snapshot alone", machine.name, error)
-            request = replace(request, target=parse_target(until_index=_snapshot_index(error)))
+            options = options.replace(target=parse_target(until_index=_snapshot_index(error)))
             machine.exit()
             continue
         machine.exit()
         machine.disk.heal()
         # `already`: an attempt that crashed made the result. The plan's notes name what was archived since.
-        _check(request.target, report, archived_at_first if report.already else archived)
+        _check(options.request.target, report, archived_at_first if report.already else archived)
         return report
 
 
@@ -183,8 +181,8 @@ def _snapshot_index(error: NotFound) -> int:
     return index
 
 
-async def _replay(env: Env, request: Request) -> RestoreReport:
-    return await restore(env, plan_restore(env, request))
+async def _replay(env: Env, options: RestoreOptions) -> RestoreReport:
+    return await restore(env, plan_restore(env, options))
 
 
 def _target(world: World, random: Random) -> Target:

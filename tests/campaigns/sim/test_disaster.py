@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from neumann.backup.restore.destination import RestorePlan
 from neumann.backup.restore.execute import RestoreReport
-from neumann.backup.restore.plan import Plan
 from neumann.env.interfaces import Env
 from neumann.errors import Unavailable
 from neumann.format.command import encode_put, pack_value
@@ -79,7 +79,7 @@ def test_a_restore_that_advises_to_run_it_again_is_run_again(monkeypatch: pytest
     """After a crash in its swap, wal-replay asks once to be run again. The world took that for a failure."""
     asked = list[str]()
 
-    async def first_finish(env: Env, plan: Plan) -> RestoreReport:
+    async def first_finish(env: Env, plan: RestorePlan) -> RestoreReport:
         asked.append(plan.request.data_dir)
         if len(asked) == 1:
             raise Unavailable("a swap that had been interrupted was finished first", remedy="run it again")
@@ -96,7 +96,7 @@ def test_a_resumed_restore_may_lack_what_was_archived_meanwhile(monkeypatch: pyt
     reports = list[RestoreReport]()
     has_archived_more = asyncio.Event()
 
-    async def interrupted(env: Env, plan: Plan) -> RestoreReport:
+    async def interrupted(env: Env, plan: RestorePlan) -> RestoreReport:
         if reports:
             return reports[0]._replace(adopted=None)
         reports.append(await restore(env, plan))

@@ -12,9 +12,8 @@ from neumann.backup.archive.targets import LATEST
 from neumann.backup.copy import copy as copy_repository
 from neumann.backup.files import access
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.planning import planned
+from neumann.backup.planning import planned_restore
 from neumann.backup.restore.execute import execute_plan
-from neumann.backup.restore.plan import Request
 from neumann.backup.retention.policy import DAY_NS
 from tests.campaigns.protection.scenario import new_key_file
 from tests.campaigns.sim.disk import SimDisk
@@ -22,6 +21,7 @@ from tests.campaigns.sim.interfaces import SimEntropy
 from tests.campaigns.sweeps.failing import FailingDisk, FailingStorage, Fault, files_of
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, make_env
 from tests.support.memory_backend import MemoryBackend
+from tests.support.restores import RestoreOptions
 
 NOW = T0 + 30 * DAY_NS
 LATER = NOW + 2 * 3600 * SECOND
@@ -91,7 +91,8 @@ class Site:
 def restore(root, target=LATEST, timeline=""):
     def work(env, repository):
         options = {"timeline": timeline, "segment_bytes": SEGMENT_BYTES}
-        with planned(env, Request(target, root, "n1", "n1:7878", **options), repository) as plan:
+        wanted = RestoreOptions(target, root, "n1", "n1:7878", **options)
+        with planned_restore(env, wanted.request, wanted.destination, repository) as plan:
             return execute_plan(env, plan)
 
     return work

@@ -10,13 +10,12 @@ import pytest
 from neumann.backup.archive.archiver import is_held
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore.adopt import empty_base
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.errors import RefusedByState
 from neumann.format.manifest import Archiving
 from neumann.runtime import real_env
 from tests.node.replica.archiving import archive_in, archiving, settings
 from tests.support.nodes import config_of, one_node, until, write_rows
-from tests.support.restores import restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
 
 
 async def make_clone(root: Path, node_id: str) -> None:
@@ -25,7 +24,7 @@ async def make_clone(root: Path, node_id: str) -> None:
     latest = parse_target(until="latest")
     wal_dir, to = str(archive_in(root)), str(root / node_id)
     try:
-        wanted = Request(latest, to, node_id, "h:1", wal_dir=wal_dir, to=to, as_new_cluster=True)
+        wanted = RestoreOptions(latest, to, node_id, "h:1", wal_dir=wal_dir, to=to, as_new_cluster=True)
         await restore(env, plan_restore(env, wanted))
     finally:
         await env.net.close()

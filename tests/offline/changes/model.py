@@ -12,13 +12,13 @@ from typing import NamedTuple
 import neumann
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore.execute import execute_plan
-from neumann.backup.restore.plan import Request, plan_restore
 from neumann.client.rows import batch_of
 from neumann.env.disk import RealDisk
 from neumann.format import command
 from neumann.format.frame import Kind
 from neumann.format.history import History
 from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, make_env
+from tests.support.restores import RestoreOptions, plan_restore
 
 ROWS = [(table, key) for table in ("t", "t2", "locks") for key in ("a", "ab", "b", "é")]
 LIFETIMES_S = (None, None, 86_400, 5 * 365 * 86_400)
@@ -91,7 +91,7 @@ class World:
         env = make_env(now_ns=self.cluster.wall_ns + 3600 * SECOND)
         target = parse_target(until_index=state.index)
         timeline = str(state.history.timeline)
-        request = Request(
+        request = RestoreOptions(
             target,
             str(path),
             "n1",
