@@ -23,7 +23,7 @@ from neumann.storage.machine.apply import Rows, derive_rows
 from neumann.storage.store.memtable import sorted_runs
 from neumann.storage.store.merge import BLOCKS_PER_READ, without_tombstones
 from neumann.storage.store.merge import merge as merge_runs
-from neumann.storage.store.table_reader import Table
+from neumann.storage.store.table_reader import Table, UnverifiedTable
 from neumann.storage.store.table_writer import write_runs
 
 FLUSH = "flush"
@@ -90,7 +90,7 @@ def merge(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
             path = posixpath.join(directory, names.table_name(bytes.fromhex(digest)))
             if not disk.exists(path):
                 raise Corrupt(f"{path} is missing, and a compaction needs it", detail={"path": path})
-            tables.append(Table(disk, path, None))
+            tables.append(UnverifiedTable(disk, path, None))
         sources = [table.chunks(blocks_per_read=BLOCKS_PER_READ) for table in tables]
         runs = merge_runs(sources, drop_tombstones=params["drop_tombstones"])
         return write_runs(disk, directory, runs, params["block_bytes"], "merge")

@@ -20,8 +20,10 @@ from neumann.format import names
 from neumann.format.frame import Kind
 from neumann.format.manifest import TableRef
 from neumann.format.special import Noop
+from neumann.format.table import Columns, encode_block, encode_content
 from neumann.storage.store.helper_jobs import FLUSH, MERGE
 from neumann.storage.store.table_reader import Table
+from neumann.storage.store.table_writer import write_runs
 from tests.storage.store.log import Log
 from tests.support.process import own_children
 from tests.support.rows import HISTORY, Rows, in_order, live, pairs, some_rows
@@ -184,3 +186,16 @@ async def test_close_leaves_no_process_of_a_job_that_was_cancelled_twice(tmp_pat
         await asyncio.sleep(0)
     await jobs.close()
     assert own_children() <= before
+
+
+async def test_a_merge_names_the_file_whose_blocks_are_swapped(tmp_path: Path, jobs: RealJobs) -> None:
+    """Each block keeps a valid checksum, as after a misdirected write."""
+    runs = [Columns([key], [b"value"], [1], [1]) for key in "abc"]
+    ref = write_runs(RealDisk(), str(tmp_path), runs, 1)
+    path = tmp_path / names.table_name(ref.digest)
+    first, second, _ = (encode_block(encode_content(run)) for run in runs)
+    path.write_bytes(path.read_bytes().replace(first + second, second + first))
+    params = {"directory": str(tmp_path), "block_bytes": 256, "inputs": [ref.name], "drop_tombstones": True}
+    with pytest.raises(Corrupt) as raised:
+        await jobs.run(MERGE, params)
+    assert raised.value.detail["path"] == str(path)
