@@ -212,6 +212,12 @@ class StorageFailed(NeumannError):
     code, exit_code, http_status = "storage_failed", 1, 500
 
 
+class InternalError(NeumannError):
+    """A bug in neumann, which says nothing about the data. `detail` has the `traceback`."""
+
+    code = "internal"
+
+
 def directory_lost(data_dir: str, cause: str) -> StorageFailed:
     """The error of a node whose data directory is gone. `detail` has `lost_directory`."""
     return StorageFailed(

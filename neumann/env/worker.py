@@ -13,8 +13,10 @@ from __future__ import annotations
 import errno
 import gc
 import importlib
+import logging
 import os
 import signal
+import traceback
 from collections.abc import Callable, Mapping
 from typing import IO, Any
 
@@ -25,7 +27,7 @@ from neumann.env import priority
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Disk
 from neumann.env.parent_death import exit_with_parent
-from neumann.errors import Corrupt, NeumannError, RefusedByState, StorageFailed
+from neumann.errors import InternalError, NeumannError, RefusedByState, StorageFailed
 from neumann.format.rpc import error_from_wire, error_to_wire
 
 JobFunction = Callable[[Disk, Mapping[str, Any]], dict[str, Any]]
@@ -59,6 +61,7 @@ _LEGACY_NAMES = {
 """The jobs that a running 0.4.0 or 0.5.0 can't do without."""
 _TEXT_ERRORS = "surrogatepass"
 """A file's name need not be UTF-8."""
+_log = logging.getLogger(__name__)
 
 
 def encode_job(job: str, params: Mapping[str, object]) -> bytes:
@@ -70,7 +73,10 @@ def decode_result(answer: bytes) -> dict[str, Any]:
     """The result of a job; raises its error."""
     failure, result = _unpack(answer)
     if failure is not None:
-        raise error_from_wire(failure)
+        error = error_from_wire(failure)
+        if isinstance(error, InternalError):  # Callers report an error in one line.
+            _log.error("%s\n%s", error.message, error.detail["traceback"])
+        raise error
     return dict(result)
 
 
@@ -145,5 +151,12 @@ def _answer(request: bytes, *, is_background: bool = False) -> tuple[Any, Any]:
     except OSError as error:
         is_transient = error.errno in NO_RESOURCES
         return error_to_wire(StorageFailed(f"{job}: {error}", detail={"transient": is_transient})), None
-    except (ValueError, KeyError, TypeError, AssertionError) as error:
-        return error_to_wire(Corrupt(f"{job} could not read its input: {error!r}")), None
+    except (MemoryError, ImportError):
+        raise  # Memory is short, or pip is replacing the files. The caller retries with a new process.
+    except Exception as error:
+        bug = InternalError(
+            f"internal error in {job}: {error!r}",
+            remedy="report this bug in neumann, with the traceback from the log",
+            detail={"traceback": traceback.format_exc()},
+        )
+        return error_to_wire(bug), None

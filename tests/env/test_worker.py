@@ -14,7 +14,7 @@ from neumann.env.child import python_command
 from neumann.env.helper_jobs import RealJobs
 from neumann.env.helpers import Helpers
 from neumann.env.worker import PROGRAM, encode_job, run_here
-from neumann.errors import NeumannError, RefusedByState
+from neumann.errors import InternalError, NeumannError, RefusedByState
 from neumann.storage.store.helper_jobs import VERIFY
 
 
@@ -65,3 +65,17 @@ def test_a_file_name_need_not_be_utf_8(tmp_path) -> None:
     with pytest.raises(NeumannError) as raised:
         run_here("count_content", {"directory": directory})
     assert directory in raised.value.message
+
+
+@pytest.mark.parametrize("params", [{}, {"tables": 1}, {"tables": [()]}])
+async def test_a_bug_in_a_job_is_neither_corruption_nor_transient(params, caplog) -> None:
+    jobs = RealJobs()
+    try:
+        with pytest.raises(InternalError) as raised:
+            await jobs.run(VERIFY, params)
+        assert await jobs.run(VERIFY, {"tables": []}) == {}
+    finally:
+        await jobs.close()
+    detail = raised.value.detail
+    assert not detail.get("transient")
+    assert "helper_jobs.py" in detail["traceback"] and detail["traceback"] in caplog.text

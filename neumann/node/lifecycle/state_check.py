@@ -9,9 +9,7 @@ from __future__ import annotations
 import logging
 
 from neumann.backup.restore.init_cluster import CHECK
-from neumann.errors import (
-    NeumannError,
-)
+from neumann.errors import InternalError, NeumannError
 from neumann.format.history import History
 from neumann.node.lifecycle.host import Host
 
@@ -58,6 +56,9 @@ class StateCheck:
             # state and lose writes, whereas init-cluster refuses a state that turns out to be corrupt.
             log.warning("the state of this node could not be checked, retrying: %s", failure.message)
             self._check_after(_RETRY_S)
+        elif isinstance(failure, InternalError):  # Neither does a bug, but it will not pass soon.
+            log.error("the state of this node could not be checked: %s", failure)
+            self._check_after(_CHECK_AGAIN_S)
         else:
             host.on_disk = host.on_disk._replace(intact=False)
             log.error("no cluster can be bootstrapped from the state of this node: %s", failure.message)

@@ -24,7 +24,7 @@ from neumann.backup.archive.push import push
 from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import CommandEnd, Disk, DoneCallback, FileStat, ReadableFile
 from neumann.env.worker import function_of
-from neumann.errors import Corrupt, NeumannError, StorageFailed
+from neumann.errors import NeumannError, StorageFailed
 from neumann.format.rpc import error_from_wire, error_to_wire
 from tests.campaigns.sim.loop import Process, SimLoop
 
@@ -209,7 +209,7 @@ class SimJobs:
         """Nothing is left to end: the jobs die with the process."""
 
     def _work(self, function: str, request: bytes) -> tuple[object, object]:
-        """Does what env/worker.py does."""
+        """Does what env/worker.py does, except that a bug fails the simulation."""
         params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
         try:
             return None, function_of(function)(self._disk, params)
@@ -217,8 +217,6 @@ class SimJobs:
             return error_to_wire(error), None
         except OSError as error:
             return error_to_wire(StorageFailed(f"{function}: {error}")), None
-        except (ValueError, KeyError, TypeError) as error:
-            return error_to_wire(Corrupt(f"{function} could not read its input: {error!r}")), None
 
 
 class Mounts:

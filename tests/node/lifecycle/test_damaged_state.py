@@ -87,3 +87,29 @@ async def test_a_node_that_can_not_open_its_tables_does_not_count_as_a_voter(tmp
         assert report["vote"] and not report["votes"]
     finally:
         await alone.stop()
+
+
+class _BuggyChecks(RealJobs):
+    """Omits the parameters of each state check, so that its job raises KeyError."""
+
+    checks = 0
+
+    async def run(self, job, params, **options):
+        try:
+            return await super().run(job, {} if job == CHECK else params, **options)
+        finally:
+            self.checks += job == CHECK
+
+
+async def test_a_bug_in_the_check_is_not_corruption(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as running:
+        leader = next(one for one in running if leads(one.node))
+        await write_rows(leader.node, range(10))
+    jobs = _BuggyChecks()
+    alone = await start(leader.node.config, replace(real_env(), jobs=jobs))
+    try:
+        await until(lambda: jobs.checks, "a check")
+        assert alone.node.life_cycle.peer_watch.who()["whole"]
+        assert "init-cluster" in alone.node.serving()[2]
+    finally:
+        await alone.stop()
