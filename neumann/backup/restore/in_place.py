@@ -12,14 +12,14 @@ from dataclasses import replace
 from functools import partial
 from weakref import WeakValueDictionary
 
-from neumann.backends.router import find_cold, is_cold, is_plain_file, open_exact, require_warm
+from neumann.backends.range_cache import RangeCache
+from neumann.backends.router import find_cold, is_cold, is_plain_file, require_warm
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore.path import RecoveryPath, Snapshot
 from neumann.backup.restore.plan import Plan
 from neumann.backup.restore.replay import Replay
 from neumann.env.interfaces import Env, Files, ReadableFile
 from neumann.env.mutex import Mutex
-from neumann.env.range_cache import RangeCache
 from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, Corrupt, NotFound, WrongHistory
 from neumann.format.manifest import Manifest, TableRef
@@ -80,7 +80,7 @@ class _Opener:
     def open(self, path: str) -> ReadableFile:
         if is_plain_file(self._files, path):
             return self._files.open(path)
-        return RangeCache(open_exact(self._files, path))
+        return RangeCache(self._files, path)
 
 
 class BackupRows:

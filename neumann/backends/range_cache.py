@@ -1,0 +1,121 @@
+"""Reads parts of a remote file on demand, and downloads no byte twice."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import Counter
+from collections.abc import Iterable
+from itertools import groupby
+
+from neumann.backends.prefetch import read_each
+from neumann.backends.router import open_exact
+from neumann.env.interfaces import Files
+from neumann.env.scratch import scratch_file
+
+_PAGE_BYTES = 64 * 1024
+"""The unit of a download. It is also the size of a chunk of an encrypted file."""
+_EXTENT_PAGES = 64
+"""So many pages take a little longer to transfer than a request to an object store takes."""
+_EXTENT_MISSES_MAX = 8
+_EXTENTS_AHEAD_MAX = 8
+_FILE_MISSES_MIN = 32
+"""The lookups of a few rows stay below this."""
+
+
+class RangeCache:
+    """Keeps the downloaded pages of a file in a sparse temporary file. Any thread may read.
+
+    A small job downloads only the pages that it reads. A large one would spend its time waiting for one
+    request after the other, so it downloads whole extents, several at a time.
+    """
+
+    def __init__(self, files: Files, path: str) -> None:
+        self._files = files
+        self._path = path
+        self._idle_readers = [open_exact(files, path)]  # A reader has buffers, so threads cannot share one.
+        self._size = self._idle_readers[0].size()
+        self._has_page = bytearray(_pages_in(self._size))
+        self._extents = range(-(-len(self._has_page) // _EXTENT_PAGES))
+        self._misses = Counter[int]()
+        self._complete_extents = set[int]()
+        self._copy = scratch_file()
+        self._lock = threading.Lock()
+
+    def pread(self, length: int, offset: int) -> bytes:
+        end = min(offset + length, self._size)
+        if end <= offset:
+            return b""
+        with self._lock:
+            pages = range(offset // _PAGE_BYTES, _pages_in(end))
+            missing = [page for page in pages if not self._has_page[page]]
+            for extent, wanted in groupby(missing, lambda page: page // _EXTENT_PAGES):
+                self._fetch(extent, list(wanted))
+        return os.pread(self._copy.fileno(), end - offset, offset)
+
+    def size(self) -> int:
+        return self._size
+
+    def close(self) -> None:
+        self._copy.close()
+        for reader in self._idle_readers:
+            reader.close()
+
+    def _fetch(self, extent: int, wanted: list[int]) -> None:
+        if extent in self._complete_extents:  # by the first part of the same read
+            return
+        self._misses[extent] += 1
+        extents = [one for one in self._extents_to_complete(extent) if one in self._extents]
+        self._download(map(self._pages_of, extents) if extents else [range(wanted[0], wanted[-1] + 1)])
+        self._complete_extents.update(extents)
+
+    def _extents_to_complete(self, missed: int) -> Iterable[int]:
+        """Predict from the misses so far which extents will be needed."""
+        # Lookups all over the file have waited about as long as its whole download takes.
+        count = len(self._extents)
+        if len(self._misses) > count / 2 and self._misses.total() > _FILE_MISSES_MIN + 2 * count:
+            return self._extents
+        # A scan reads ahead as much as it has read, so it downloads at most twice what it needs.
+        ahead = min(len(self._complete_extents), _EXTENTS_AHEAD_MAX)
+        if missed - 1 in self._complete_extents:
+            return range(missed, missed + ahead)
+        if missed + 1 in self._complete_extents:
+            return range(missed, missed - ahead, -1)
+        return [missed] if self._misses[missed] > _EXTENT_MISSES_MAX else []
+
+    def _pages_of(self, extent: int) -> range:
+        first = extent * _EXTENT_PAGES
+        return range(first, min(first + _EXTENT_PAGES, len(self._has_page)))
+
+    def _download(self, wanted: Iterable[range]) -> None:
+        """Download those of these pages that are missing, with one request for each run of them."""
+        runs = [
+            list(run)
+            for pages in wanted
+            for is_present, run in groupby(pages, self._has_page.__getitem__)
+            if not is_present
+        ]
+        if len(runs) == 1:
+            self._download_run(runs[0])
+        else:
+            read_each(self._files, self._path, self._download_run, runs)
+
+    def _download_run(self, run: list[int]) -> None:
+        offset = run[0] * _PAGE_BYTES
+        try:
+            reader = self._idle_readers.pop()
+        except IndexError:
+            reader = open_exact(self._files, self._path)
+        try:
+            data = reader.pread(len(run) * _PAGE_BYTES, offset)
+        finally:
+            self._idle_readers.append(reader)
+        while data:
+            written = os.pwrite(self._copy.fileno(), data, offset)
+            data, offset = data[written:], offset + written
+        for page in run:
+            self._has_page[page] = True
+
+
+def _pages_in(size: int) -> int:
+    return -(-size // _PAGE_BYTES)
