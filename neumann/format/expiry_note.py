@@ -10,7 +10,6 @@ from neumann.format.command import read_expiry_record
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.table import Columns, Version
-from neumann.format.times import NS_PER_S
 
 _MAGIC = b"NEUEXP01"
 _RECORDS_MAX = 10_000
@@ -26,9 +25,9 @@ def lifetime_of(version: Version, history: History) -> Lifetime | None:
     expiring = read_expiry_record(packed) if packed else None
     if expiring is None:
         return None
-    revision, written_ns = expiring.origin or (revision, written_ns)
-    duration_ns = round(expiring.seconds * NS_PER_S)
-    return written_ns + history.undone_ns(written_ns) + duration_ns, revision, duration_ns
+    revision, start_ns = expiring.start(revision, written_ns)
+    due_ns = expiring.due_ns(written_ns)
+    return due_ns + history.undone_ns(start_ns), revision, due_ns - start_ns
 
 
 @dataclass

@@ -96,7 +96,7 @@ def _deletion(view: View, due: _Due) -> _Deletion | None:
     if fence is not None:
         operations.append((command.DELETE, EXPIRY_TABLE, fence, None, None))
     value, row_revision, _ = view.get(row_key(record.table, record.key)) or (None, 0, 0)
-    if value is not None and row_revision == (record.revision or revision):
+    if value is not None and row_revision == record.row_revision(revision):
         operations.append((command.DELETE, record.table, record.key, (REVISION, row_revision), None))
     return _Deletion(due, operations, fence)
 

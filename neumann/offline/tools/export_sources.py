@@ -155,5 +155,5 @@ def _decode(row: Row) -> tuple[command.Expiring, _ExpiryRecord] | None:
     record = command.read_expiry_record(values.from_json(row.value))
     if record is None:
         return None
-    _, written_ns = record.origin or (row.revision, parse_time(row.time))
-    return record, _ExpiryRecord(record.revision or row.revision, record.seconds, written_ns)
+    _, written_ns = record.start(row.revision, parse_time(row.time))
+    return record, _ExpiryRecord(record.row_revision(row.revision), record.seconds, written_ns)
