@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from neumann.client.typed.tables import Table
     from neumann.client.undo.revert import RevertResult
     from neumann.client.undo.row_change import RowChange
+    from neumann.client.undo.source import SplitTransactions, TransientRows
     from neumann.embedded.in_process import EmbeddedStore
     from neumann.embedded.shared import SharedStore
     from neumann.env.owner import PathLike
@@ -54,8 +55,7 @@ if TYPE_CHECKING:
     )
     from neumann.format.tuple_keys import key, split_key
     from neumann.offline.changes.bounds import Bound
-    from neumann.offline.changes.result import RowChanges, TransientRows
-    from neumann.offline.changes.transactions import SplitTransactions
+    from neumann.offline.changes.result import RowChanges
     from neumann.offline.past import PastState
     from neumann.offline.repository import Repository, RestoreResult
     from neumann.progress import Progress
@@ -96,8 +96,8 @@ _EXPORTS = {
     "backup.take": "BackupResult",
     "backup.verify": "Verification",
     "offline.changes.bounds": "Bound",
-    "offline.changes.result": "RowChanges TransientRows",
-    "offline.changes.transactions": "SplitTransactions",
+    "offline.changes.result": "RowChanges",
+    "client.undo.source": "SplitTransactions TransientRows",
     "client": "Change Check Client Delete Extend Held Put Row Store",
     "client.queues.job": "Job",
     "client.queues.queue": "Queue",

@@ -98,10 +98,10 @@ def _times(group: Group) -> tuple[str, str]:
 
 
 def _change_text(group: Group) -> str:
-    sample = typical(group.samples)
-    if group.changes == 1:
+    sample = typical(group.samples) if group.samples else None
+    if sample and group.changes == 1:
         text = f"{group.kind} {key_text(sample.key)}: {shortened(describe(sample), _DETAIL_CHARACTERS)}"
-    elif group.kind == "updated" and not group.fields:
+    elif sample and group.kind == "updated" and not group.fields:
         text = (
             f"updated, such as row {key_text(sample.key)}: {shortened(describe(sample), _DETAIL_CHARACTERS)}"
         )
@@ -110,7 +110,7 @@ def _change_text(group: Group) -> str:
         text = f"{group.kind} {_listed(names)}".rstrip()
         if group.changes >= _BATCH_ROWS_MIN * group.entries and group.kind != "restored":
             text += f" (in {group.entries:,} batches)" if group.entries > 1 else " (in one batch)"
-        if group.fields and not group.usual:
+        if sample and group.fields and not group.usual:
             example = describe(sample)
             if len(group.fields) == 1:
                 example = example.removeprefix(f"{group.fields[0]}: ")

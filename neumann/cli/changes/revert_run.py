@@ -14,15 +14,14 @@ from neumann.cli.changes.text import Patterns, Summary, pattern_of, row_name
 from neumann.cli.changes.undo_file import UndoFile
 from neumann.cli.row_keys import key_text
 from neumann.cli.rows.node_rows import count
-from neumann.client.undo.packed_change import PackedChange
+from neumann.client.undo.change import Change
+from neumann.client.undo.fields import changed_fields
 from neumann.client.undo.revert import Revert
 from neumann.client.undo.revert_batch import Step
 from neumann.client.undo.revert_rules import Action
+from neumann.client.undo.source import SplitTransactions, TransientRows
 from neumann.errors import ConditionFailed, NeumannError, OutcomeUnknown, StorageFailed
-from neumann.format.command import unpack_value
-from neumann.offline.changes.filters import changed_fields
-from neumann.offline.changes.result import RowChanges, TransientRows
-from neumann.offline.changes.transactions import SplitTransactions
+from neumann.offline.changes.result import RowChanges
 from neumann.offline.tools.journal import LineJournal, open_journal
 from neumann.progress import no_progress
 
@@ -83,13 +82,13 @@ class RevertRun:
     @cached_property
     def _splits(self) -> SplitTransactions | None:
         """Read it only when the conflicts are complete."""
-        return self.source.split_transactions(self._work.conflicts()) if self.source else None
+        return self._work.splits(self.source) if self.source else None
 
-    def count_fields(self, change: PackedChange) -> None:
+    def count_fields(self, change: Change) -> None:
         """Note all fields of an update that --field has selected. A good update often changes that field
         together with another one, such as a total and its discount."""
-        if change.before and change.after and change.writes == 1:  # A diff merges unrelated writes.
-            names = changed_fields(unpack_value(change.before[0]), unpack_value(change.after[0]))
+        if change.kind == "updated" and change.writes == 1:  # A diff merges unrelated writes.
+            names = changed_fields(change.before.value, change.after.value)
             self._field_sets[change.table].add(", ".join(names))
 
     def check(self, *, compare_updates: bool) -> None:
@@ -98,7 +97,7 @@ class RevertRun:
         def observe(step: Step, action: Action) -> None:
             change = step.change
             if self._checked < self._limit:
-                shown = step.own_change(0, 0)._replace(writes=change.writes)
+                shown = step.own_change(0, 0).public("")._replace(writes=change.writes)
                 self._summary.add(shown, _KINDS[action], _remark(step, action))
             else:
                 self._summary.counts[change.table][_KINDS[action]] += 1
@@ -110,7 +109,7 @@ class RevertRun:
             if action is Action.CONFLICT and step.current is None:
                 self._counts["deleted_later"] += 1
             if compare_updates and action is Action.PUT and step.current is not None:
-                self._patterns[change.table].add(pattern_of(step.own_change(0, 0)))
+                self._patterns[change.table].add(pattern_of(step.own_change(0, 0).public("")))
             if advance is not None:
                 advance(self._checked, self._work.selected)
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import statistics
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from neumann.cli import output
 from neumann.cli.row_keys import key_text
 from neumann.client.rows import Row
+from neumann.client.undo.fields import MISSING, differences, path_text
 from neumann.client.undo.row_change import RowChange
 from neumann.format import values
 from neumann.format.times import time_text
@@ -22,9 +22,8 @@ _PATTERNS_MAX = 100_000
 """The keys of a map can be data, and then each row has a pattern of its own."""
 _PATTERNS_LISTED = 5
 _PATTERN_CHARACTERS = 200
-_ABSENT = object()
 _TYPE_NAMES = {
-    type(_ABSENT): "absent",
+    type(MISSING): "absent",
     type(None): "null",
     bool: "boolean",
     int: "number",
@@ -104,10 +103,8 @@ def describe(change: RowChange) -> str:
     if change.after is None:
         return _whole(change.before, change.before_expires_ns)
     parts = [
-        f"{path}{': ' if path else ''}{_value(old)} -> {_value(new)}"
-        for path, old, new in _differences(
-            "", values.plain(change.before.value), values.plain(change.after.value)
-        )
+        f"{path_text(path)}{': ' if path else ''}{_value(old)} -> {_value(new)}"
+        for path, old, new in differences(change.before.value, change.after.value)
     ]
     if change.before_expires_ns != change.after_expires_ns:
         parts.append(f"expires {_expiry(change.before_expires_ns)} -> {_expiry(change.after_expires_ns)}")
@@ -121,11 +118,9 @@ def pattern_of(change: RowChange) -> str:
     if change.before is None or change.after is None:
         return ""
     parts = []
-    for path, old, new in _differences(
-        "", values.plain(change.before.value), values.plain(change.after.value)
-    ):
-        old_type, new_type = _type_name(old), _type_name(new)
-        name = path or "the value"
+    for path, old, new in differences(change.before.value, change.after.value):
+        old_type, new_type = _type_name(values.plain(old)), _type_name(values.plain(new))
+        name = path_text(path) or "the value"
         parts.append(name if old_type == new_type else f"{name} ({old_type} -> {new_type})")
     if change.before_expires_ns != change.after_expires_ns:
         parts.append("the expiry")
@@ -146,21 +141,12 @@ def typical(changes: Sequence[RowChange]) -> RowChange:
 
 
 def _whole(row: Row | None, expires_ns: int | None) -> str:
-    value = _value(values.plain(row.value) if row else _ABSENT)
+    value = _value(row.value if row else MISSING)
     return value if expires_ns is None else f"{value}, expires {_expiry(expires_ns)}"
 
 
-def _differences(path: str, old: Any, new: Any) -> Iterator[tuple[str, Any, Any]]:
-    if all(isinstance(one, dict) and not values.looks_tagged(one) for one in (old, new)):
-        for name in old | new:
-            field = f"{path}.{name}" if path else name
-            yield from _differences(field, old.get(name, _ABSENT), new.get(name, _ABSENT))
-    elif repr(old) != repr(new):  # Python considers 1, 1.0 and True equal.
-        yield path, old, new
-
-
 def _value(value: object) -> str:
-    return shortened("(absent)" if value is _ABSENT else json.dumps(value, ensure_ascii=False))
+    return shortened("(absent)" if value is MISSING else json.dumps(values.plain(value), ensure_ascii=False))
 
 
 def shortened(text: str, characters: int = _VALUE_CHARACTERS) -> str:

@@ -120,7 +120,7 @@ class Window(NamedTuple):
         if not self.is_filtered and not fields:
             return self.diff(call, tables, prefix)
         selection = Selection(tables or None, self.key_prefix(prefix))
-        return self._read_history(call, selection, fields)
+        return self._read_history(call, selection)
 
     def diff(self, call: Call, tables: Sequence[str], prefix: str) -> RowChanges:
         prefix = self.key_prefix(prefix)
@@ -148,12 +148,12 @@ class Window(NamedTuple):
             )
         return _noted(summary)
 
-    def _read_history(self, call: Call, selection: Selection, fields: Sequence[str] = ()) -> RowChanges:
+    def _read_history(self, call: Call, selection: Selection) -> RowChanges:
         query = Query(
             selection, Filter(parse_conditions(self.where), self.only), *self._bounds(), self.timeline
         )
         with self._reading(call) as (files, running, progress):
-            changes = history(file_env(files.files), files, query._replace(running=running), progress, fields)
+            changes = history(file_env(files.files), files, query._replace(running=running), progress)
         return _noted(changes)
 
     def _bounds(self) -> tuple[BoundLike | None, BoundLike]:

@@ -7,22 +7,24 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import reprlib
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import islice
+from itertools import chain, groupby, islice
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from neumann.backup.archive.targets import parse_time
 from neumann.client import arguments, reads
 from neumann.client.transport import Transport
-from neumann.client.undo.packed_change import PackedChange, pack_changes
+from neumann.client.undo.change import Change, change_of
 from neumann.client.undo.revert_batch import OPERATIONS_BYTES_MAX, Step, batch_of_steps
 from neumann.client.undo.revert_check import read_current
 from neumann.client.undo.revert_rules import CONFLICTS, WRITES, Action, altered_fields, rules_of
-from neumann.client.undo.revert_spool import RevertSpool, open_spool
 from neumann.client.undo.row_change import RowChange
+from neumann.client.undo.source import Kept, Source, SplitTransactions
+from neumann.client.undo.spool import ByRow, SpooledList, groups
 from neumann.env.threads import Bridge
 from neumann.errors import (
     BadInput,
@@ -40,7 +42,6 @@ from neumann.progress import UNKNOWN, Progress, no_progress
 log = logging.getLogger("neumann.client.revert")
 
 T = TypeVar("T")
-Sized = TypeVar("Sized", PackedChange, Step)
 Wait = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
 """Starts a coroutine of the transport, and blocks until it has a result."""
 Observe = Callable[[Step, Action], None]
@@ -49,7 +50,6 @@ Observe = Callable[[Step, Action], None]
 _CHECK_ROWS = 250
 """This bounds memory: the current rows can be far larger than their changes."""
 _BATCH_ROWS = 1000
-_GROUP_BYTES = 1024 * 1024
 _CONFLICTS_NAMED = 10
 _ATTEMPTS_PER_SIZE = 4
 
@@ -67,11 +67,11 @@ class RevertResult(NamedTuple):
 class Journal(Protocol):
     """Saves the changes that a revert makes, one batch at a time."""
 
-    def prepare(self, steps: list[Step], now_ns: int) -> None:
-        """The batch of these steps is about to be sent."""
+    def prepare(self, changes: Iterable[RowChange]) -> None:
+        """The batch with these pending changes is about to be sent."""
 
-    def commit(self, index: int) -> None:
-        """The batch was applied at this index."""
+    def commit(self, changes: Iterable[RowChange]) -> None:
+        """The batch was applied, and made these changes."""
 
     def abort(self) -> None:
         """The batch was refused. After an unknown outcome, neither this nor `commit` is called."""
@@ -108,8 +108,6 @@ class Revert:
         same_value_count: How many of those `by_value` would accept.
     """
 
-    _spool: RevertSpool
-
     def __init__(
         self,
         transport: Transport,
@@ -135,6 +133,11 @@ class Revert:
         self._context = transport.context
         self._lifetime = transport.lifetime()
         self._wait = wait
+        self._cluster_id = ""
+        self._changes = ByRow()
+        self._conflicts = ByRow()
+        self._left_out = SpooledList(list[Kept])
+        self._steps = SpooledList(list[Step])
 
     def run(self, changes: Iterable[RowChange], progress: Progress | None) -> RevertResult:
         arguments.check_callback("progress", progress)
@@ -149,29 +152,28 @@ class Revert:
         self,
         changes: Iterable[RowChange],
         progress: Progress = no_progress,
-        observe: Callable[[PackedChange], None] | None = None,
+        observe: Callable[[Change], None] | None = None,
     ) -> Iterator[None]:
         """Read and validate all changes, and keep them for the block. `observe` gets each selected one."""
-        packed = pack_changes(changes)
-        cluster_id = self._call(self._read_status)
-        with open_spool() as self._spool:
-            for group in _groups(self._selection(packed, cluster_id, progress), _BATCH_ROWS):
-                self._spool.add(group)
-                self.selected += len(group)
-                if observe is not None:
-                    for change in group:
-                        observe(change)
-            yield
+        if isinstance(changes, RowChange) or not isinstance(changes, Iterable):
+            raise BadInput(f"changes must be an iterable of RowChange, not {reprlib.repr(changes)}")
+        self._cluster_id = self._call(self._read_status)
+        for group in groups(self._selection(changes, progress), _BATCH_ROWS):
+            self._changes.extend(group)
+            self.selected += len(group)
+            if observe is not None:
+                for change in group:
+                    observe(change)
+        yield
 
     def check(self, observe: Observe | None = None) -> None:
         """Decide what to do with each row. This writes nothing."""
         for steps in self._plan(self._newest_runs(observe), observe):
-            for group in _groups(steps, _CHECK_ROWS):  # SQLite refuses a value of more than 1 GB.
-                self._spool.add_steps(group)
+            self._steps.extend(steps)
             self.planned += len(steps)
             self._planned_bytes += sum(step.size for step in steps)
             if not self.rules.fields:
-                self._needs_expiry |= any(step.change.before_expires_ns is not None for step in steps)
+                self._needs_expiry |= any(step.change.before.expires_ns is not None for step in steps)
                 self.written_repeatedly += sum(step.change.writes > 1 for step in steps)
 
     def write(self, progress: Progress, journal: Journal | None = None) -> None:
@@ -181,9 +183,9 @@ class Revert:
             if self._needs_expiry:
                 command.check_expiry(self._call(self._transport.feature_level))
             if self.planned <= self._batch_rows_max and self._planned_bytes <= OPERATIONS_BYTES_MAX:
-                self._write(list(self._spool.steps()), progress, journal)
+                self._write(list(self._steps), progress, journal)
             else:
-                self._write_in_batches(self._spool.steps(), self._batch_rows_max, progress, journal)
+                self._write_in_batches(self._steps, self._batch_rows_max, progress, journal)
         except NeumannError as error:
             raise type(error)(
                 f"{error.message}; {self.how_far(is_in_doubt=isinstance(error, OutcomeUnknown))}",
@@ -195,7 +197,12 @@ class Revert:
             raise
 
     def conflicts(self) -> Iterator[RowChange]:
-        return map(PackedChange.unpacked, self._spool.conflicts())
+        for _, changes in groupby(self._conflicts, lambda change: (change.table, change.key)):
+            yield from (change.public(self._cluster_id) for change in reversed(list(changes)))
+
+    def splits(self, source: Source) -> SplitTransactions:
+        conflicts = (Kept(change.table, change.key, change.index) for change in self._conflicts)
+        return source._splits(chain(self._left_out, conflicts))  # noqa: SLF001  (see `Source`)
 
     def how_far(self, *, is_in_doubt: bool) -> str:
         """Describe a revert that has stopped."""
@@ -240,40 +247,50 @@ class Revert:
         """Return the leader's time. By a fast clock of the client, live rows would seem to have expired."""
         return self._context.wall_ns() + self._leader_ahead_ns
 
-    def _selection(
-        self, changes: Iterable[PackedChange], cluster_id: str, progress: Progress
-    ) -> Iterator[PackedChange]:
-        for number, change in enumerate(changes, 1):
-            self._check_cluster_and_expiry(change, cluster_id)
+    def _validated(self, changes: Iterable[RowChange]) -> Iterator[Change]:
+        if isinstance(changes, Source):
+            for change in changes._remaining(consume=True):  # noqa: SLF001  (see `Source`)
+                self._check_cluster_and_expiry(change, changes.cluster_id)
+                yield change
+            return
+        for given in changes:
+            change = change_of(given)
+            self._check_cluster_and_expiry(change, given.cluster_id)
+            yield change
+
+    def _selection(self, changes: Iterable[RowChange], progress: Progress) -> Iterator[Change]:
+        for number, change in enumerate(self._validated(changes), 1):
             if not self.rules.fields or self._alters_a_field(change):
                 yield change
+            else:
+                self._left_out.extend([Kept(change.table, change.key, change.index, change.writes > 1)])
             if number % _BATCH_ROWS == 0:
                 progress(number, UNKNOWN)
                 self._call(self._transport.feature_level)  # A cancelled or closed revert ends here.
 
-    def _check_cluster_and_expiry(self, change: PackedChange, cluster_id: str) -> None:
-        if change.cluster_id != cluster_id:
+    def _check_cluster_and_expiry(self, change: Change, cluster_id: str) -> None:
+        if cluster_id != self._cluster_id:
             raise WrongHistory(
-                f"the change of {change.table}/{change.key} is from cluster {change.cluster_id},"
-                f" and this store is cluster {cluster_id}; nothing was written",
+                f"the change of {change.table}/{change.key} is from cluster {cluster_id},"
+                f" and this store is cluster {self._cluster_id}; nothing was written",
                 remedy="take the diff from this store's own repository",
             )
-        expires_ns = change.before_expires_ns
+        expires_ns = change.before.expires_ns
         if expires_ns is not None and expires_ns - self._now_ns() > command.EXPIRES_S_MAX * NS_PER_S:
             raise BadInput(f"the expiry time of {change.table}/{change.key} is more than ten years away")
 
-    def _alters_a_field(self, change: PackedChange) -> bool:
-        if change.before is None or change.after is None:
-            self.left_alone["inserted" if change.before is None else "deleted"] += 1
+    def _alters_a_field(self, change: Change) -> bool:
+        if change.before.packed is None or change.after.packed is None:
+            self.left_alone["inserted" if change.before.packed is None else "deleted"] += 1
             return False
-        before, after = command.unpack_value(change.before[0]), command.unpack_value(change.after[0])
+        before, after = change.before.value, change.after.value
         altered = altered_fields(before, after, self.rules.fields)
         self.unaltered_fields.difference_update(altered)
         return bool(altered)
 
-    def _newest_runs(self, observe: Observe | None) -> Iterator[PackedChange]:
+    def _newest_runs(self, observe: Observe | None) -> Iterator[Change]:
         """Yield one change for each row, and record the older ones as conflicts."""
-        for change, conflict in self.rules.merge(self._spool.changes()):
+        for change, conflict in self.rules.merge(self._changes):
             if conflict is None:
                 yield change
                 continue
@@ -281,10 +298,10 @@ class Revert:
             if observe is not None:
                 observe(Step(change, None, None, False), conflict)
 
-    def _plan(self, changes: Iterable[PackedChange], observe: Observe | None = None) -> Iterator[list[Step]]:
+    def _plan(self, changes: Iterable[Change], observe: Observe | None = None) -> Iterator[list[Step]]:
         """Read the rows, record the conflicts, and yield the steps for the others."""
         keeps_expiry = bool(self.rules.fields)
-        for group in _groups(changes, _CHECK_ROWS):
+        for group in groups(changes, _CHECK_ROWS):
             steps = []
             rows = self._call(read_current, self._transport, group)
             now_ns = self._now_ns()
@@ -299,15 +316,15 @@ class Revert:
                     observe(step, action)
             yield steps
 
-    def _add_conflict(self, change: PackedChange, action: Action) -> None:
-        self._spool.add_conflict(change)
+    def _add_conflict(self, change: Change, action: Action) -> None:
+        self._conflicts.extend([change])
         self.conflict_count += 1
         self.same_value_count += action is Action.REWRITTEN
 
     def _refuse_conflicts(self) -> None:
         if self.rules.skip_conflicts or not self.conflict_count:
             return
-        rows = [[change.table, change.key] for change in islice(self._spool.conflicts(), _CONFLICTS_NAMED)]
+        rows = [[change.table, change.key] for change in islice(self._conflicts, _CONFLICTS_NAMED)]
         table, key = rows[0]
         others = f" and {self.conflict_count - 1:,} more" if self.conflict_count > 1 else ""
         remedy = "leave these rows out, or pass skip_conflicts=True to revert only the others"
@@ -326,7 +343,7 @@ class Revert:
     def _write_in_batches(
         self, steps: Iterable[Step], rows_max: int, progress: Progress, journal: Journal | None
     ) -> None:
-        for batch in _groups(steps, min(rows_max, _BATCH_ROWS)):
+        for batch in groups(steps, min(rows_max, _BATCH_ROWS)):
             self._write(batch, progress, journal)
 
     def _checked_again(self, steps: list[Step]) -> list[Step]:
@@ -369,7 +386,7 @@ class Revert:
         now_ns = self._now_ns()
         batch = batch_of_steps(steps, now_ns, guards_permanent)
         if journal is not None:
-            journal.prepare(steps, now_ns)
+            journal.prepare(step.own_change(0, now_ns).public(self._cluster_id) for step in steps)
         try:
             index = self._call(self._transport.commit, batch)
         except NeumannError as error:
@@ -378,19 +395,4 @@ class Revert:
             raise
         self.reverted += len(steps)
         if journal is not None:
-            journal.commit(index)
-
-
-def _groups(items: Iterable[Sized], items_max: int) -> Iterator[list[Sized]]:
-    """Split the items into lists with a bounded length and size."""
-    group: list[Sized] = []
-    group_bytes = 0
-    for item in items:
-        group.append(item)
-        group_bytes += item.size
-        if len(group) == items_max or group_bytes >= _GROUP_BYTES:
-            yield group
-            group = []
-            group_bytes = 0
-    if group:
-        yield group
+            journal.commit(step.own_change(index, now_ns).public(self._cluster_id) for step in steps)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
 
-from neumann.client.rows import condition, row_of
-from neumann.client.undo.packed_change import PackedChange
+from msgspec import Struct
+
+from neumann.client.rows import condition
+from neumann.client.undo.change import ABSENT, Change, RowState, kind_between
 from neumann.client.undo.revert_check import Current, reverted_record
 from neumann.client.undo.revert_rules import has_passed, is_same_write
-from neumann.client.undo.row_change import RowChange
 from neumann.errors import TooLarge
 from neumann.format import command, limits
 from neumann.format.command import CHECK, DELETE, EXPIRY_TABLE, PUT
@@ -18,10 +18,10 @@ OPERATIONS_BYTES_MAX = limits.COMMAND_BYTES_MAX - 32  # The rest is for the comm
 _IF_ABSENT = condition(True, None)
 
 
-class Step(NamedTuple):
+class Step(Struct, array_like=True, frozen=True, gc=False):
     """The write that reverts one change, if the row is still `current`. A `value` of None deletes the row."""
 
-    change: PackedChange
+    change: Change
     current: Current | None
     value: bytes | None
     keeps_expiry: bool
@@ -34,45 +34,29 @@ class Step(NamedTuple):
     @property
     def restored_expiry_ns(self) -> int | None:
         """The expiry time that it gives back to the row."""
-        return None if self.keeps_expiry else self.change.before_expires_ns
+        return None if self.keeps_expiry else self.change.before.expires_ns
 
-    def own_change(self, index: int, now_ns: int) -> RowChange:
-        """Return the change that this step makes in the entry with this index."""
-        change, current, value, keeps_expiry = self
-        table, key = change.table, change.key
-        before = after = before_expires_ns = after_expires_ns = None
-        postponed_ns = 0
+    def own_change(self, index: int, now_ns: int) -> Change:
+        """Return the change that this step makes in the entry with this index. Index 0 means pending."""
+        change, current = self.change, self.current
+        before = after = ABSENT
         if current is not None:
-            before = row_of(table, key, current[:3])
-            before_expires_ns, postponed_ns = _expiry_of(current, change)
-        if value is not None and not has_passed(self.restored_expiry_ns, now_ns):
-            after = row_of(table, key, (value, index, now_ns))
-            after_expires_ns = before_expires_ns if keeps_expiry else change.before_expires_ns
-        writes = 1
-        return RowChange(  # Keywords would double the cost of this call.
-            table,
-            key,
-            before,
-            after,
-            before_expires_ns,
-            after_expires_ns,
-            change.cluster_id,
-            writes,
-            index,
-            now_ns,
-            postponed_ns,
-        )
+            postponed_ns = _postponed_ns(current, change)
+            before = RowState(current.packed, current.revision, current.time_ns, current.due_ns, postponed_ns)
+        if self.value is not None and not has_passed(self.restored_expiry_ns, now_ns):
+            expires_ns = before.expires_ns if self.keeps_expiry else change.before.expires_ns
+            after = RowState(self.value, index, now_ns, expires_ns)
+        kind = kind_between(before, after)
+        return Change(change.table, change.key, before, after, kind, 1, index, now_ns, is_pending=not index)
 
 
-def _expiry_of(current: Current, change: PackedChange) -> tuple[int | None, int]:
-    """Return a row's expiry time, and the part that restores have added, which only the change knows."""
-    if current.expires_ns is None:
-        return None, 0
-    if is_same_write(current, change) and change.after_expires_ns is not None:
-        return change.after_expires_ns, change.after_expires_ns - current.expires_ns
-    if current.expires_ns + change.before_postponed_ns == change.before_expires_ns:
-        return change.before_expires_ns, change.before_postponed_ns
-    return current.expires_ns, 0
+def _postponed_ns(current: Current, change: Change) -> int:
+    """Return what restores have added to a row's expiry time, which only the change knows."""
+    if current.due_ns is None:
+        return 0
+    if is_same_write(current, change) and change.after.expires_ns is not None:
+        return change.after.expires_ns - current.due_ns
+    return change.before.postponed_ns if current.due_ns == change.before.due_ns else 0
 
 
 def batch_of_steps(steps: Iterable[Step], now_ns: int, guards_permanent: bool) -> command.Command:
@@ -81,12 +65,12 @@ def batch_of_steps(steps: Iterable[Step], now_ns: int, guards_permanent: bool) -
     operations: list[command.Operation] = []
     records: list[command.Operation] = []
     for step in steps:
-        change, current, value, keeps_expiry = step
+        change, current, value = step.change, step.current, step.value
         table, key = change.table, change.key
         expires_ns = step.restored_expiry_ns
         same_row = _IF_ABSENT if current is None else condition(False, current.revision)
         same_record = None
-        if current is not None and (guards_permanent or current.expires_ns is not None):
+        if current is not None and (guards_permanent or current.due_ns is not None):
             same_record = condition(current.record_revision is None, current.record_revision)
         record = None
         if value is None or has_passed(expires_ns, now_ns):
@@ -95,7 +79,7 @@ def batch_of_steps(steps: Iterable[Step], now_ns: int, guards_permanent: bool) -
             operations.append((PUT, table, key, same_row, value))
             if expires_ns is not None:
                 record = reverted_record(table, key, expires_ns, now_ns)
-            elif keeps_expiry and current is not None and (record := current.kept_record):
+            elif step.keeps_expiry and current is not None and (record := current.kept_record):
                 fence = command.fence_key(command.expiry_key(table, key))
                 operations.append((CHECK, EXPIRY_TABLE, fence, _IF_ABSENT, None))
         if record is not None:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import groupby
-from typing import NamedTuple
 
 from neumann.client import reads
 from neumann.client.row_cache import Version
 from neumann.client.transport import Transport
-from neumann.client.undo.packed_change import PackedChange
+from neumann.client.undo.change import Change, RowState
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE
 from neumann.format.times import NS_PER_S
@@ -17,15 +16,11 @@ from neumann.format.times import NS_PER_S
 _REVERTED_TO = "reverted_to_ns"
 
 
-class Current(NamedTuple):
+class Current(RowState, frozen=True):
     """A row that exists. If it is permanent, it may still have the expiry record of an earlier write.
 
-    `expires_ns` is the time as it was written, without what restores have added to it."""
+    A client cannot tell how far restores have postponed its expiry, so `postponed_ns` is 0."""
 
-    value: bytes
-    revision: int
-    time_ns: int
-    expires_ns: int | None = None
     record_revision: int | None = None
     reverted_to_ns: int | None = None
     kept_record: bytes | None = None
@@ -42,7 +37,7 @@ def reverted_record(table: str, key: str, expires_ns: int, now_ns: int) -> bytes
     return command.pack_value({**command.unpack_value(packed), _REVERTED_TO: expires_ns})
 
 
-async def read_current(transport: Transport, changes: Sequence[PackedChange]) -> list[Current | None]:
+async def read_current(transport: Transport, changes: Sequence[Change]) -> list[Current | None]:
     """Read the rows of these changes, which are in key order."""
     rows: list[Version] = []
     for table, group in groupby(changes, lambda change: change.table):
@@ -79,10 +74,16 @@ def _current(row: Version, stored_record: Version) -> Current | None:
         return Current(value, revision, time_ns)
     packed, record_revision, written_ns = stored_record
     record = command.read_expiry_record(packed)
-    if record is None or (record.revision or record_revision) != revision:
+    if record is None or record.row_revision(record_revision) != revision:
         return Current(value, revision, time_ns, record_revision=record_revision)
-    _, start_ns = record.origin or (record_revision, written_ns)
-    expires_ns = start_ns + round(record.seconds * NS_PER_S)
     reverted_to_ns = command.unpack_value(packed).get(_REVERTED_TO)
     *_, kept = command.kept_record(record, record_revision, written_ns)
-    return Current(value, revision, time_ns, expires_ns, record_revision, reverted_to_ns, kept)
+    return Current(
+        value,
+        revision,
+        time_ns,
+        record.due_ns(written_ns),
+        record_revision=record_revision,
+        reverted_to_ns=reverted_to_ns,
+        kept_record=kept,
+    )

@@ -9,14 +9,14 @@ from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from neumann.client import arguments
-from neumann.client.undo.packed_change import PackedChange, Side
+from neumann.client.undo.change import Change, RowState, kind_between
+from neumann.client.undo.fields import is_same, value_at
 from neumann.client.undo.revert_check import Current
 from neumann.errors import BadInput
-from neumann.format import values
-from neumann.format.command import pack_value, unpack_value
-
-_ABSENT = object()
+from neumann.format.command import pack_value
 
 
 class Action(Enum):
@@ -50,14 +50,14 @@ class Rules(NamedTuple):
     fields: tuple[str, ...] = ()
     by_value: bool = False
 
-    def decide(self, change: PackedChange, current: Current | None, now_ns: int) -> Decision:
-        if current is None and (change.before is None or has_passed(change.before_expires_ns, now_ns)):
+    def decide(self, change: Change, current: Current | None, now_ns: int) -> Decision:
+        if current is None and (change.before.packed is None or has_passed(change.before.expires_ns, now_ns)):
             return Action.NONE, None
         if self.fields:
             return _decide_fields(change, current, self.fields)
         return _decide_row(change, current, self.by_value or change.is_pending, now_ns)
 
-    def merge(self, changes: Iterable[PackedChange]) -> Iterator[tuple[PackedChange, Action | None]]:
+    def merge(self, changes: Iterable[Change]) -> Iterator[tuple[Change, Action | None]]:
         """Yield the newest unbroken run of each row as one change, and then its older changes as conflicts.
 
         The changes are in key order, and the newest of each row comes first."""
@@ -73,12 +73,8 @@ class Rules(NamedTuple):
             elif change.index == previous.index:
                 raise _repeated(change)
             elif run is not None and self._leads_to(change, run):
-                run = run._replace(
-                    before=change.before,
-                    before_expires_ns=change.before_expires_ns,
-                    before_postponed_ns=change.before_postponed_ns,
-                    writes=run.writes + change.writes,
-                )
+                kind = kind_between(change.before, run.after)
+                run = replace(run, before=change.before, kind=kind, writes=run.writes + change.writes)
             else:
                 if run is not None:
                     yield run, None
@@ -90,17 +86,17 @@ class Rules(NamedTuple):
         if run is not None:
             yield run, None
 
-    def _leads_to(self, older: PackedChange, newer: PackedChange) -> bool:
+    def _leads_to(self, older: Change, newer: Change) -> bool:
         """Whether no other write that matters came between two changes of a row."""
-        if older.after is None or newer.before is None:
-            return older.after is None and newer.before is None
+        if older.after.packed is None or newer.before.packed is None:
+            return older.after.packed is None and newer.before.packed is None
         if self.fields:
-            return not altered_fields(
-                unpack_value(older.after[0]), unpack_value(newer.before[0]), self.fields
-            )
+            return not altered_fields(older.after.value, newer.before.value, self.fields)
         if not _have_same_value(older.after, newer.before):
             return False
-        return self.by_value or (older.after[1] == newer.before[1] and _kept_its_expiry(older, newer))
+        return self.by_value or (
+            older.after.revision == newer.before.revision and _kept_its_expiry(older, newer)
+        )
 
 
 def rules_of(skip_conflicts: bool, fields: Iterable[str] | None, by_value: bool) -> Rules:
@@ -117,7 +113,7 @@ def has_passed(expires_ns: int | None, now_ns: int) -> bool:
     return expires_ns is not None and expires_ns <= now_ns
 
 
-def _repeated(change: PackedChange) -> BadInput:
+def _repeated(change: Change) -> BadInput:
     return BadInput(
         f"the changes contain {change.table}/{change.key} twice with index {change.index};"
         " nothing was written",
@@ -126,23 +122,22 @@ def _repeated(change: PackedChange) -> BadInput:
     )
 
 
-def _kept_its_expiry(older: PackedChange, newer: PackedChange) -> bool:
+def _kept_its_expiry(older: Change, newer: Change) -> bool:
     """An `Extend` between the two changes leaves the revision as it is. A restore only postpones the time."""
-    if older.after_expires_ns is None or newer.before_expires_ns is None:
-        return older.after_expires_ns == newer.before_expires_ns
-    return 0 <= newer.before_expires_ns - older.after_expires_ns <= newer.before_postponed_ns
+    if older.after.expires_ns is None or newer.before.expires_ns is None:
+        return older.after.expires_ns == newer.before.expires_ns
+    return 0 <= newer.before.expires_ns - older.after.expires_ns <= newer.before.postponed_ns
 
 
 # --- whole rows ----------------------------------------------------------------------------------
 
 
-def _decide_row(change: PackedChange, current: Current | None, by_value: bool, now_ns: int) -> Decision:
+def _decide_row(change: Change, current: Current | None, by_value: bool, now_ns: int) -> Decision:
     if current is None:
-        assert change.before is not None
-        if change.after is None:
-            return Action.PUT, change.before[0]
-        if has_passed(change.after_expires_ns, now_ns):
-            return Action.REVIVE, change.before[0]
+        if change.after.packed is None:
+            return Action.PUT, change.before.packed
+        if has_passed(change.after.expires_ns, now_ns):
+            return Action.REVIVE, change.before.packed
         return Action.CONFLICT, None
     if _equals_before(current, change):
         return Action.NONE, None
@@ -152,37 +147,37 @@ def _decide_row(change: PackedChange, current: Current | None, by_value: bool, n
         return Action.CONFLICT, None
     if not by_value and not is_same_write(current, change):
         return Action.REWRITTEN, None
-    if change.before is None:
+    if change.before.packed is None:
         return Action.DELETE, None
-    if has_passed(change.before_expires_ns, now_ns):
+    if has_passed(change.before.expires_ns, now_ns):
         return Action.EXPIRE, None
-    return Action.PUT, change.before[0]
+    return Action.PUT, change.before.packed
 
 
-def is_same_write(current: Current, change: PackedChange) -> bool:
+def is_same_write(current: Current, change: Change) -> bool:
     """Whether neither the row nor its expiry was written after the change."""
-    if change.after is None or current.revision != change.after[1]:
+    if change.after.packed is None or current.revision != change.after.revision:
         return False
     # `Extend` is a write too, but it leaves the row's revision as it is.
     has_newer_record = (current.record_revision or 0) > max(change.index, current.revision)
-    return not has_newer_record or current.expires_ns == change.after_expires_ns
+    return not has_newer_record or current.due_ns == change.after.expires_ns
 
 
-def _equals_before(current: Current, change: PackedChange) -> bool:
+def _equals_before(current: Current, change: Change) -> bool:
     """Whether the row has the value and the expiry time of `before`."""
     if not _have_same_value(current, change.before):
         return False
-    if current.expires_ns is None or change.before_expires_ns is None:
-        return current.expires_ns == change.before_expires_ns
-    if current.reverted_to_ns == change.before_expires_ns:
+    if current.due_ns is None or change.before.expires_ns is None:
+        return current.due_ns == change.before.expires_ns
+    if current.reverted_to_ns == change.before.expires_ns:
         return True
-    return current.expires_ns == change.before_expires_ns - change.before_postponed_ns
+    return current.due_ns == change.before.due_ns
 
 
-def _have_same_value(one: Side | Current | None, other: Side | None) -> bool:
-    if one is None or other is None:
+def _have_same_value(one: RowState, other: RowState) -> bool:
+    if one.packed is None or other.packed is None:
         return False
-    return one[0] == other[0] or values.are_identical(unpack_value(one[0]), unpack_value(other[0]))
+    return one.packed == other.packed or is_same(one.value, other.value)
 
 
 # --- fields --------------------------------------------------------------------------------------
@@ -190,29 +185,19 @@ def _have_same_value(one: Side | Current | None, other: Side | None) -> bool:
 
 def altered_fields(old: Any, new: Any, names: Iterable[str]) -> list[str]:
     """Return those of the names whose fields differ. A value that is not a map has no fields."""
-    return [name for name in names if not _have_same_field(old, new, name)]
+    return [name for name in names if not is_same(value_at(old, (name,)), value_at(new, (name,)))]
 
 
-def _have_same_field(one: Any, other: Any, name: str) -> bool:
-    first = one.get(name, _ABSENT) if isinstance(one, dict) else _ABSENT
-    second = other.get(name, _ABSENT) if isinstance(other, dict) else _ABSENT
-    if first is _ABSENT or second is _ABSENT:
-        return first is second
-    return values.are_identical(first, second)
-
-
-def _decide_fields(change: PackedChange, current: Current | None, names: Iterable[str]) -> Decision:
+def _decide_fields(change: Change, current: Current | None, names: Iterable[str]) -> Decision:
     """A conflict in one field leaves the whole row as it is, because its fields may belong together."""
-    assert change.before is not None
-    assert change.after is not None
-    before = unpack_value(change.before[0])
-    after = unpack_value(change.after[0])
+    before = change.before.value
+    after = change.after.value
     altered = altered_fields(before, after, names)
     if not altered:  # The changes of a run have cancelled each other.
         return Action.NONE, None
     if current is None:
         return Action.CONFLICT, None
-    value = unpack_value(current.value)
+    value = current.value
     damaged = altered_fields(before, value, altered)
     if not damaged:
         return Action.NONE, None

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
 
 from neumann.client.rows import Row
 
 
-class RowChange(NamedTuple):
-    """One row in two states. `before` is None for an insert, and `after` is None for a delete.
-
-    All times are log times, in nanoseconds since 1970.
-    """
-
+class _Fields(NamedTuple):
     table: str
     key: str
     before: Row | None
@@ -32,6 +27,25 @@ class RowChange(NamedTuple):
     before_postponed_ns: int = 0
     """How much of `before_expires_ns` is due to restores, which postpone every expiry."""
 
+
+class RowChange(_Fields):
+    """One row in two states. `before` is None for an insert, and `after` is None for a delete.
+
+    All times are log times, in nanoseconds since 1970.
+    """
+
+    writer: str | None = None
+    """The run that made the change, such as "offboard.py:8312". None for diffs, expiries and restores.
+    It is not an item of the tuple, and does not affect equality."""
+
+    def _replace(self, /, **fields: Any) -> Self:
+        writer = fields.pop("writer", self.writer)
+        change = super()._replace(**fields)
+        change.writer = writer
+        return change
+
+    __replace__ = _replace
+
     @property
     def kind(self) -> str:
         """One of "inserted", "updated" and "deleted". A history also has "expired" and "restored"."""
@@ -43,8 +57,6 @@ class RowChange(NamedTuple):
 class ExpiredChange(RowChange):
     """The store deleted the row, because it had expired."""
 
-    __slots__ = ()
-
     @property
     def kind(self) -> str:
         return "expired"
@@ -53,8 +65,6 @@ class ExpiredChange(RowChange):
 class RestoredChange(RowChange):
     """A restore returned the row to an earlier state."""
 
-    __slots__ = ()
-
     @property
     def kind(self) -> str:
         return "restored"
@@ -62,5 +72,3 @@ class RestoredChange(RowChange):
 
 class PendingChange(RowChange):
     """A change that a revert saved before its commit. Its revision is unknown, so it is compared by value."""
-
-    __slots__ = ()

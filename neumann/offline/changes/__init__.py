@@ -15,6 +15,5 @@ tally.py          counts the changes of each entry for it
 rates.py          splits a group where its rate changes
 lines.py          writes and reads them as JSON Lines
 exact_numbers.py  protects their numbers from tools that round
-spool.py          keeps intermediate results on disk
 helper_jobs.py    the summary for the web console, made in a helper process
 """

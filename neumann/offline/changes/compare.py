@@ -11,14 +11,16 @@ from neumann.backup.restore.in_place import InPlaceReader
 from neumann.backup.restore.plan import Plan
 from neumann.backup.restore.trace import AppliedEntry, Observer
 from neumann.client.arguments import text
+from neumann.client.undo.change import ABSENT, Change, kind_between
+from neumann.client.undo.source import TransientRows
+from neumann.client.undo.spool import Spool, SpooledList, scratch_errors
 from neumann.env.interfaces import Env
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
 from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
-from neumann.offline.changes.result import Extent, RowChanges, TransientRows
-from neumann.offline.changes.selection import Selection, Write, written_rows
+from neumann.offline.changes.result import Extent, RowChanges
+from neumann.offline.changes.selection import RowName, Selection, Write, written_rows
 from neumann.offline.changes.spans import Span, replay_spans
-from neumann.offline.changes.spool import ChangeList, TouchedRows
-from neumann.offline.changes.states import ABSENT, StateChange, kind_between, read_state
+from neumann.offline.changes.states import read_state
 from neumann.offline.changes.transactions import Transactions
 from neumann.progress import Progress
 
@@ -40,7 +42,7 @@ def diff(
 ) -> RowChanges:
     """See `Repository.diff`. `running` is the timeline of a running cluster."""
     selection = Selection(tables, prefix)
-    changes = ChangeList()
+    changes = SpooledList(list[Change])
     transient: dict[str, TransientRows] = {}
     with Planner(env, files, text("timeline", timeline), running) as planner:
         first, last = planner.between(since, until)
@@ -48,7 +50,7 @@ def diff(
         end = last.path.cut
         comparison = Comparison(planner, InPlaceReader(env, last), first, last, selection, progress)
 
-        def differing() -> Iterator[StateChange]:
+        def differing() -> Iterator[Change]:
             for change, deleted_at in comparison:
                 if change.before.content != change.after.content:
                     yield change
@@ -77,7 +79,7 @@ class Comparison:
     ) -> None:
         self.transactions = Transactions()
         self._selection = selection
-        self._touched = TouchedRows()
+        self._touched = _TouchedRows()
         self._start = start = first.path.cut
         self._end = end = last.path.cut
         observer = Observer(selection.is_concerned, self._observe)
@@ -89,7 +91,7 @@ class Comparison:
             spans = [Span.between(fork, first), Span.between(fork, last)]
             (_, self._old), (_, self.new) = replay_spans(reader, spans, observer, progress)
 
-    def __iter__(self) -> Iterator[tuple[StateChange, int]]:
+    def __iter__(self) -> Iterator[tuple[Change, int]]:
         """Yield each selected row that was written, even if it ended as it began. With it comes the index at
         which a client deleted a value that was put between the states, or 0."""
         may_expire = True
@@ -110,7 +112,7 @@ class Comparison:
                 before = read_state(old, self._start.history, table, key, may_expire)
                 after = ABSENT if new is None else read_state(new, self._end.history, table, key, may_expire)
                 kind = kind_between(before, after)
-                yield StateChange(table, key, before, after, kind, writes, index, time_ns), deleted_at
+                yield Change(table, key, before, after, kind, writes, index, time_ns), deleted_at
 
     def _observe(self, entry: AppliedEntry) -> None:
         written = written_rows(entry)
@@ -119,6 +121,40 @@ class Comparison:
             self._touched.add([(row, written.pop(row)) for row in rows], entry.index, entry.time_ns)
             if not is_expiry:
                 self.transactions.add(entry.index, rows, [table for table, _ in written])
+
+
+class _TouchedRows(Spool):
+    """The rows that the log wrote."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "CREATE TABLE touched (name, key, writes, entry, time_ns, is_live, deleted_at,"
+            " PRIMARY KEY (name, key)) WITHOUT ROWID"
+        )
+
+    @scratch_errors()
+    def add(self, rows: Iterable[tuple[RowName, Write]], index: int, time_ns: int) -> None:
+        """Count one write of each row."""
+        deletes = Write.DELETE, Write.EXPIRE
+        self._db.executemany(
+            "INSERT INTO touched VALUES (?, ?, 1, ?, ?, ?, 0) ON CONFLICT (name, key) "
+            "DO UPDATE SET writes = writes + 1, entry = excluded.entry, time_ns = excluded.time_ns, "
+            "is_live = excluded.is_live, deleted_at = CASE WHEN is_live THEN ? ELSE deleted_at END",
+            [
+                (table, key, index, time_ns, int(write not in deletes), index if write is Write.DELETE else 0)
+                for (table, key), write in rows
+            ],
+        )
+
+    def __iter__(self) -> Iterator[tuple[str, str, int, int, int, int, int]]:
+        """Yield table, key, number of writes, the index and time of the last write, the index at which a
+        client deleted the last value that this log put or 0, and whether the last write kept the row. The
+        rows are in key order."""
+        with scratch_errors():
+            yield from self._db.execute(
+                "SELECT name, key, writes, entry, time_ns, deleted_at, is_live"
+                " FROM touched ORDER BY name, key"
+            )
 
 
 def _with_row(known: TransientRows | None, key: str, deleted_at: int) -> TransientRows:

@@ -1,4 +1,4 @@
-"""`where` and `only`, which select changes by their content, and the fields that an update changed."""
+"""`where` and `only`, which select changes by their content."""
 
 from __future__ import annotations
 
@@ -9,17 +9,15 @@ from decimal import Decimal
 from typing import Any
 
 from neumann.client.arguments import text
+from neumann.client.undo.change import Change
+from neumann.client.undo.fields import changed_fields
 from neumann.errors import BadInput
 from neumann.format import values
-from neumann.format.command import pack_value, unpack_value
-from neumann.offline.changes.states import StateChange
+from neumann.format.command import pack_value
 
 KINDS = ("inserted", "updated", "deleted", "expired", "restored")
 
 _DECIMAL_TEXT = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,6})?")
-_EXACT_TYPES = frozenset({str, int, bool, bytes, type(None)})
-"""Two equal values of one of these types are identical. That is not so for -0.0, or for [1] and [1.0]."""
-_ABSENT = object()
 
 
 class Filter:
@@ -41,12 +39,12 @@ class Filter:
         self.accepts_all = self._kind is None
         self._wanted = {text("a field", name): _wanted(value) for name, value in (where or {}).items()}
 
-    def accepts(self, change: StateChange) -> bool:
+    def accepts(self, change: Change) -> bool:
         if self._kind not in (None, change.kind):
             return False
         if not self._wanted:
             return True
-        old, new = values_of(change)
+        old, new = change.before.value, change.after.value
         if not isinstance(new, dict):
             return False
         for name in self._wanted:
@@ -94,36 +92,6 @@ def _parse_value(value: str) -> Any:
         return values.parse(value.encode(errors="surrogateescape"))
     except BadInput:  # plain text
         return value
-
-
-def fields_of(change: StateChange) -> tuple[str, ...]:
-    """Return the fields that an update changed, and none for any other kind of change."""
-    return changed_fields(*values_of(change)) if change.kind == "updated" else ()
-
-
-def changed_fields(old: Any, new: Any) -> tuple[str, ...]:
-    """Return the sorted top-level fields that differ in value or type. Only a map has fields."""
-    old = old if isinstance(old, dict) else {}
-    new = new if isinstance(new, dict) else {}
-    names = [name for name in old if name not in new]
-    for name, value in new.items():
-        earlier = old.get(name, _ABSENT)
-        if type(earlier) is not type(value):
-            is_same = False
-        elif type(value) in _EXACT_TYPES:
-            is_same = earlier == value
-        else:
-            is_same = values.are_identical(earlier, value)
-        if not is_same:
-            names.append(name)
-    return tuple(sorted(map(str, names)))
-
-
-def values_of(change: StateChange) -> tuple[Any, Any]:
-    """Return the old and the new value of an update."""
-    assert change.before.packed is not None
-    assert change.after.packed is not None
-    return unpack_value(change.before.packed), unpack_value(change.after.packed)
 
 
 def _wanted(value: object) -> Decimal | bytes:

@@ -12,6 +12,7 @@ from typing import Any
 
 from neumann.backup.archive.targets import Target
 from neumann.backup.files.access import opened
+from neumann.client.undo.fields import changed_fields
 from neumann.client.undo.row_change import RowChange
 from neumann.env.interfaces import Disk
 from neumann.env.scratch import use_for_scratch
@@ -19,7 +20,6 @@ from neumann.errors import BeyondArchive
 from neumann.format import values
 from neumann.format.times import time_text
 from neumann.offline.changes.bounds import Bound, parse_bound
-from neumann.offline.changes.filters import changed_fields
 from neumann.offline.changes.summary import Bucket, Group, TableSummary, revert_options, summarize
 
 _VALUE_CHARS = 160

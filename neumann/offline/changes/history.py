@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
@@ -13,23 +13,24 @@ from neumann.backup.restore.path import CutPoint
 from neumann.backup.restore.plan import Plan
 from neumann.backup.restore.trace import AppliedEntry, Observer
 from neumann.client.arguments import text
+from neumann.client.undo.change import Change, RowState, kind_between
+from neumann.client.undo.spool import SpooledList
 from neumann.env.interfaces import Env
 from neumann.errors import ArchiveGap, BadInput
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
 from neumann.format.history import HistoryRecord
 from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
 from neumann.offline.changes.compare import Comparison
-from neumann.offline.changes.filters import Filter, fields_of
+from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.result import Extent, RowChanges
 from neumann.offline.changes.selection import RowName, Selection, Write, written_rows
 from neumann.offline.changes.skipping import spans_of_row
 from neumann.offline.changes.spans import Span, index_after_gaps, replay_spans
-from neumann.offline.changes.spool import ChangeList
-from neumann.offline.changes.states import RowState, StateChange, kind_between, read_state
+from neumann.offline.changes.states import read_state
 from neumann.offline.changes.transactions import Transactions
 from neumann.progress import Progress
 
-Consumer = Callable[[list[StateChange], list[str]], None]
+Consumer = Callable[[list[Change], list[str]], None]
 """Gets the selected changes of one entry, and the table of each other row that it wrote. A restore has no
 limit on its size, so each of its changes comes alone."""
 
@@ -48,28 +49,15 @@ class Query(NamedTuple):
     running: str = ""
 
 
-def history(
-    env: Env,
-    files: RepositoryFiles,
-    query: Query,
-    progress: Progress | None = None,
-    reverted_fields: Collection[str] = (),
-) -> RowChanges:
-    """See `Repository.history`. `reverted_fields` affects only which transactions count as split."""
-    changes = ChangeList()
+def history(env: Env, files: RepositoryFiles, query: Query, progress: Progress | None = None) -> RowChanges:
+    """See `Repository.history`."""
+    changes = SpooledList(list[Change])
     transactions = Transactions()
 
-    def consume(selected: list[StateChange], others: list[str]) -> None:
+    def consume(selected: list[Change], others: list[str]) -> None:
         changes.extend(selected)
-        if selected[0].kind == "expired" or len(selected) + len(others) == 1:
-            return
-        undone: list[RowName] = []
-        for change in selected:
-            if not reverted_fields or any(name in reverted_fields for name in fields_of(change)):
-                undone.append((change.table, change.key))
-            else:
-                others.append(change.table)
-        transactions.add(selected[0].index, undone, others)
+        if selected[0].kind != "expired":
+            transactions.add(selected[0].index, [(change.table, change.key) for change in selected], others)
 
     return RowChanges(changes, read_history(env, files, query, consume, progress), transactions, {})
 
@@ -96,7 +84,7 @@ def read_history(
             for row, before, after in _undone_rows(planner, reader, first, restored, selection):
                 if _differ(before, after):
                     index, time_ns = restore.base_index, restore.time_ns
-                    tracer.offer([StateChange(*row, before, after, "restored", 1, index, time_ns)], [])
+                    tracer.offer([Change(*row, before, after, "restored", 1, index, time_ns)], [])
             first = restored
         if selection.key is None:
             try:
@@ -153,11 +141,11 @@ class _Tracer:
                 after = RowState(*entry.written[row_key(table, key)]) if write is Write.PUT else RowState()
             if _differ(before, after):
                 kind = "expired" if write is Write.EXPIRE else kind_between(before, after)
-                changes.append(StateChange(table, key, before, after, kind, 1, entry.index, entry.time_ns))
+                changes.append(Change(table, key, before, after, kind, 1, entry.index, entry.time_ns))
         if changes:
             self.offer(changes, [table for table, _ in written])
 
-    def offer(self, changes: list[StateChange], others: list[str]) -> None:
+    def offer(self, changes: list[Change], others: list[str]) -> None:
         if self._filter.accepts_all:
             self._consume(changes, others)
             return

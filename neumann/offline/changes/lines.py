@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from json.encoder import c_make_encoder, encode_basestring  # type: ignore[attr-defined]
 from typing import Any
 
 from neumann.backup.archive.targets import parse_time
@@ -20,41 +19,32 @@ from neumann.format import values
 from neumann.format.times import time_text
 from neumann.offline.changes import exact_numbers
 
-_PENDING_END = ', "pending": true}'
-# `json.dumps` builds such an encoder in every call, which costs more than encoding a small row.
-# This constructor is undocumented. It takes the same arguments in CPython 3.11 to 3.15.
-_encoder = c_make_encoder(
-    markers=None,
-    default=json.JSONEncoder().default,
-    encoder=encode_basestring,
-    indent=None,
-    key_separator=": ",
-    item_separator=", ",
-    sort_keys=False,
-    skipkeys=False,
-    allow_nan=False,
-)
-_name_text = lru_cache(256)(encode_basestring)
+_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, check_circular=False).encode
 _time_text = lru_cache(256)(time_text)  # All rows of a batch have one time.
 
 
 def change_line(change: RowChange) -> str:
     """Return the line of a change, without the line break."""
-    # A template is faster than encoding a dict, and a revert writes one line for each row.
-    table, key, before, after, before_expires, after_expires, cluster, writes, index, time_ns, postponed = (
-        change
-    )
-    return (
-        f'{{"table": {_name_text(table)}, "key": {encode_basestring(key)}, "kind": "{change.kind}",'
-        f' "before": {_side_text(before, before_expires)}, "after": {_side_text(after, after_expires)},'
-        f' "writes": {writes}, "index": {index}, "time": "{_time_text(time_ns)}",'
-        f' "cluster_id": {_name_text(cluster)}, "before_postponed_ns": {postponed}}}'
-    )
+    return _encode(change_json(change))
 
 
-def mark_pending(text: str) -> str:
-    """Mark changes that may not have been committed. `text` has their lines, without the last line break."""
-    return text.removesuffix("}").replace("}\n", f"{_PENDING_END}\n") + _PENDING_END
+def change_json(change: RowChange) -> dict[str, Any]:
+    fields = {
+        "table": change.table,
+        "key": change.key,
+        "kind": change.kind,
+        "before": _side_json(change.before, change.before_expires_ns),
+        "after": _side_json(change.after, change.after_expires_ns),
+        "writes": change.writes,
+        "index": change.index,
+        "time": _time_text(change.time_ns),
+        "cluster_id": change.cluster_id,
+        "before_postponed_ns": change.before_postponed_ns,
+        "writer": change.writer,
+    }
+    if isinstance(change, PendingChange):
+        fields["pending"] = True
+    return fields
 
 
 def read_changes(lines: Iterable[bytes], name: str, *, may_be_torn: bool = False) -> Iterator[RowChange]:
@@ -85,21 +75,19 @@ def with_pending(changes: Iterable[RowChange], pending: Iterable[RowChange]) -> 
     yield from missing.values()
 
 
-def _encode(value: object) -> str:
-    return "".join(_encoder(value, 0))
-
-
-def _side_text(row: Row | None, expires_ns: int | None) -> str:
+def _side_json(row: Row | None, expires_ns: int | None) -> dict[str, Any] | None:
     if row is None:
-        return "null"
+        return None
     value = values.plain(row.value)
-    expires = "null" if expires_ns is None else f'"{time_text(expires_ns)}"'
-    notes = exact_numbers.notes_of(value)
-    exact = f', "exact_numbers": {_encode(notes)}' if notes else ""
-    return (
-        f'{{"value": {_encode(value)}, "revision": {row.revision}, "time": "{_time_text(row.time_ns)}",'
-        f' "expires": {expires}{exact}}}'
-    )
+    fields = {
+        "value": value,
+        "revision": row.revision,
+        "time": _time_text(row.time_ns),
+        "expires": None if expires_ns is None else time_text(expires_ns),
+    }
+    if notes := exact_numbers.notes_of(value):
+        fields["exact_numbers"] = notes
+    return fields
 
 
 def _change(fields: Any) -> RowChange:
@@ -107,7 +95,7 @@ def _change(fields: Any) -> RowChange:
     key = _field(fields, "key", str)
     before, before_expires_ns = _side(table, key, _field(fields, "before", dict | None))
     after, after_expires_ns = _side(table, key, _field(fields, "after", dict | None))
-    return _class_of(fields)(
+    change = _class_of(fields)(
         table,
         key,
         before,
@@ -120,6 +108,9 @@ def _change(fields: Any) -> RowChange:
         time_ns=parse_time(_field(fields, "time", str)),
         before_postponed_ns=_field(fields, "before_postponed_ns", int),
     )
+    if fields.get("writer") is not None:
+        change.writer = _field(fields, "writer", str)
+    return change
 
 
 def _class_of(fields: dict[str, Any]) -> type[RowChange]:

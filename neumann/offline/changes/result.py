@@ -7,15 +7,16 @@ change is yielded, and the result needs no connection to the repository.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, Self
+from itertools import islice
+from typing import NamedTuple, Self
 
-from neumann.client.undo.packed_change import PackedChange
+from neumann.client.undo.change import Change
 from neumann.client.undo.row_change import RowChange
+from neumann.client.undo.source import Kept, SplitTransactions, TransientRows
+from neumann.client.undo.spool import SpooledList
 from neumann.errors import BadInput
 from neumann.offline.changes.bounds import Bound
-from neumann.offline.changes.spool import ChangeList
-from neumann.offline.changes.states import packed_change, public_change
-from neumann.offline.changes.transactions import SplitTransactions, Transactions
+from neumann.offline.changes.transactions import Transactions
 
 
 class Extent(NamedTuple):
@@ -25,18 +26,6 @@ class Extent(NamedTuple):
     until: Bound
     cluster_id: str
     notes: tuple[str, ...]
-
-
-class TransientRows(NamedTuple):
-    """The rows of a table that clients created and deleted between the two states of a diff."""
-
-    rows: int
-    keys: tuple[str, ...]
-    """The first few of them."""
-    since: int
-    """The index before the first of their deletes."""
-    until: int
-    """The index of the last of their deletes."""
 
 
 class RowChanges:
@@ -54,7 +43,7 @@ class RowChanges:
 
     def __init__(
         self,
-        changes: ChangeList,
+        changes: SpooledList[Change],
         extent: Extent,
         transactions: Transactions,
         transient: Mapping[str, TransientRows],
@@ -63,7 +52,8 @@ class RowChanges:
         self.transient = dict(transient)
         self._count = changes.count
         self._yielded = 0
-        self._changes: Iterator[tuple[Any, ...]] | None = changes.read()
+        self._changes: SpooledList[Change] | None = changes
+        self._unread = iter(changes)
         self._transactions: Transactions | None = transactions
 
     @property
@@ -75,21 +65,25 @@ class RowChanges:
         return self
 
     def __next__(self) -> RowChange:
-        if (plain := self._next_plain()) is None:
-            raise StopIteration
-        return public_change(plain, self.cluster_id)
-
-    def _packed(self) -> Iterator[PackedChange]:
-        """`revert` consumes the remaining changes this way, without decoding their values."""
-        while plain := self._next_plain():
-            yield packed_change(plain, self.cluster_id)
-
-    def _next_plain(self) -> tuple[Any, ...] | None:
         if self._changes is None:
             raise _closed()
-        plain = next(self._changes, None)
-        self._yielded += plain is not None
-        return plain
+        change = next(self._unread)
+        self._yielded += 1
+        return change.public(self.cluster_id)
+
+    def _remaining(self, *, consume: bool) -> Iterator[Change]:
+        if self._changes is None:
+            raise _closed()
+        if self.is_used_up:
+            raise BadInput(
+                "these changes have already been read to their end; nothing was written",
+                remedy="call diff or history again; revert(confirm=False) previews without using them up",
+            )
+        remaining = islice(self._changes, self._yielded, None)
+        if consume:
+            self._unread = iter(())
+            self._yielded = self._count
+        return remaining
 
     def __enter__(self) -> Self:
         return self
@@ -106,13 +100,17 @@ class RowChanges:
         Returns:
             Their number as `entries`, the first few `indexes`, and the writes that stay, by `tables`.
         """
+        return self._splits(Kept(change.table, change.key, change.index) for change in conflicts)
+
+    def _splits(self, kept: Iterable[Kept]) -> SplitTransactions:
         if self._transactions is None:
             raise _closed()
-        return self._transactions.splits(conflicts)
+        return self._transactions.splits(kept)
 
     def close(self) -> None:
         """Release the files. May be called twice."""
         self._changes = None
+        self._unread = iter(())
         self._transactions = None
 
 

@@ -1,25 +1,33 @@
-"""Counts the changes of each entry by kind and changed fields, on disk, and keeps a few as samples."""
+"""Counts the changes of each entry by kind and changed fields, on disk, and keeps a few as samples.
+
+A sample has the old value, so it can be far larger than its log entry, as for a delete. To keep the file
+within a small multiple of the log, each series earns its samples with a share of the bytes that it logged.
+"""
 
 from __future__ import annotations
 
-import json
-import marshal
 from array import array
+from collections import Counter
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
 from itertools import groupby
 from operator import itemgetter
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
+from zlib import crc32
 
+from neumann.client.undo.change import Change
+from neumann.client.undo.fields import changed_fields
 from neumann.client.undo.row_change import RowChange
-from neumann.offline.changes.filters import changed_fields, values_of
-from neumann.offline.changes.spool import Spool, scratch_errors
-from neumann.offline.changes.states import StateChange, public_change
+from neumann.client.undo.spool import Spool, decode, encode, scratch_errors
 
 _Item = TypeVar("_Item")
 
 _SAMPLES_PER_ENTRY = 5
 _ENTRIES_AT_ONCE = 32
+_FREE_SAMPLE_BYTES = 1024 * 1024
+"""SQLite keeps this much in memory, so a short window has samples of every entry."""
+_ENTRY_BYTES = 16
+"""About what a write takes in the log beside its key and value."""
+_LABELS_CACHED = 10_000
 
 
 class Series(NamedTuple):
@@ -39,33 +47,73 @@ class Tally(Spool):
 
     def __init__(self) -> None:
         super().__init__(
-            "CREATE TABLE counts (kind, fields, entry, time_ns, size, mark, others, samples,"
-            " PRIMARY KEY (kind, fields, entry)) WITHOUT ROWID"
+            "CREATE TABLE labels (id INTEGER PRIMARY KEY, encoded UNIQUE);"
+            "CREATE TABLE counts (series, entry, kind, time_ns, size, mark, others,"
+            " PRIMARY KEY (series, entry)) WITHOUT ROWID;"
+            "CREATE TABLE samples (series, entry, encoded, UNIQUE (series, entry))"
         )
         self._pending: list[tuple[object, ...]] = []
+        self._ids: dict[object, int] = {}
+        self._credit_bytes: Counter[int] = Counter()
+        self._sample_bytes = 0
 
-    def add(self, changes: list[StateChange], others: list[str]) -> None:
+    def add(self, changes: list[Change], others: list[str]) -> None:
         """A `history.Consumer`."""
-        tables = _text_of(tuple(sorted(set(others)))) if others else "[]"
-        alike: dict[tuple[str, tuple[str, ...]], tuple[object, list[StateChange]]] = {}
+        tables = self._id_of(tuple(sorted(set(others))))
+        alike: dict[tuple[str, tuple[str, ...]], tuple[object, list[Change]]] = {}
         for change in changes:
-            old, new = values_of(change) if change.kind == "updated" else (None, None)
+            old, new = (change.before.value, change.after.value) if change.kind == "updated" else (None, None)
             _, group = alike.setdefault((change.kind, changed_fields(old, new)), (new, []))
             group.append(change)
         for (kind, fields), (new, group) in alike.items():
-            samples = marshal.dumps([change.plain() for change in spread(group, _SAMPLES_PER_ENTRY)])
-            mark = hash(repr([new.get(field) for field in fields])) if isinstance(new, dict) else 0
+            series = self._id_of((kind, fields))
+            self._sample(series, group)
+            mark = crc32(repr([new.get(field) for field in fields]).encode()) if isinstance(new, dict) else 0
             index, time_ns = group[0].index, group[0].time_ns
-            self._pending.append((kind, _text_of(fields), index, time_ns, len(group), mark, tables, samples))
+            self._pending.append((series, index, self._id_of(kind), time_ns, len(group), mark, tables))
         if len(self._pending) >= _ENTRIES_AT_ONCE:
             self.finish()
+
+    def _sample(self, series: int, changes: list[Change]) -> None:
+        self._credit_bytes[series] += sum(
+            _ENTRY_BYTES + (len(change.key) + len(change.after.packed or b"")) // 4 for change in changes
+        )
+        is_free = self._sample_bytes < _FREE_SAMPLE_BYTES
+        if not is_free and self._credit_bytes[series] < 0:
+            return
+        encoded = encode(spread(changes, _SAMPLES_PER_ENTRY))
+        self._sample_bytes += len(encoded)
+        if not is_free:
+            self._credit_bytes[series] -= len(encoded)
+        with scratch_errors():
+            self._db.execute(
+                "INSERT OR IGNORE INTO samples VALUES (?, ?, ?)", (series, changes[0].index, encoded)
+            )
+
+    def _id_of(self, label: object) -> int:
+        """Return the number that stands for a label, which many entries would otherwise repeat."""
+        if label not in self._ids:
+            if len(self._ids) == _LABELS_CACHED:  # The keys of a map can be data, so labels have no limit.
+                self._ids.clear()
+                self._credit_bytes.clear()
+            encoded = encode(label)
+            with scratch_errors():
+                self._db.execute("INSERT OR IGNORE INTO labels (encoded) VALUES (?)", (encoded,))
+                [(self._ids[label],)] = self._db.execute(
+                    "SELECT id FROM labels WHERE encoded = ?", (encoded,)
+                )
+        return self._ids[label]
+
+    def _label(self, label_id: int) -> Any:
+        [(encoded,)] = self._db.execute("SELECT encoded FROM labels WHERE id = ?", (label_id,))
+        return decode(encoded)
 
     @scratch_errors()
     def finish(self) -> None:
         """Write what is pending."""
         self._db.executemany(
-            "INSERT INTO counts VALUES (?, ?, ?, ?, ?, ?, ?, ?) "
-            "ON CONFLICT (kind, fields, entry) DO UPDATE SET size = size + excluded.size",
+            "INSERT INTO counts VALUES (?, ?, ?, ?, ?, ?, ?) "
+            "ON CONFLICT (series, entry) DO UPDATE SET size = size + excluded.size",
             self._pending,
         )
         self._pending.clear()
@@ -73,40 +121,46 @@ class Tally(Spool):
     def series(self) -> Iterator[Series]:
         """Only one series is in memory at a time, with 32 bytes for each entry."""
         with scratch_errors():
-            rows = self._db.execute(
-                "SELECT kind, fields, entry, time_ns, size, mark FROM counts ORDER BY 1, 2, 3"
-            )
-            for (kind, fields), entries in groupby(rows, itemgetter(0, 1)):
+            rows = self._db.execute("SELECT series, entry, time_ns, size, mark FROM counts ORDER BY 1, 2")
+            for series, entries in groupby(rows, itemgetter(0)):
+                kind, fields = self._label(series)
                 indexes, times_ns, sizes, marks = array("q"), array("q"), array("q"), array("q")
-                for _, _, index, time_ns, size, mark in entries:
+                for _, index, time_ns, size, mark in entries:
                     indexes.append(index)
                     times_ns.append(time_ns)
                     sizes.append(size)
                     marks.append(mark)
-                yield Series(kind, tuple(json.loads(fields)), indexes, times_ns, sizes, marks)
+                yield Series(kind, tuple(fields), indexes, times_ns, sizes, marks)
 
     @scratch_errors()
     def samples(
         self, kind: str, fields: tuple[str, ...], indexes: Sequence[int], cluster_id: str
     ) -> list[RowChange]:
-        """Return the samples of these entries of a series."""
-        changes = []
+        """Return the samples at or next after these entries of a series, up to the last one. A few entries
+        of a long series may have none."""
+        found: dict[int, bytes] = {}
         for index in indexes:
-            [(samples,)] = self._db.execute(
-                "SELECT samples FROM counts WHERE kind = ? AND fields = ? AND entry = ?",
-                (kind, _text_of(fields), index),
+            found.update(
+                self._db.execute(
+                    "SELECT entry, encoded FROM samples WHERE series = ? AND entry BETWEEN ? AND ?"
+                    " ORDER BY entry LIMIT 1",
+                    (self._id_of((kind, fields)), index, indexes[-1]),
+                )
             )
-            changes += [public_change(plain, cluster_id) for plain in marshal.loads(samples)]
-        return changes
+        return [
+            change.public(cluster_id)
+            for encoded in found.values()
+            for change in decode(encoded, type=list[Change])
+        ]
 
     @scratch_errors()
     def tables(self, kind: str, fields: tuple[str, ...], first: int, last: int) -> set[str]:
         """Return the tables of the other rows that these entries of a series wrote."""
         rows = self._db.execute(
-            "SELECT DISTINCT others FROM counts WHERE kind = ? AND fields = ? AND entry BETWEEN ? AND ?",
-            (kind, _text_of(fields), first, last),
+            "SELECT DISTINCT others FROM counts WHERE series = ? AND entry BETWEEN ? AND ?",
+            (self._id_of((kind, fields)), first, last),
         )
-        return {table for (tables,) in rows for table in json.loads(tables)}
+        return {table for (tables,) in rows for table in self._label(tables)}
 
     @scratch_errors()
     def times_ns(self) -> tuple[int, int] | None:
@@ -118,10 +172,11 @@ class Tally(Spool):
     def by_time(self, start_ns: int, width_ns: int) -> list[tuple[int, str, int, int, int]]:
         """For each span of time and each kind, return the span's number, the kind, the number of changes, and
         the first and last index."""
-        return self._db.execute(
+        rows = self._db.execute(
             "SELECT (time_ns - ?) / ?, kind, sum(size), min(entry), max(entry) FROM counts GROUP BY 1, 2",
             (start_ns, width_ns),
-        ).fetchall()
+        )
+        return [(number, self._label(kind), size, first, last) for number, kind, size, first, last in rows]
 
 
 def spread(items: Sequence[_Item], count: int) -> Sequence[_Item]:
@@ -129,8 +184,3 @@ def spread(items: Sequence[_Item], count: int) -> Sequence[_Item]:
     if len(items) <= count:
         return items
     return [items[number * (len(items) - 1) // (count - 1)] for number in range(count)]
-
-
-@lru_cache(256)
-def _text_of(names: tuple[str, ...]) -> str:
-    return json.dumps(names)

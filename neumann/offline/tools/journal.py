@@ -19,7 +19,7 @@ _OWNER_ONLY = 0o600
 
 
 class LineJournal:
-    """Each method returns when its lines are durable. One string may hold several lines."""
+    """Each method returns when its lines are durable."""
 
     def __init__(self, path: str, descriptor: int) -> None:
         self.path = path

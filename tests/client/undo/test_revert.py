@@ -87,8 +87,8 @@ def test_the_rest_of_a_diff_that_was_partly_read_is_reverted(tmp_path):
 def test_fields_are_reverted_in_rows_that_have_grown_beyond_one_value_of_the_spool(db, monkeypatch):
     connect = sqlite3.connect
 
-    def with_small_values(path):
-        database = connect(path)
+    def with_small_values(path, **options):
+        database = connect(path, **options)
         database.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 4_000_000)
         return database
 

@@ -1,0 +1,61 @@
+"""What a diff or a history knows beyond its changes. A list or a file of changes has lost these facts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple, Protocol, runtime_checkable
+
+from neumann.client.undo.change import Change
+
+
+class TransientRows(NamedTuple):
+    """The rows of a table that clients created and deleted between the two states of a diff."""
+
+    rows: int
+    keys: tuple[str, ...]
+    """The first few of them."""
+    since: int
+    """The index before the first of their deletes."""
+    until: int
+    """The index of the last of their deletes."""
+
+
+class SplitTransactions(NamedTuple):
+    """The log entries of which a revert undoes some rows, and leaves others."""
+
+    entries: int
+    tables: dict[str, int]
+    """The number of writes that are left, by table."""
+    indexes: tuple[int, ...]
+    """The first few of these entries."""
+
+
+class Kept(NamedTuple):
+    """Writes of a row that a revert does not undo."""
+
+    table: str
+    key: str
+    entry: int
+    includes_older: bool = True
+    """Whether the writes before that entry stay too."""
+    is_partial: bool = False
+    """Whether a merge may still undo some of their fields."""
+
+    @property
+    def size(self) -> int:
+        return len(self.key)
+
+
+@runtime_checkable
+class Source(Protocol):
+    """`RowChanges`, as a revert uses it. The methods are private to keep `Change` out of the public API."""
+
+    cluster_id: str
+    notes: tuple[str, ...]
+    transient: dict[str, TransientRows]
+
+    def _remaining(self, *, consume: bool) -> Iterator[Change]:
+        """Return the unread changes. They come from a store, so they need no validation."""
+
+    def _splits(self, kept: Iterable[Kept]) -> SplitTransactions:
+        """Find the entries of which a revert undoes only a part."""
