@@ -3,6 +3,7 @@
 row_change.py     one change of a row
 change.py         its internal form, with packed values
 fields.py         compares the fields of two values (no I/O)
+conditions.py     the conditions of `where` (no I/O)
 source.py         what a diff or a history knows beyond its changes
 spool.py          keeps intermediate results on disk
 revert.py         the steps of a revert
