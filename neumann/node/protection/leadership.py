@@ -133,6 +133,7 @@ class Leadership:
         The caller limits the time."""
         through = self.replica.raft.commit_index
         self.stream.is_hurried = True
+        self.schedule.is_stopping = True
         is_alone = len(self.replica.raft.voters) == 1
         verified = self.schedule.verified
         if is_alone:

@@ -27,6 +27,8 @@ _log = logging.getLogger("neumann.protection")
 _SCHEDULE_S = 1.0
 _QUICK_ATTEMPTS, _QUICK_PAUSE_S_MAX, _SLOW_PAUSE_S = 12, 20.0, 600.0
 _SNAPSHOT_TIMEOUT_S = 3600.0
+_EARLY_BACKUP_SHARE = 8
+"""A small store is backed up after this fraction of `backup_log_bytes`."""
 
 
 class Verified(NamedTuple):
@@ -42,6 +44,7 @@ class Schedule:
     steps           what remains to do after a backup: (step, backup id)
     verified        its last verified backup
     failed_backup   its last attempt to take a backup, if that failed
+    is_stopping     whether the node has begun to shut down
     """
 
     def __init__(
@@ -56,6 +59,7 @@ class Schedule:
         self.steps: list[tuple[str, str]] = []
         self.verified: Verified | None = None
         self.failed_backup: StepResult | None = None
+        self.is_stopping = False
         self._node = node
         self._replica = replica
         self._history = replica.manifest.history
@@ -187,8 +191,16 @@ class Schedule:
             return False
         ages = self._verified_ages_s(view)
         return min(ages, default=config.backup_every) >= config.backup_every or (
-            0 < config.backup_log_bytes < view.findings.log_bytes
+            0 < self._log_bytes_max() < view.findings.log_bytes
         )
+
+    def _log_bytes_max(self) -> float:
+        """The log that makes a backup due; 0 for no limit. A small store is cheap to back up, so it need not
+        risk a long replay. That is not urgent enough to delay a shutdown."""
+        limit = self._node.config.backup.backup_log_bytes
+        if self.is_stopping:
+            return limit
+        return min(limit, max(limit / _EARLY_BACKUP_SHARE, self._replica.store.disk_bytes))
 
     def is_overdue(self, view: View) -> bool:
         """Whether a shutdown waits for a backup or its check. A new store with little log needs neither."""

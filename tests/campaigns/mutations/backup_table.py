@@ -179,9 +179,9 @@ BUGS = (
     Bug(
         "the size of the log never causes a backup",
         SCHEDULE,
-        "0 < config.backup_log_bytes < view.findings.log_bytes",
-        "0 < config.backup_log_bytes < len(view.findings.segments)",
-        SIMULATED + "test_a_large_log_triggers_a_backup",
+        "0 < self._log_bytes_max() < view.findings.log_bytes",
+        "0 < self._log_bytes_max() < len(view.findings.segments)",
+        "tests/node/protection/test_log_size.py::test_the_log_that_makes_a_backup_due",
     ),
     Bug(
         "the leader expires with the default limits",

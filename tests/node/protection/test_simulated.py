@@ -390,17 +390,6 @@ async def test_a_restored_cluster_without_a_backup_is_broken_only_after_a_loss(i
 
 
 @simulated
-async def test_a_large_log_triggers_a_backup(it):
-    await it.start(backup_log_bytes=3000)
-    await it.segments(2)
-    await asyncio.sleep(70)
-    assert len(it.keys("manifest")) == 1
-    await it.segments(12)
-    await asyncio.sleep(70)
-    assert len(it.keys("manifest")) >= 2 and (await it.ask()).verdict == "SAFE"
-
-
-@simulated
 async def test_upload_interval_saves_requests_and_moves_the_limit(it):
     storage = await it.start(upload_interval=20.0)
     storage.requests.clear()
