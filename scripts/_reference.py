@@ -21,7 +21,7 @@ import click
 
 import neumann
 from neumann.cli.call import Call
-from neumann.cli.commands import COMMANDS, example_of, group
+from neumann.cli.commands import ALIASES, COMMANDS, example_of, group
 from neumann.cli.server import parser
 from neumann.config import Config
 from neumann.errors import NeumannError, all_error_classes
@@ -37,9 +37,9 @@ _PYTHON_TOPICS = {
     "Stores": r"opening|embedded|client\.(store|client)$|env|errors",
     "Rows": None,
     "Transactions": r"client\.transaction",
-    "Queues": r"client\.(queue|job|work)|format\.job_states",
+    "Queues": r"client\.queues|format\.job_states",
     "Without asyncio": r"sync\b",
-    "Backups": r"repository|past|backup|restore|changes|wal|progress|client\.(revert|row_change)",
+    "Backups": r"offline|backup|storage\.wal|progress|client\.undo",
     "Status": r"format\.status",
 }
 """The pages of the Python reference. Each has a pattern for its modules, and Rows gets all others."""
@@ -109,6 +109,8 @@ def commands() -> Iterator[str]:
     yield "Every command has these options:"
     yield ""
     yield from flags(parameter for parameter in any_command.params if parameter.name in _COMMON)
+    yield from ("", "Commands that open a repository also have this one:", "")
+    yield from flags(one for one in group.commands["restore"].params if one.name == "key_option")
     for heading, names in COMMANDS.items():
         yield from ("", f"### {heading}")
         for name in names:
@@ -117,9 +119,8 @@ def commands() -> Iterator[str]:
 
 
 def command_section(command: click.Command, example: str) -> Iterator[str]:
-    if command.short_help:  # an alias
-        yield from (command.short_help, "", "```text", example, "```")
-        return
+    if aliases := ALIASES.get(command.name or ""):
+        yield from (f"Also called {' or '.join(f'`{alias}`' for alias in aliases)}.", "")
     yield inspect.cleandoc(command.help or "")
     own = [parameter for parameter in command.params if parameter.name not in _COMMON]
     if own:

@@ -322,14 +322,7 @@ def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list
             run = option(run)
         command = click.command(name, cls=_Command)(run)
         others = [
-            _Command(
-                alias,
-                callback=run,
-                params=command.params,
-                help=command.help,
-                short_help=f"The same as {name}.",
-            )
-            for alias in aliases
+            _Command(alias, callback=run, params=command.params, help=command.help) for alias in aliases
         ]
         return [command, *others]
 

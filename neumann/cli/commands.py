@@ -82,7 +82,6 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "Backup": {
         "backup": ("neumann.cli.backups.backup", "$0 --repo /mnt/backup --name before-upgrade"),
-        "backup-create": ("neumann.cli.backups.backup", "$0 --repo /mnt/backup --name before-upgrade"),
         "verify": ("neumann.cli.backups.verify", "$0 --repo /mnt/backup --depth quick"),
         "backup-verify": ("neumann.cli.backups.verify", "$0 latest --repo /mnt/backup --restore"),
         "drill": (
@@ -100,8 +99,6 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "Recovery": {
         "restore": ("neumann.cli.restore", '$0 --repo /mnt/backup --until "10 minutes ago" --dry-run'),
-        "wal-replay": ("neumann.cli.restore", "$0 --repo /mnt/backup --until 2024-01-15T10:30:00Z --dry-run"),
-        "backup-restore": ("neumann.cli.restore", "$0 --repo /mnt/backup --until-name before-upgrade --yes"),
         "init-cluster": ("neumann.cli.recovery", "$0 --bootstrap --yes"),
         "rejoin": ("neumann.cli.recovery", "$0 --data-dir /var/lib/neumann --yes"),
         "aside-list": ("neumann.cli.aside", "$0"),
@@ -123,6 +120,19 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
 In an example, $0 stands for the program and the command."""
 
 _BY_NAME = {name: entry for commands in COMMANDS.values() for name, entry in commands.items()}
+
+ALIASES = {"backup": ("backup-create",), "restore": ("wal-replay", "backup-restore")}
+"""The other names of a command."""
+_BY_NAME |= {alias: _BY_NAME[name] for name, aliases in ALIASES.items() for alias in aliases}
+
+CHECKS = {
+    "Is the cluster protected now?": "status",
+    "Does new log reach the repository?": "archive-check, after a change of the configuration",
+    "Does a restore work?": "drill, daily",
+    "Is the repository intact?": "verify, after a fault of its storage",
+    "Is one backup, or the log, intact?": "backup-verify, wal-verify",
+    "Are a node's own files intact?": "verify-checksums, after a fault of its disk",
+}
 
 COMMON = {
     "status": "Show the cluster, its members and its protection.",
@@ -199,7 +209,13 @@ class _Group(click.Group):
             return
         for heading, names in COMMANDS.items():
             with formatter.section(heading):
-                formatter.write_dl([(name, self.commands[name].get_short_help_str(200)) for name in names])
+                formatter.write_dl([(name, self._summary(name)) for name in names])
+        with formatter.section("Which check to use"):
+            formatter.write_dl(list(CHECKS.items()), col_max=max(map(len, CHECKS)))
+
+    def _summary(self, name: str) -> str:
+        aliases = f"(also {', '.join(ALIASES[name])}) " if name in ALIASES else ""
+        return aliases + self.commands[name].get_short_help_str(200)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -41,7 +41,7 @@ from neumann.remedy import admin_command
 from neumann.runtime import file_env
 
 
-@subcommand("wal-replay", "backup-restore", "restore")
+@subcommand("restore", "wal-replay", "backup-restore")
 @click.argument("backup", metavar="[BACKUP]", required=False)
 @archive_options
 @node_options

@@ -278,7 +278,8 @@ class BackupConfig:
     )
     upload_interval: float = setting(
         0.0,
-        "pause between uploads of new writes: fewer requests, a longer RPO; 0: 0.25 s for S3, else none",
+        "pause between uploads of new writes: fewer requests, a longer RPO; 0: 0.25 s for S3 and for an "
+        "encrypted repository, otherwise none",
         duration=True,
         reload=True,
         least=0,

@@ -16,7 +16,7 @@ import pytest
 
 from neumann.backends.router import Backends
 from neumann.cli import output
-from neumann.cli.commands import COMMANDS, COMMON, COMPLETION_VARIABLE, example_of, group
+from neumann.cli.commands import ALIASES, COMMANDS, COMMON, COMPLETION_VARIABLE, example_of, group
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.offline.tools.verify_directory import verify_directory
@@ -29,6 +29,9 @@ EXAMPLES = {name: example_of(name) for name in group.commands}
 
 def test_every_command_stands_under_one_heading() -> None:
     listed = [name for commands in COMMANDS.values() for name in commands]
+    for name, aliases in ALIASES.items():
+        assert all(group.commands[alias].callback is group.commands[name].callback for alias in aliases)
+        listed += aliases
     assert sorted(listed) == sorted(group.commands)
 
 
@@ -45,9 +48,12 @@ def test_help(admin: Admin) -> None:
     assert len(short.splitlines()) <= 25 and "--help-all" in short
     assert all(f"\n  {name} " in short and name in group.commands for name in COMMON)
     assert {"history", "revert"} <= set(COMMON)  # Every step of an undo.
-    assert all(f"\n  {name} " in text for name in group.commands)
+    assert all(text.count(f"\n  {name} ") == 1 for names in COMMANDS.values() for name in names)
     assert [line for line in text.splitlines() if line.rstrip(":") in COMMANDS] == [f"{h}:" for h in COMMANDS]
-    assert "The same as wal-replay." in text
+    for name, aliases in ALIASES.items():
+        for alias in aliases:
+            [line] = [line for line in text.splitlines() if alias in line]
+            assert line.split()[0] == name
     assert EXAMPLES["scan"] in admin("scan", "--help").out
 
 

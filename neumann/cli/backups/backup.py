@@ -31,7 +31,7 @@ _ROUTES = {
 }
 
 
-@subcommand("backup-create", "backup")
+@subcommand("backup", "backup-create")
 @click.option("--name", default="", metavar="N", help="A name for this backup, in addition to its id.")
 @click.option("--init", is_flag=True, help="Start again in a directory that has lost its history file.")
 @repo_option
