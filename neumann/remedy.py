@@ -11,3 +11,8 @@ def admin_command(*words: object) -> str:
 def repository_options(location: str, key_file: str = "") -> list[str]:
     """The options with which a command opens this repository."""
     return ["--repo", location, *(["--encryption-key-file", key_file] if key_file else [])]
+
+
+def install_extra(extra: str) -> str:
+    """How to install optional dependencies. On PyPI, the name `neumann` belongs to an unrelated package."""
+    return f"in the clone of neumann, run: pip install '.[{extra}]'"

@@ -129,12 +129,15 @@ with neumann.sync.open("other", shared=True):
 """
     said = must(bin_directory / "python", "-I", "-u", "-c", without_extra, cwd=tmp_path)
     assert [line.rpartition("; ")[2] for line in said.splitlines()] == [
-        "pip install 'neumann[s3]'",
-        "pip install 'neumann[server]'",
+        "in the clone of neumann, run: pip install '.[s3]'",
+        "in the clone of neumann, run: pip install '.[server]'",
     ]
     lacking = subprocess.run([bin_directory / "neumann-admin"], capture_output=True, text=True)
     assert lacking.returncode == 1
-    assert lacking.stderr == "neumann-admin: click is not installed; pip install 'neumann[cli]'\n"
+    assert (
+        lacking.stderr
+        == "neumann-admin: click is not installed; in the clone of neumann, run: pip install '.[cli]'\n"
+    )
 
 
 @pytest.mark.usefixtures("s3")

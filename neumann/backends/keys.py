@@ -26,11 +26,12 @@ from neumann.errors import (
 )
 from neumann.format import names
 from neumann.format.checksum import crc32c
+from neumann.remedy import install_extra
 
 try:
     from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 except ModuleNotFoundError as error:
-    raise NeumannError("cryptography is not installed", remedy="pip install 'neumann[encryption]'") from error
+    raise NeumannError("cryptography is not installed", remedy=install_extra("encryption")) from error
 
 COPIES = f"{names.ENCRYPTED}/key.1", f"{names.ENCRYPTED}/key.2"
 _MAGIC = b"NMNKEY01"

@@ -11,6 +11,7 @@ from typing import Any
 from neumann.backends import s3_listing
 from neumann.backends.s3_secrets import Secrets, install_log_filter
 from neumann.errors import ConfigError, NeumannError, Unavailable
+from neumann.remedy import install_extra
 
 CONNECTIONS_MAX = 32
 _TIMEOUT_S, _DIAL_TIMEOUT_S = 60, 10
@@ -91,7 +92,7 @@ def _connect(
         from botocore.config import Config
         from botocore.session import Session
     except ModuleNotFoundError as error:
-        raise NeumannError("botocore is not installed", remedy="pip install 'neumann[s3]'") from error
+        raise NeumannError("botocore is not installed", remedy=install_extra("s3")) from error
     config = Config(
         connect_timeout=_DIAL_TIMEOUT_S,
         read_timeout=_TIMEOUT_S,

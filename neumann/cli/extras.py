@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 
 from neumann.errors import NeumannError
+from neumann.remedy import install_extra
 
 
 @contextlib.contextmanager
@@ -17,5 +18,5 @@ def needed(program: str, extra: str) -> Iterator[None]:
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("neumann"):
             raise
-        sys.stderr.write(f"{program}: {error.name} is not installed; pip install 'neumann[{extra}]'\n")
+        sys.stderr.write(f"{program}: {error.name} is not installed; {install_extra(extra)}\n")
         sys.exit(NeumannError.exit_code)

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator
 from neumann.embedded.sockets import Handler
 from neumann.errors import NeumannError
 from neumann.release_check import Upgraded
+from neumann.remedy import install_extra
 from neumann.server.running import Running
 
 _REQUEST_BYTES, _REQUEST_S = 65536, 5.0
@@ -54,6 +55,6 @@ def _refusal(error: ModuleNotFoundError) -> bytes:
         text, remedy = "neumann was upgraded while the node process was running", "restart the application"
     else:
         text = f"{error.name} is not installed in the application's environment"
-        remedy = "pip install 'neumann[server]'"
+        remedy = install_extra("server")
     body = json.dumps({"code": NeumannError.code, "error": text, "remedy": remedy})
     return f"HTTP/1.1 500 Internal Server Error\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()

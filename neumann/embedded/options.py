@@ -19,6 +19,7 @@ from neumann.env.owner import absolute_path, path_text, refusal_of_root
 from neumann.errors import BadInput, ConfigError, NeumannError, Unavailable
 from neumann.format.names import Paths
 from neumann.format.node_files import decode_identity
+from neumann.remedy import install_extra
 
 NODE_ID = "embedded"
 _WHERE = "neumann.open"
@@ -165,7 +166,7 @@ def _is_pipe(path: str) -> bool:
 def _check_extras(config: Config) -> None:
     for module in ("aiohttp", "prometheus_client") if config.node.admin_listen else ():
         if importlib.util.find_spec(module) is None:
-            raise NeumannError(f"{module} is not installed", remedy="pip install 'neumann[server]'")
+            raise NeumannError(f"{module} is not installed", remedy=install_extra("server"))
 
 
 def _refusal(name: str, problem: str, remedy: str) -> ConfigError:

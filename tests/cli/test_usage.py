@@ -97,7 +97,9 @@ def test_a_missing_extra_is_one_line(tmp_path: Path, module: str, words: str, ex
     environ = {"NEUMANN_NODE__ID": "n1", "NEUMANN_NODE__DATA_DIR": str(tmp_path / "data")}
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, env=environ)
     assert ended.returncode == 1
-    assert ended.stderr.endswith(f"{module} is not installed; pip install 'neumann[{extra}]'\n")
+    assert ended.stderr.endswith(
+        f"{module} is not installed; in the clone of neumann, run: pip install '.[{extra}]'\n"
+    )
     assert ended.stderr.count("\n") == 1
     assert not (tmp_path / "data").exists()
 

@@ -203,7 +203,7 @@ def test_a_missing_extra_names_the_pip_command(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "aiohttp", None)
     with pytest.raises(NeumannError) as missing:
         neumann.open(tmp_path / "data", admin_listen="127.0.0.1:1")
-    assert missing.value.remedy == "pip install 'neumann[server]'"
+    assert missing.value.remedy == "in the clone of neumann, run: pip install '.[server]'"
 
 
 def test_a_failed_start_raises_the_error_of_the_node(tmp_path):

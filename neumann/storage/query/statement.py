@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from neumann.errors import BadInput, NeumannError, TooLarge
 from neumann.format.command import prefix_end, row_key, table_end
 from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
+from neumann.remedy import install_extra
 from neumann.storage.query import spelling, syntax
 from neumann.storage.query.columns import (
     COLUMNS_MAX,
@@ -148,7 +149,7 @@ def _engine() -> Any:
     try:
         import apsw
     except ModuleNotFoundError as error:
-        raise NeumannError("apsw is not installed", remedy="pip install 'neumann[sql]'") from error
+        raise NeumannError("apsw is not installed", remedy=install_extra("sql")) from error
     if _process.is_limited:
         apsw.hard_heap_limit(_HEAP_BYTES_MAX)
     return apsw

@@ -493,4 +493,4 @@ def test_the_extra_that_is_missing_is_named_in_one_line(monkeypatch: pytest.Monk
     monkeypatch.setitem(sys.modules, "botocore", None)
     with pytest.raises(NeumannError) as raised:
         Backends(DISK).list("s3://bucket/wal")
-    assert str(raised.value) == "botocore is not installed; pip install 'neumann[s3]'"
+    assert str(raised.value) == "botocore is not installed; in the clone of neumann, run: pip install '.[s3]'"

@@ -391,7 +391,7 @@ def test_without_apsw_the_error_names_the_extra() -> None:
         "except Exception as error: print(type(error).__name__, error)\n"
     )
     out = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
-    assert out == "NeumannError apsw is not installed; pip install 'neumann[sql]'\n"
+    assert out == "NeumannError apsw is not installed; in the clone of neumann, run: pip install '.[sql]'\n"
     assert NeumannError.exit_code == 1
 
 
