@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
+from functools import cache
 from typing import TYPE_CHECKING, Any, cast
 
 from neumann.backends.router import Backends
 from neumann.env.clock import RealClock, RealEntropy
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Disk, Env
+from neumann.format import checksum
 
 if TYPE_CHECKING:
     from neumann.env.tls import Tls
@@ -22,6 +25,7 @@ def real_env(tls: Tls | None = None) -> Env:
     from neumann.env.io_thread import RealIoThread
     from neumann.env.net import RealNet
 
+    _warn_once_of_a_slow_checksum()
     disk = RealDisk()
     return Env(
         clock=RealClock(),
@@ -35,6 +39,16 @@ def real_env(tls: Tls | None = None) -> Env:
     )
 
 
+@cache
+def _warn_once_of_a_slow_checksum() -> None:
+    if not checksum.IS_COMPILED:
+        logging.getLogger("neumann").warning(
+            "checksums run in pure Python, about 1,500 times slower, because google-crc32c lacks its C "
+            "extension; use a system with glibc, or install a C compiler and the crc32c library, and run: "
+            "pip install --force-reinstall --no-cache-dir google-crc32c"
+        )
+
+
 class _Missing:
     """Stands in for a part of the Env that a command does not use."""
 
@@ -44,6 +58,11 @@ class _Missing:
 
 def file_env(backends: Backends | None = None) -> Env:
     """An Env for work on files alone. Importing asyncio for the rest takes as long as a small restore."""
+    _warn_once_of_a_slow_checksum()
+    return _file_env(backends)
+
+
+def _file_env(backends: Backends | None = None) -> Env:
     disk, absent = RealDisk(), cast(Any, _Missing())
     return Env(RealClock(), RealEntropy(), disk, absent, absent, absent, absent, backends or Backends(disk))
 
@@ -55,4 +74,4 @@ class EnvJob:
         self.perform = perform
 
     def __call__(self, disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
-        return self.perform(file_env(), params)
+        return self.perform(_file_env(), params)  # Its node has already warned of a slow checksum.

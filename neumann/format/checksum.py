@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import hashlib
+import warnings
 from collections.abc import Iterable, Iterator
 
-import google_crc32c
+with warnings.catch_warnings():
+    # Every helper process would repeat its warning about pure Python. runtime.py logs one with the remedy.
+    warnings.filterwarnings("ignore", category=RuntimeWarning, module="google_crc32c")
+    import google_crc32c
 
+IS_COMPILED: bool = google_crc32c.implementation == "c"
 DIGEST_BYTES = 32
 
 
