@@ -28,6 +28,7 @@ nav:
       - guides/import-and-export.md
   - Operations:
       - guides/deploy.md
+      - guides/sizing.md
       - guides/kubernetes.md
       - guides/security.md
       - guides/monitoring.md

@@ -17,7 +17,7 @@ import pytest
 from neumann import Repository, __version__
 from tests.procedures import readme
 from tests.support import programs, remotes
-from tests.support.apps import run_readme_cluster
+from tests.support.apps import run_example_cluster
 from tests.support.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -115,7 +115,7 @@ def test_the_base_is_an_embedded_node(built: Path, tmp_path: Path) -> None:
     example = ROOT / "docs/examples/embedded.py"
     said = must(bin_directory / "python", "-I", example, tmp_path / "data", cwd=tmp_path)
     assert "berlin: 3,426,354 people" in said
-    printed = run_readme_cluster(bin_directory / "python", tmp_path, tmp_path / "backups")
+    printed = run_example_cluster(bin_directory / "python", tmp_path, tmp_path / "backups")
     assert printed == ["{'country': 'DE'}\n"] * 3
     admin = str(Path(sys.executable).with_name("neumann-admin"))
     without_extra = f"""
@@ -162,7 +162,7 @@ def test_with_its_extras_it_runs_the_readme(origin: str, source: Path, built: Pa
     }
 
     repository = f"s3://{remotes.BUCKET}/app"
-    assert run_readme_cluster(python, tmp_path, repository) == ["{'country': 'DE'}\n"] * 3
+    assert run_example_cluster(python, tmp_path, repository) == ["{'country': 'DE'}\n"] * 3
     with Repository(repository).open_at(until="latest") as past:
         assert past.tables() == ["cities"]
 

@@ -301,8 +301,7 @@ class BackupConfig:
     )
     copy_every: float = setting(
         0.0,
-        "how often your job runs `backup-copy`; DEGRADED after twice as long without a success, or if no "
-        "copy has a write that is older than that plus `backup_every`; 0: off",
+        "how often your job runs `backup-copy`; an overdue or outdated copy is DEGRADED; 0: off",
         duration=True,
         reload=True,
         least=0,

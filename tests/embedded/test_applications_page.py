@@ -9,18 +9,21 @@ import pytest
 
 import neumann.sync
 from tests.embedded.web_instance import Instance
+from tests.procedures.readme import dialogue
 from tests.support.apps import until
 from tests.support.cluster import BIN, must, run
 from tests.support.pages import DOCS, blocks
 
 PAGES = DOCS / "guides/applications.md", DOCS / "guides/without-a-volume.md"
-BLOCKS = {block.section: block.text for page in PAGES for block in blocks(page)}
+BLOCKS = {block.section: block.text for page in PAGES for block in blocks(page) if block.language == "python"}
 SERVERS = {
     "FastAPI": "--port {port}",
     "Flask": "--bind 127.0.0.1:{port}",
     "Django": "--bind 127.0.0.1:{port}",
 }
 JOB = "A job in a container"
+MOVE = "Start a fresh repository"
+PATH = f"PATH={BIN}:/usr/bin:/bin"
 DJANGO_PROJECT = """
 from pathlib import Path
 from django.conf import settings
@@ -39,7 +42,7 @@ def install(section, directory):
 
 
 def test_every_section_has_a_test():
-    assert set(BLOCKS) == {*SERVERS, JOB, "pytest"}
+    assert set(BLOCKS) == {*SERVERS, JOB, MOVE, "pytest"}
 
 
 @pytest.mark.parametrize("section", SERVERS)
@@ -57,16 +60,15 @@ def test_a_web_application(section, tmp_path):
 
 
 def test_a_job_continues_without_its_directory(tmp_path):
-    _, script = install(JOB, tmp_path).split()
-    for number in "12":
-        output = must(["env", "-C", tmp_path, f"BACKUPS={tmp_path}/backups", sys.executable, script])
-        assert output.strip() == number
-        shutil.rmtree(tmp_path / "data")
+    install(JOB, tmp_path)
+    session = "".join(block.text for block in blocks(PAGES[1]) if block.language == "console")
+    for command, output in dialogue(session):
+        assert must(["env", "-C", tmp_path, PATH, "bash", "-c", command]).strip() == output.strip()
 
 
 def test_a_fresh_repository_keeps_the_rows_and_drops_the_history(tmp_path):
     _, script = install(JOB, tmp_path).split()
-    old, new, fresh = (tmp_path / name for name in ("old", "new", "fresh"))
+    old, new = tmp_path / "old", tmp_path / "new"
 
     def run_job(repository):
         output = must(["env", "-C", tmp_path, f"BACKUPS={repository}", sys.executable, script])
@@ -74,10 +76,8 @@ def test_a_fresh_repository_keeps_the_rows_and_drops_the_history(tmp_path):
         return int(output)
 
     assert [run_job(old), run_job(old)] == [1, 2]
-    neumann.Repository(old).restore(fresh, until="latest", as_new_cluster=True)
     new.mkdir()
-    with neumann.sync.open(fresh, protect=new):
-        must([BIN / "neumann-admin", "archive-check", "--begin", "--data-dir", fresh])
+    must(["env", "-C", tmp_path, PATH, *install(MOVE, tmp_path).split()[:2], old, new])
     (history,) = new.glob("wal/*.history")
     assert history.stat().st_size < max(one.stat().st_size for one in old.glob("wal/*.history"))
     assert run_job(new) == 3

@@ -1,4 +1,4 @@
-"""The examples of docs/guides/embedding.md, and the README's cluster."""
+"""The examples of embedding.md and monitoring.md."""
 
 from __future__ import annotations
 
@@ -6,11 +6,16 @@ import sys
 
 import pytest
 
-from tests.support.apps import run_readme_cluster
+from tests.support.apps import run_example_cluster
 from tests.support.cluster import must
 from tests.support.pages import DOCS, blocks
 
-BLOCKS = [block for block in blocks(DOCS / "guides/embedding.md") if block.language == "python"]
+BLOCKS = [
+    block
+    for page in ("embedding", "monitoring")
+    for block in blocks(DOCS / f"guides/{page}.md")
+    if block.language == "python" and block.section != "A cluster"
+]
 
 
 @pytest.mark.parametrize("block", BLOCKS, ids=lambda block: block.section)
@@ -21,5 +26,5 @@ def test_block(block, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_cluster_of_the_readme(tmp_path):
-    assert run_readme_cluster(sys.executable, tmp_path, tmp_path / "backups") == ["{'country': 'DE'}\n"] * 3
+def test_the_cluster(tmp_path):
+    assert run_example_cluster(sys.executable, tmp_path, tmp_path / "backups") == ["{'country': 'DE'}\n"] * 3

@@ -8,7 +8,8 @@ EXECUTED = {
     "guides/applications.md": {"python"},  # tests/embedded/test_applications_page.py
     "guides/backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
     "guides/embedding.md": {"python"},  # tests/embedded/test_pages.py
-    "guides/without-a-volume.md": {"python"},  # tests/embedded/test_applications_page.py
+    "guides/monitoring.md": {"python"},  # tests/embedded/test_pages.py
+    "guides/without-a-volume.md": {"console", "python"},  # tests/embedded/test_applications_page.py
     "guides/frameworks.md": {"python"},  # tests/contrib/test_frameworks.py
     "guides/http.md": {"console", "sh"},  # test_http_page.py
     "guides/import-and-export.md": {"console"},  # test_import_page.py

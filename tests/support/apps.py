@@ -83,11 +83,12 @@ def cluster_settings(*names):
     return {name: {"node_id": name, "listen": peers[name], "peers": peers} for name in names}
 
 
-def run_readme_cluster(python, root, repository):
-    """Run the README's cluster example three times at once, on loopback. Returns what each one printed.
+def run_example_cluster(python, root, repository):
+    """Run the embedding guide's cluster three times at once, on loopback. Returns what each one printed.
 
     Each waits for the others before it closes the store, as a service would stay up."""
-    [program] = [block.text for block in blocks(DOCS.parent / "README.md") if block.section == "A cluster"]
+    page = DOCS / "guides/embedding.md"
+    [program] = [block.text for block in blocks(page) if block.section == "A cluster"]
     program = program.replace("s3://backups/app", str(repository))
     for number, port in enumerate(free_ports(3), 1):
         program = program.replace(f"10.0.0.{number}:7878", f"127.0.0.1:{port}")
