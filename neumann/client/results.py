@@ -1,13 +1,15 @@
 """What `scan` and `find` return. Each wraps a generator, so nothing happens before the first row is taken.
 
 A bare generator would be true even without rows, so that `if db.find(...)` would always pass. Earlier
-releases returned one, so these classes keep its methods.
+releases returned one, so these classes keep its methods. They also pass `isinstance` as one, because
+frameworks test for that type: FastAPI encodes a generator as a list, but tries `dict()` on other iterators.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator
 from itertools import islice
+from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Protocol, TypeVar
 
 from neumann.client.rows import Row
@@ -53,6 +55,8 @@ class Bookmark:
 class Rows(AsyncGenerator[R, None]):
     """The rows of a `scan`, for `async for`. A truth test raises TypeError, because it cannot wait."""
 
+    __class__ = AsyncGeneratorType  # type: ignore[assignment]
+
     def __init__(self, rows: AsyncGenerator[R, None]) -> None:
         self._rows = rows
 
@@ -80,12 +84,16 @@ class Rows(AsyncGenerator[R, None]):
 class SyncRows(Generator[R, None, None]):
     """The rows of a `scan`. It is true if there is a next row, which a test reads but does not consume."""
 
+    __class__ = GeneratorType  # type: ignore[assignment]
+
     def __init__(self, rows: Iterator[R]) -> None:
         self._rows = rows
         self._peeked: list[R] = []
 
     def __next__(self) -> R:
         return self._peeked.pop() if self._peeked else next(self._rows)
+
+    gi_code = __next__.__code__  # `inspect.isawaitable` reads the flags of every generator's code.
 
     def __bool__(self) -> bool:
         if not self._peeked:
