@@ -162,3 +162,26 @@ def test_closing_a_handle_ends_its_wait_for_a_lock(tmp_path):
         until(lambda: holder.index() > before, "it waits")
         waiter.close()
         assert isinstance(waiting.exception(60), Unavailable)
+
+
+def test_a_handle_whose_block_failed_holds_nothing_and_opens_at_its_next_call(tmp_path):
+    db = neumann.sync.open(tmp_path)
+    mail = db.queue("mail")
+    with neumann.sync.open(tmp_path, batch_rows_max=3), pytest.raises(InUse), db:
+        pass
+    with neumann.sync.open(tmp_path) as other:
+        other.put("t", "k", 1)
+    assert not is_running(tmp_path)
+    assert db.get("t", "k").value == 1
+    mail.put("welcome")
+    db.close()
+    assert not is_running(tmp_path)
+
+
+def test_a_handle_that_is_closed_after_a_failed_block_stays_closed(tmp_path):
+    db = neumann.sync.open(tmp_path)
+    with neumann.sync.open(tmp_path, batch_rows_max=3), pytest.raises(InUse), db:
+        pass
+    db.close()
+    with pytest.raises(Unavailable):
+        db.get("t", "k")
