@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal
@@ -21,7 +22,7 @@ from neumann.backup.retention.policy import Keep
 from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.interfaces import Env
 from neumann.env.owner import PathLike, absolute_path, check_links, give_to_owner, path_text
-from neumann.errors import BadInput
+from neumann.errors import BadInput, BeyondArchive
 from neumann.offline.changes.bounds import Bound, BoundLike, target_of
 from neumann.progress import Progress
 
@@ -149,7 +150,10 @@ class Repository:
             target, timeline = _target(env, until, until_index, until_name, exclusive, timeline)
             request = Request(target, data_dir=root, timeline=timeline)
             destination = Destination.of(config, as_new_cluster=as_new_cluster, again=again)
-            with planned_restore(env, request, destination, files, dry_run=dry_run) as plan:
+            with (
+                _as_time_or_name(until, target),
+                planned_restore(env, request, destination, files, dry_run=dry_run) as plan,
+            ):
                 if dry_run:
                     return RestoreResult(*_reached(plan), dry_run=True)
                 report = execute_plan(env, plan, progress)
@@ -203,7 +207,10 @@ class Repository:
         with opened(self.location, self._key_file) as (env, files):
             target, timeline = _target(env, until, until_index, until_name, exclusive, timeline)
             check, open_state = (locate_base, open_downloaded) if download else (None, open_in_place)
-            with planned(env, Request(target, timeline=timeline), files, check=check) as plan:
+            with (
+                _as_time_or_name(until, target),
+                planned(env, Request(target, timeline=timeline), files, check=check) as plan,
+            ):
                 return open_state(env, plan, progress)
 
     def diff(
@@ -422,6 +429,22 @@ def _noted(changes: RowChanges) -> RowChanges:
     for note in changes.notes:
         _log.warning("%s", note)
     return changes
+
+
+class _NeitherTimeNorName(BeyondArchive, BadInput):
+    """Until 0.5.0 such a text raised BadInput, and in 0.6.0 BeyondArchive. Programs catch either."""
+
+
+@contextmanager
+def _as_time_or_name(until: object, target: Target) -> Iterator[None]:
+    """A text in `until` that names nothing may be a mistyped time, so its error shows the time format."""
+    try:
+        yield
+    except BeyondArchive as error:
+        if until is None or target.kind is not TargetKind.NAME:
+            raise
+        remedy = f"if {until!r} is a time, write it like 2024-01-15T10:30:00Z"
+        raise _NeitherTimeNorName(str(error), remedy=remedy, detail=error.detail) from error
 
 
 def _target(

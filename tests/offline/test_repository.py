@@ -184,6 +184,14 @@ def test_a_bad_target_changes_nothing(history, tmp_path: Path, target, error) ->
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize("caught", [errors.BadInput, errors.BeyondArchive])
+def test_a_mistyped_time_raises_the_error_of_every_release(history, tmp_path: Path, caught) -> None:
+    with pytest.raises(caught, match="T10:30:00Z"):
+        history[0].open_at("2024-01-15")
+    with pytest.raises(caught, match="T10:30:00Z"):
+        history[0].restore(tmp_path / "data", until="yesterday")
+
+
 def test_failures_are_errors_of_neumann(history, tmp_path: Path) -> None:
     with pytest.raises(errors.NotFound):
         neumann.Repository(tmp_path / "unmounted").list()
