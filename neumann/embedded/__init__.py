@@ -9,6 +9,7 @@ in_process.py       `EmbeddedStore`: the node runs on the caller's event loop
 shared.py           `SharedStore`: a client of the node process, over a Unix socket
 sharing.py          the open stores that the handles of `neumann.sync.open` share
 lifecycle.py        one run of a shared store: compare, restore, serve, last upload
+own_log.py          waits while a starting node replays its log
 closing.py          the last upload at close
 protection_note.py  remembers that a directory is protected
 leftover.py         compares a directory from an earlier run with the repository

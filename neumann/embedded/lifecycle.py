@@ -18,6 +18,7 @@ from neumann.backup.standing import Leftover
 from neumann.config import Config
 from neumann.embedded import leftover, protection_note
 from neumann.embedded.closing import require_last_upload
+from neumann.embedded.own_log import wait_for_replay
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Env, IoThread
 from neumann.env.owner import check_links, give_to_owner
@@ -94,8 +95,7 @@ async def _run_node(process: Process, config: Config) -> bool:
             if node.host.decision.has_backups:
                 return False
             node.host.refuse_member_of_cluster()
-            await node.barrier()
-            await node.host.running_replica().expiry.catch_up()
+            await wait_for_replay(node, process.stop)
         if config.backup.protect:
             await _on_files(process, lambda env: protection_note.write(env.disk, config.node.data_dir))
         await process.serve()

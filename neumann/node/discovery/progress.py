@@ -19,6 +19,7 @@ class RecoveryProgress:
         self._clock = clock
         self._steps = 0
         self._applied = 0
+        self._own_log_end: int | None = None
         self._logged_ns: int | None = None
 
     def advance(self, description: str = "") -> None:
@@ -37,10 +38,17 @@ class RecoveryProgress:
         """The Progress of a snapshot that comes from the leader."""
         self.advance(f"catching up: {done / 1e6:,.0f} of {total / 1e6:,.0f} MB of the leader's snapshot")
 
+    def is_replaying(self, replica: Replica) -> bool:
+        """Whether the node has yet to apply some of the log that it had at the first call."""
+        if self._own_log_end is None:
+            self._own_log_end = replica.raft.last.index
+        return replica.state.applied.index < min(self._own_log_end, replica.raft.last.index)
+
     def steps(self, replica: Replica | None) -> int:
-        """The count so far. Applied entries are progress only on a node that cannot vote yet."""
+        """The count so far. Applied entries are progress on a node that replays or cannot vote yet."""
         if replica is not None and replica.state.applied.index != self._applied:
             self._applied = replica.state.applied.index
-            if replica.identity.node_id not in replica.raft.voters or replica.raft.floor != (0, 0):
+            can_vote = replica.identity.node_id in replica.raft.voters and replica.raft.floor == (0, 0)
+            if self.is_replaying(replica) or not can_vote:
                 self.advance(f"catching up: applied the log up to index {self._applied}")
         return self._steps

@@ -34,5 +34,7 @@ def problem(host: Host, *, is_embedded: bool) -> Unavailable | None:
         )
     if own.id in peers - set(voters) and len(voters) < wanted and host.config.raft.auto_promote:
         return Unavailable(f"{own.id} is a learner that has not been promoted yet", remedy="wait")
+    if is_embedded and own.others and host.formation.progress.is_replaying(host.replica):
+        return Unavailable(f"{own.id} is replaying its log", remedy="wait")
     host.was_in_service = True
     return None

@@ -1,0 +1,40 @@
+"""Waits until a node without peers has replayed its own log, which can take minutes under a CPU quota."""
+
+from __future__ import annotations
+
+import asyncio
+
+from neumann.errors import Unavailable
+from neumann.node.node import Node
+from neumann.node.replica.replica import Replica
+
+_FLUSH_S_MAX = 600.0
+"""A flush reports no progress, and retries forever if it exceeds a disk quota."""
+
+
+async def wait_for_replay(node: Node, stop: asyncio.Event | None = None) -> None:
+    """Wait until the state is current, and overdue rows have expired.
+
+    There is no time limit while the replay advances, because the next attempt would start over. Raises
+    Unavailable if it has stalled, or if it is slow and `stop` is set."""
+    loop = asyncio.get_running_loop()
+    advanced_s = loop.time()
+    while True:
+        applied = node.host.running_replica().applier.applied_index
+        try:
+            await node.barrier()
+            break
+        except Unavailable:
+            replica = node.host.running_replica()
+            if replica.has_ended or (stop is not None and stop.is_set()):
+                raise
+            if replica.applier.applied_index > applied:
+                advanced_s = loop.time()
+            elif not _is_flushing(replica) or loop.time() - advanced_s > _FLUSH_S_MAX:
+                raise
+    await node.host.running_replica().expiry.catch_up()
+
+
+def _is_flushing(replica: Replica) -> bool:
+    """A replay pauses while too many memtables wait for their flush."""
+    return replica.store.backlog > 0 and replica.space.refusal is None
