@@ -13,6 +13,7 @@ execute.py        executes a plan
 download.py       copies table files, and verifies them on the way
 downloaded.py     remembers them for the check of the next backup
 replay.py         replays the log into table files
+log_frames.py     reads the frames for a replay
 trace.py          a replay that reports what each entry writes
 in_place.py       reads a backup's rows where they are, for `diff`, `history` and past states
 merging.py        finishes a backup's compaction during an automatic restore

@@ -108,6 +108,17 @@ class BackupRows:
             except (Corrupt, FileNotFoundError) as error:
                 self._replace(view, error, lambda older: older.get(key))
 
+    def get_many(self, keys: Sequence[str], marks: Sequence[str]) -> Iterator[tuple[str, Version]]:
+        unknown = dict(zip(keys, marks, strict=True))
+        try:
+            for key, found in self._view.get_many(keys):
+                del unknown[key]
+                yield key, found
+        except (Corrupt, FileNotFoundError):  # `get` meets the same fault, and rebuilds the rows
+            for key, mark in unknown.items():
+                if (version := self.get(key, mark)) is not None:
+                    yield key, version
+
     def chunks(
         self,
         start: str = "",

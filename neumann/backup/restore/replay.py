@@ -8,6 +8,10 @@ Most of the work is to derive rows and write them. So this process only decides 
 and helper processes write the table files. A condition needs the rows: from there to the next flush this
 process derives them itself, as it always does where it has no helpers.
 
+The log does not record whether a condition held, so each one needs its row. Looking them up one by one would
+decode a block for every condition. A replay with many conditions therefore looks ahead to its next flush, and
+reads all their rows in one pass over each table file.
+
 A snapshot's table files are linked within one data directory, and copied from anywhere else, so that a backup
 never shares a byte with the new state. A copy is verified while it is made (download.py).
 """
@@ -25,24 +29,30 @@ from neumann.backends.router import find_cold, is_cold, require_warm
 from neumann.backup.archive.catalog import Catalog, LogPart
 from neumann.backup.archive.timelines import Stretch
 from neumann.backup.restore.download import Original, download, locate
+from neumann.backup.restore.log_frames import LogFrames
 from neumann.env import helpers
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ColdObject, Corrupt
-from neumann.format import frame as frame_format
 from neumann.format import names
 from neumann.format import special as special_format
 from neumann.format import table as table_format
-from neumann.format.checksum import DIGEST_BYTES, crc32c
+from neumann.format.checksum import DIGEST_BYTES
 from neumann.format.command import decode_body
-from neumann.format.frame import HEADER_BYTES, CorruptFrame, Frame, FrameHeader, Kind
+from neumann.format.frame import HEADER_BYTES, Frame, FrameHeader, Kind
 from neumann.format.history import History
 from neumann.format.manifest import Archiving, Manifest, TableRef
 from neumann.format.names import Paths
-from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.special import Marker, check_level
 from neumann.format.table import Columns, Version, fingerprint_of
 from neumann.progress import Progress, no_progress
-from neumann.storage.machine.apply import Rows, apply_data, needed_rows, rows_of_batches, unusual
+from neumann.storage.machine.apply import (
+    Rows,
+    apply_data,
+    needed_rows,
+    note_conditions,
+    rows_of_batches,
+    unusual,
+)
 from neumann.storage.machine.state import MachineState, apply_special
 from neumann.storage.snapshot.publish import open_published, table_path
 from neumann.storage.store.cache import BlockCache
@@ -54,9 +64,17 @@ from neumann.storage.store.table_writer import write_runs
 from neumann.storage.store.view import SortedRows, View
 
 FLUSH_ROWS = 100_000
-FLUSH_LOG_BYTES = 32 * 1024 * 1024
+FLUSH_LOG_BYTES = 16 * 1024 * 1024
+"""Each helper holds several times as much in memory."""
 FLUSHED_TABLES_MAX = 64
 """More are merged: each one is an open file, and one more lookup for each row."""
+LOOKUPS_BEFORE_BATCH = 100
+"""Looking ahead decodes the log twice, which a few conditions are not worth."""
+_BATCH_FLUSHES = 2
+"""A batch covers the log of so many ordinary flushes. In a larger one, more rows share a block."""
+BATCH_VALUE_BYTES = 32 * 1024 * 1024
+"""A short log may have conditions on large rows. Beyond this size, they are looked up one by one."""
+_CACHE_BYTES = 16 * 1024 * 1024
 HELPED_ROWS = 200_000
 """A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
 COUNT = "count_content"
@@ -86,7 +104,7 @@ class Replay:
         base: Sequence[SortedRows] = (),
     ) -> None:
         self.entries = 0
-        self._cache = cache
+        self._cache = cache or BlockCache(_CACHE_BYTES)
         self._disk = disk
         self._directory = directory
         self._stretches = stretches
@@ -96,12 +114,15 @@ class Replay:
         self._block_bytes = snapshot.block_bytes
         self._base = base
         self._refs = () if base else snapshot.tables
-        self._tables = [Table(disk, self._path(ref.digest), ref, cache) for ref in self._refs]
+        self._tables = [Table(disk, self._path(ref.digest), ref, self._cache) for ref in self._refs]
         self._helpers = helpers.Helpers(helpers.useful_count(disk))
         self._frames: list[tuple[bytes, Sequence[int]]] = []  # since the last flush, until there are `_rows`
         self._rows: Rows | None = None
         self._unflushed_rows = self._unflushed_bytes = 0
         self._flushed = 0
+        self._batch: dict[str, Version | None] = {}  # what `_lookup` returns until the next flush
+        self._lookups = 0
+        self._looks_ahead = True  # A subclass that evaluates only some conditions turns this off.
 
     def run(
         self, catalog: Catalog, parts: Sequence[LogPart], history: History, progress: Progress | None = None
@@ -110,14 +131,15 @@ class Replay:
         total = sum(part.through_index - part.after_index for part in parts)
         self._rows = {} if total <= FLUSH_ROWS else None  # a short replay needs no helper
         with contextlib.closing(self._helpers):
-            catalog.prefetch(part.segment for part in parts)
-            for part in parts:
-                self._enter_timeline(part.number)
-                try:
-                    self._run_segment(catalog.read(part.segment), part)
-                except CorruptFrame as error:
-                    raise Corrupt(f"{part.segment.path}: {error.message}") from error
-                if progress is not None:
+            frames = LogFrames(catalog, parts)
+            for part, offset, header, frame in frames:
+                self._run_frame(part, offset, header, frame)
+                if not frames.ahead:
+                    if self._batch or _is_flush_due(self._unflushed_rows, self._unflushed_bytes):
+                        self._flush()
+                    elif self._lookups >= LOOKUPS_BEFORE_BATCH and self._looks_ahead:
+                        self._look_ahead(frames)
+                if progress is not None and header.last_index >= part.through_index:
                     progress(self.entries, total)
             self._enter_timeline(len(history.records) - 1)
             self._make_rows()  # this process has nothing else to do now
@@ -144,38 +166,25 @@ class Replay:
             if self._state.archiving.on:
                 self._state.archiving = Archiving(True, self._state.applied.index)
 
-    def _run_segment(self, data: bytes, part: LogPart) -> None:
-        where = part.segment.path
-        state = self._state
-        offset = SEGMENT_HEADER_BYTES
-        while state.applied.index < part.through_index:
-            header = frame_format.decode_header(data, offset)
-            end = offset + HEADER_BYTES + header.body_bytes
-            if header.last_index > part.after_index:
-                body = data[offset + HEADER_BYTES : end]
-                if crc32c(body) != header.body_crc or len(body) != header.body_bytes:
-                    raise Corrupt(
-                        f"{where}, offset {offset}: entries {header.first_index}.."
-                        f"{header.last_index} fail their checksum"
-                    )
-                if header.parent != state.applied.chain or header.first_index != state.applied.index + 1:
-                    raise Corrupt(f"{where}, offset {offset}: the chain of the log is broken")
-                if header.kind is Kind.DATA:
-                    commands: Sequence[object] | None = decode_body(body)
-                    if header.last_index > part.through_index:
-                        header, commands = _cut_inside(header, commands, part.through_index)
-                        self._make_rows()  # a helper would take the whole frame
-                    self._apply(header, commands, data[offset:end])
-                else:
-                    special = special_format.decode(Frame(header, data[offset:end]))
-                    if isinstance(special, Marker):
-                        check_level(special.feature_level, f"{where}, offset {offset}")
-                    apply_special(state, header, special)
-                self.entries += header.last_index - header.first_index + 1
-                self._unflushed_bytes += header.body_bytes
-                if self._unflushed_rows >= FLUSH_ROWS or self._unflushed_bytes >= FLUSH_LOG_BYTES:
-                    self._flush()
-            offset = end
+    def _run_frame(self, part: LogPart, offset: int, header: FrameHeader, frame: bytes) -> None:
+        if self._number < part.number:
+            self._enter_timeline(part.number)
+        applied = self._state.applied
+        if header.parent != applied.chain or header.first_index != applied.index + 1:
+            raise Corrupt(f"{part.segment.path}, offset {offset}: the chain of the log is broken")
+        if header.kind is Kind.DATA:
+            commands: Sequence[object] | None = decode_body(frame[HEADER_BYTES:])
+            if header.last_index > part.through_index:
+                header, commands = _cut_inside(header, commands, part.through_index)
+                self._make_rows()  # a helper would take the whole frame
+            self._apply(header, commands, frame)
+        else:
+            special = special_format.decode(Frame(header, frame))
+            if isinstance(special, Marker):
+                check_level(special.feature_level, f"{part.segment.path}, offset {offset}")
+            apply_special(self._state, header, special)
+        self.entries += header.last_index - applied.index
+        self._unflushed_bytes += header.body_bytes
 
     def _apply(self, header: FrameHeader, commands: Sequence[object] | None, frame: bytes) -> None:
         if self._rows is None and self._helpers.count and not needed_rows(suspects := unusual(commands)):
@@ -194,7 +203,29 @@ class Replay:
             self._wait_for_helpers()
         return self._rows
 
+    def _look_ahead(self, frames: LogFrames) -> None:
+        """Read the rows that the conditions up to the next flush will look up."""
+        wanted: set[str] = set()
+        rows, log_bytes = self._unflushed_rows, self._unflushed_bytes
+        for _, _, header, frame in frames.peek():
+            is_data = header.kind is Kind.DATA
+            rows += note_conditions(decode_body(frame[HEADER_BYTES:]), wanted) if is_data else 1
+            log_bytes += header.body_bytes
+            if _is_flush_due(rows // _BATCH_FLUSHES, log_bytes // _BATCH_FLUSHES):
+                break
+        wanted.difference_update(self._make_rows())
+        self._lookups = value_bytes = 0
+        for row, version in View({}, (), [*self._tables, *self._base]).get_many(wanted):
+            self._batch[row] = version
+            value_bytes += len(version[0] or b"")
+            if value_bytes > BATCH_VALUE_BYTES:
+                return
+        self._batch.update(dict.fromkeys(wanted.difference(self._batch)))
+
     def _lookup(self, row: str) -> Version | None:
+        if row in self._batch:
+            return self._batch[row]
+        self._lookups += 1
         mark = fingerprint_of(row)
         for table in chain(self._tables, self._base):
             version = table.get(row, mark)
@@ -204,6 +235,7 @@ class Replay:
 
     def _flush(self) -> None:
         """Write the rows as a table. The oldest table needs no marks of deleted rows."""
+        self._batch, self._lookups = {}, 0
         if (rows := self._rows) is not None:
             runs = sorted_runs(rows) if self._has_older_rows else map(without_tombstones, sorted_runs(rows))
             self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
@@ -248,6 +280,10 @@ class Replay:
 
     def _path(self, digest: bytes) -> str:
         return f"{self._directory}/{names.table_name(digest)}"
+
+
+def _is_flush_due(rows: int, log_bytes: int) -> bool:
+    return rows >= FLUSH_ROWS or log_bytes >= FLUSH_LOG_BYTES
 
 
 def _cut_inside(

@@ -17,7 +17,7 @@ writes paused; do its conditions hold. An invalid command does not change its se
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import repeat
+from itertools import repeat, starmap
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -57,7 +57,7 @@ class Result(NamedTuple):
 _ALL_APPLIED = Result(None, ())
 
 
-_Step = tuple[int, str, tuple[int, int | bytes | None] | None, bytes | None]
+Step = tuple[int, str, tuple[int, int | bytes | None] | None, bytes | None]
 """One operation, fully checked: (op, row, condition, value). A NamedTuple would cost a call for each."""
 
 
@@ -70,7 +70,10 @@ _MALFORMED = (_NoCommand, TypeError, ValueError, IndexError, KeyError)
 
 _INTEGERS, _STRINGS, _BYTES = {int}, {str}, {bytes}
 
-_Decide = Callable[[int, list[_Step]], int]
+_BULK_OPERATIONS_MIN = 8
+"""A smaller batch, such as a typical transaction, is checked faster row by row than by its columns."""
+
+_Decide = Callable[[int, list[Step]], int]
 """(index, operations) -> Outcome."""
 
 
@@ -92,13 +95,27 @@ def needed_rows(commands: Commands) -> list[str]:
         try:
             if command[0] == BATCH and not [row for row in command[6] if row[3] is not None]:
                 continue  # a bulk load looks at no row, and is not taken apart for that
-            steps = _steps(command)
         except _MALFORMED:
             continue
-        for _, row, condition, _ in steps:
+        for _, row, condition, _ in steps_of(command):
             if condition is not None:
                 rows[row] = None
     return list(rows)
+
+
+def note_conditions(commands: Commands | None, rows: set[str]) -> int:
+    """Add the rows that have a condition to `rows`, and return the number of all operations. This is a quick
+    forecast: unlike `needed_rows` it validates nothing, so it may add the rows of an invalid command."""
+    count = 0
+    for command in commands or ():
+        try:
+            for operation in command[6] if command[0] == BATCH else (command,):
+                count += 1
+                if operation[3] is not None:
+                    rows.add(operation[1] + SEPARATOR + operation[2])
+        except _MALFORMED:
+            continue
+    return count
 
 
 def rows_of_batches(commands: Commands) -> int:
@@ -129,7 +146,7 @@ def apply_data(
     if state.pause is not None or state.ended is not None:
         return _run_paused(header, commands, state.sessions)
 
-    def compare(_: int, steps: list[_Step]) -> int:
+    def compare(_: int, steps: list[Step]) -> int:
         for _op, row, condition, _value in steps:
             if condition is not None:
                 assert memtable is not None
@@ -183,7 +200,7 @@ def _run(
                 elif rows is not None:
                     rows[row] = (value, index, time_ns)
                 continue
-            puts = _plain_puts(command) if op == BATCH else None
+            puts = _plain_puts(command) if op == BATCH and len(value) >= _BULK_OPERATIONS_MIN else None
             steps = _steps(command) if puts is None else []
         except _MALFORMED:
             failed[index] = Outcome.UNDECODABLE
@@ -280,7 +297,15 @@ def _plain_puts(command: Any) -> tuple[Sequence[str], Sequence[str], Sequence[by
     return (tables, keys, values) if is_plain else None
 
 
-def _steps(command: Any) -> list[_Step]:
+def steps_of(command: object) -> list[Step]:
+    """The operations of a command. An invalid command has none."""
+    try:
+        return _steps(command)
+    except _MALFORMED:
+        return []
+
+
+def _steps(command: Any) -> list[Step]:
     """The operations of a command; raises one of _MALFORMED if it is not a command."""
     op, table, key, condition, session, serial, value = command
     if (session or serial) and not _is_session(session, serial):
@@ -289,14 +314,14 @@ def _steps(command: Any) -> list[_Step]:
         return [(PUT, table + SEPARATOR + key, None, value)]
     if op in (PUT, DELETE):
         return [_step(op, table, key, condition, value)]
-    if (table, key, condition, session, value) == ("", "", None, 0, None) and op == OPEN and type(op) is int:
+    if op == OPEN and type(op) is int and (table, key, condition, session, value) == ("", "", None, 0, None):
         return []
     if op != BATCH or table or key or condition is not None or type(value) is not tuple or not value:
         raise _NoCommand
-    return [_step(*row) for row in value]
+    return [*starmap(_step, value)]
 
 
-def _step(op: object, table: object, key: object, condition: object, value: object) -> _Step:
+def _step(op: object, table: object, key: object, condition: object, value: object) -> Step:
     if type(op) is int and type(table) is str and type(key) is str:
         row = f"{table}{SEPARATOR}{key}"
         wanted = None if condition is None else _condition(condition)
@@ -311,7 +336,7 @@ def _condition(plain: object) -> tuple[int, int | bytes | None]:
     match plain:
         case (1,):
             return ABSENT, None
-        case (2, int() as revision):
+        case (2, revision) if isinstance(revision, int):  # HOT PATH: a class pattern is much slower
             return REVISION, revision
         case (3, bytes() as value):
             return VALUE, value

@@ -11,9 +11,9 @@ import hashlib
 import weakref
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import Enum
-from itertools import pairwise, repeat
+from itertools import compress, pairwise, repeat
 from operator import ge
 from typing import Final, Literal, NamedTuple, cast
 
@@ -125,6 +125,22 @@ class Table:
         if (rows := self._cache.block((self._digest, number))) is not None:
             return _find(rows, key)
         return self._find_stored(self._stored(number, number + 1), number, fingerprints.index(mark), key)
+
+    def get_many(self, keys: Sequence[str], marks: Sequence[str]) -> Iterator[tuple[str, Version]]:
+        """Those of these rows that are here. `keys` ascend, and `marks` are their fingerprints. A block is
+        read at most once, and not cached."""
+        bounds = self._bounds
+        low, end = bisect_left(keys, bounds[0]), bisect_left(keys, bounds[-1])
+        while low < end:
+            number = bisect_right(bounds, keys[low]) - 1
+            high = bisect_left(keys, bounds[number + 1], low + 1)
+            fingerprints = self._fingerprints[number] or self._load_prints(number)
+            if likely := [*compress(keys[low:high], map(fingerprints.__contains__, marks[low:high]))]:
+                _, rows = self._decode(self._stored(number, number + 1), number)
+                for key in likely:
+                    if (version := _find(rows, key)) is not None:
+                        yield key, version
+            low = high
 
     def _find_stored(self, stored: bytes, number: int, position: int, key: str) -> Version | None:
         """HOT PATH: the first lookup in a block makes objects of that row alone; the second one, of all rows.

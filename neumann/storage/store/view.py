@@ -7,13 +7,13 @@ in the meantime. Rows come in key order; a scan never returns tombstones.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple, Protocol
 
 from neumann.format.checksum import DIGEST_BYTES
 from neumann.format.command import prefix_end, row_key, split_row_key, table_end
-from neumann.format.table import Columns, Version, content_bytes, fingerprint_of
+from neumann.format.table import Columns, Version, content_bytes, fingerprint_of, fingerprints_of, searchable
 from neumann.storage.store.deleted import TOMBSTONES_MIN, DeletedRange, DeletedRanges, subtract
 from neumann.storage.store.memtable import FrozenMemtable, KeyOrder
 from neumann.storage.store.merge import BLOCKS_PER_READ, merge, without_tombstones
@@ -31,6 +31,8 @@ class SortedRows(Protocol):
     """What a view needs of a table file. `Table` describes the methods."""
 
     def get(self, key: str, mark: str) -> Version | None: ...
+
+    def get_many(self, keys: Sequence[str], marks: Sequence[str]) -> Iterator[tuple[str, Version]]: ...
 
     def chunks(
         self,
@@ -90,6 +92,19 @@ class View:
                 if version is not None:
                     return version
         return None
+
+    def get_many(self, rows: Iterable[str]) -> Iterator[tuple[str, Version]]:
+        """What `get` finds for these rows, in any order, with one pass over each table file."""
+        keys = sorted(rows)
+        unknown = dict(zip(keys, searchable(fingerprints_of(keys)), strict=True))
+        for memtable in (self._newest, *(frozen.rows for frozen in self._frozen)):
+            for row in sorted(unknown.keys() & memtable.keys()):
+                del unknown[row]
+                yield row, memtable[row]
+        for table in self._tables:
+            for row, version in table.get_many([*unknown], [*unknown.values()]):
+                del unknown[row]
+                yield row, version
 
     def scan(
         self,

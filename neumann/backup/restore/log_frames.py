@@ -1,0 +1,54 @@
+"""The frames that a replay applies, in order and with verified checksums. It can look ahead."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+
+from neumann.backup.archive.catalog import Catalog, LogPart
+from neumann.errors import Corrupt
+from neumann.format.checksum import crc32c
+from neumann.format.frame import HEADER_BYTES, CorruptFrame, FrameHeader, decode_header
+from neumann.format.segment import SEGMENT_HEADER_BYTES
+
+LogFrame = tuple[LogPart, int, FrameHeader, bytes]
+"""A frame's part of the log, its offset in that file, its header, and all its bytes."""
+
+
+class LogFrames:
+    """Iterates over the frames of these parts, once. `ahead` has those that only `peek` has seen so far."""
+
+    def __init__(self, catalog: Catalog, parts: Sequence[LogPart]) -> None:
+        catalog.prefetch(part.segment for part in parts)
+        self.ahead: deque[LogFrame] = deque()
+        self._unread = (frame for part in parts for frame in _frames_in(catalog.read(part.segment), part))
+
+    def __iter__(self) -> Iterator[LogFrame]:
+        for frame in self._unread:
+            yield frame
+            while self.ahead:
+                yield self.ahead.popleft()
+
+    def peek(self) -> Iterator[LogFrame]:
+        """During an iteration, yield the frames after `ahead`. They stay in memory until it reaches them."""
+        for frame in self._unread:
+            self.ahead.append(frame)
+            yield frame
+
+
+def _frames_in(data: bytes, part: LogPart) -> Iterator[LogFrame]:
+    offset, index = SEGMENT_HEADER_BYTES, part.after_index
+    while index < part.through_index:
+        try:
+            header = decode_header(data, offset)
+        except CorruptFrame as error:
+            raise Corrupt(f"{part.segment.path}: {error.message}") from error
+        index, end = header.last_index, offset + HEADER_BYTES + header.body_bytes
+        if index > part.after_index:
+            if end > len(data) or crc32c(data[offset + HEADER_BYTES : end]) != header.body_crc:
+                raise Corrupt(
+                    f"{part.segment.path}, offset {offset}: entries {header.first_index}..{index} fail "
+                    "their checksum"
+                )
+            yield part, offset, header, data[offset:end]
+        offset = end
