@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
+from collections import Counter
+from contextlib import AsyncExitStack
 
-from tests.procedures.drill.stage import Row, Stage
-from tests.support.cluster import Member
+import neumann
+import neumann.sync
+from tests.procedures.drill.cities import TABLE
+from tests.procedures.drill.record import State
+from tests.procedures.drill.stage import DrillFailed, Row, Stage
+from tests.support import shop
+from tests.support.cluster import Cluster, Member
 
 _WRITES_S = 1.0
-BACKUP_TIMEOUT_S = 300.0  # it takes only idle time
+_ORDERS, _VISITS = 1000, 100
+_TIMEOUT_S = 120
+BACKUP_TIMEOUT_S = 300.0  # it runs at a low priority
 
 
 def reload(stage: Stage) -> None:
@@ -45,8 +55,43 @@ def begin_again(stage: Stage, row: Row, first: Member, *words: str) -> int:
 
 def run(stage: Stage, row: Row) -> None:
     change_over(stage)
+    stage.say(f"a shop makes {_VISITS * shop.WRITES_PER_VISIT:,} writes: transactions, jobs and sessions")
+    asyncio.run(_run_shop(stage.cluster))
+    _record_shop(stage)
+    with stage.users.trickle():
+        time.sleep(_WRITES_S)
     lost = stage.destroy()
     reached = begin_again(stage, row, stage.cluster.members[0])
     expected = stage.record.state(through=reached)
     stage.came_back(expected)
     stage.check(row, expected, stage.cluster.members, lost)
+    with neumann.sync.connect(stage.cluster.contact, timeout_s=_TIMEOUT_S, **stage.cluster.access) as db:
+        for table in set(db.tables()) - {TABLE}:  # The other procedures expect only the cities.
+            db.delete_all(table)
+    _record_shop(stage)
+
+
+async def _run_shop(cluster: Cluster) -> None:
+    """Serve the visits, and check that each transaction took effect once."""
+    async with AsyncExitStack() as opened:
+        stores = (
+            neumann.connect(cluster.contact, timeout_s=_TIMEOUT_S, **cluster.access)
+            for _ in range(shop.CLIENTS)
+        )
+        clients = [await opened.enter_async_context(store) for store in stores]
+        db = clients[0]
+        for batch in shop.batches(_ORDERS):
+            await db.batch(batch)
+        await shop.serve(clients, _ORDERS, range(_VISITS))
+        await shop.wait_for_expiry(db, _VISITS)
+        versions = Counter({order.key: order.value["version"] async for order in db.scan(shop.ORDERS)})
+    if versions != Counter(key for number in range(_VISITS) for key in shop.visit(number, _ORDERS).updated):
+        raise DrillFailed("the versions of the orders differ from the acknowledged transactions")
+
+
+def _record_shop(stage: Stage) -> None:
+    """Take the shop's rows from the running cluster. Its clients never learn the revisions of some."""
+    recorded = stage.record.state()
+    cities = {row: version for row, version in recorded.rows.items() if row[0] == TABLE}
+    others = {row: version for row, version in stage.users.rows().items() if row[0] != TABLE}
+    stage.record.restored(State(cities | others, recorded.last))
