@@ -26,7 +26,7 @@ FAILURES = (LoadFailed, StartFailed, OSError)  # a TimeoutError is an OSError
 """The errors of a question that may succeed on another machine."""
 MAIN = (
     *("put_single", "put_pipelined", "put_connections", "bulk_load", "http_kv", "get_linearizable"),
-    *("put_open_loop", "point_get", "replay", "restore", "idle"),
+    *("put_open_loop", "point_get", "restore", "idle"),
 )
 """What `--quick` asks without a name. These take less than five minutes together."""
 
@@ -53,6 +53,8 @@ def arguments(known: dict[str, Any]) -> argparse.Namespace:
     )
     parser.add_argument("--large", action="store_true", help="the largest stores too: minutes more, and disk")
     parser.add_argument("--megabytes", type=int, metavar="N", help="the size of the store of store_size")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep and reuse busy_store's repositories")
+    parser.add_argument("--prepare", action="store_true", help="with --keep: only create them")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results there as well")
     parser.add_argument("--only", choices=(OURS, THEIRS), help="measure one side, for finding things out")
     parser.add_argument("--profile", type=Path, metavar="DIR", help="cProfile our nodes; slows them")
@@ -60,6 +62,8 @@ def arguments(known: dict[str, Any]) -> argparse.Namespace:
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in known]:
         parser.error(f"no question is called {unknown[0]!r}; there are {', '.join(known)}")
+    if options.prepare and not (options.keep and options.names == ["busy_store"]):
+        parser.error("--prepare needs busy_store and --keep DIR")
     return options
 
 
@@ -86,7 +90,17 @@ def main() -> int:
     sides = (options.only,) if options.only else (OURS, THEIRS)
     profile = options.profile and options.profile.resolve()
     stage = Stage(
-        root, rounds, seconds, warmup_s, sides, profile, options.quick, options.large, options.megabytes
+        root,
+        rounds,
+        seconds,
+        warmup_s,
+        sides,
+        profile,
+        options.quick,
+        options.large,
+        options.megabytes,
+        options.keep and options.keep.resolve(),
+        options.prepare,
     )
     try:
         machine = describe(root)

@@ -17,14 +17,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 import neumann.sync
-from bench.harness import orders, shared_stores
+from bench.harness import shared_stores
 from bench.harness.load import LoadFailed, Missing, require_conda
 from bench.harness.measured import Measured, Round, progress, tell
-from bench.harness.orders import Order
 from bench.harness.shared_stores import TABLE, TIMEOUT_S, Sqlite, Store
 from bench.harness.stage import OURS, THEIRS, Stage
+from tests.support import shop
 from tests.support.cluster import BIN, must
 from tests.support.process import Process
+from tests.support.shop import Order
 
 _ROWS, _ROWS_QUICK = 200_000, 10_000
 _PROBES, _PROBES_QUICK = 7, 3
@@ -91,9 +92,9 @@ def measure(stage: Stage) -> Measured:
 def _history(rows: int) -> _History:
     updated = random.Random(1).sample(range(rows), rows // 10)
     before, after = (
-        {orders.key(n): orders.order(n, 1) for n in half} for half in (updated[::2], updated[1::2])
+        {shop.key(n): shop.advanced(shop.order(n)) for n in half} for half in (updated[::2], updated[1::2])
     )
-    return _History({orders.key(n): orders.order(n) for n in range(rows)}, before, after)
+    return _History({shop.key(n): shop.order(n) for n in range(rows)}, before, after)
 
 
 def _run(stage: Stage, side: _Side, history: _History) -> dict[str, float]:
@@ -108,7 +109,7 @@ def _run(stage: Stage, side: _Side, history: _History) -> dict[str, float]:
             items = iter(rows.items())
             while batch := dict(itertools.islice(items, batch_rows)):
                 store.put_all(batch)
-            _lag_s(store, repo / side.changes)
+            wait_for_upload(store, repo / side.changes)
 
         write(history.load, _LOAD_ROWS)
         loaded_mb = _megabytes(repo / side.changes)
@@ -143,11 +144,11 @@ def _lags_s(store: Store, changes: Path, probes: int) -> Iterator[float]:
         resume = time.monotonic() + (number + 0.5) / probes * _SYNC_INTERVAL_S
         while time.monotonic() < resume:
             _tick(store)
-        yield _lag_s(store, changes)
+        yield wait_for_upload(store, changes)
 
 
-def _lag_s(store: Store, changes: Path) -> float:
-    """From the commit of a new value until a file of the repository has it, while small writes continue."""
+def wait_for_upload(store: Store, changes: Path) -> float:
+    """Commit a new value, and return the seconds until the repository has it, while small writes continue."""
     # Both sides compress with LZ4, which leaves random text as it is, except perhaps at its ends.
     token = secrets.token_urlsafe(24)
     searched = _sizes(changes)
@@ -195,7 +196,7 @@ def _read_ours(directory: Path) -> Rows:
 
 
 @contextmanager
-def _with_litestream(data: Path, repo: Path) -> Iterator[Store]:
+def with_litestream(data: Path, repo: Path) -> Iterator[Store]:
     # A table with rowids appends new rows, so the load changes fewer pages.
     with closing(Sqlite(data, layout="")) as store:
         command: Sequence[str | Path] = [require_conda("litestream"), "replicate", data / Sqlite.FILE]
@@ -223,5 +224,5 @@ _SIDES = {
         lambda data, repo: closing(shared_stores.Neumann(data, protect=repo)), ".", _restore_ours, _read_ours
     ),
     # Its higher levels hold compacted copies, made by the clock. They could charge the load to the updates.
-    THEIRS: _Side(_with_litestream, "ltx/0", _restore_theirs, _read_theirs),
+    THEIRS: _Side(with_litestream, "ltx/0", _restore_theirs, _read_theirs),
 }

@@ -13,7 +13,16 @@ from unittest import mock
 import neumann
 import neumann.sync
 from bench.harness import orders
-from bench.harness.grown_store import TABLE, TIMEOUT_S, GrownStore, grow, open_store, value, wait_until_safe
+from bench.harness.grown_store import (
+    TABLE,
+    TIMEOUT_S,
+    GrownStore,
+    copy_repository,
+    grow,
+    open_store,
+    value,
+    wait_until_safe,
+)
 from bench.harness.load import Missing
 from bench.harness.measured import Measured, Round, growth, progress, tell
 from bench.harness.stage import OURS, THEIRS, Stage
@@ -99,7 +108,7 @@ def _check_last_row(db: neumann.sync.Store, store: GrownStore) -> None:
 def _from_s3(root: Path, store: GrownStore) -> dict[str, float]:
     progress("store_size: restoring from the S3 mock")
     repo = root / "bucket/repo"
-    store.copy_repository(repo, as_bucket=True)
+    copy_repository(store.repo, repo, as_bucket=True)
     with buckets.serving(repo.parent, _LATENCY_S) as bucket, mock.patch.dict(os.environ, bucket.environ):
         bucket.bytes_per_s = _LINK_BYTES_PER_S
         begin = time.perf_counter()
@@ -119,7 +128,7 @@ def _from_s3(root: Path, store: GrownStore) -> dict[str, float]:
 
 def _from_directory_s(root: Path, store: GrownStore) -> float:
     """From the call of `open` until the first get has returned."""
-    store.copy_repository(root / "repo")
+    copy_repository(store.repo, root / "repo")
     os.sync()
     begin = time.perf_counter()
     with open_store(root / "restored", root / "repo", restore_if_missing=True, backup_every=0) as db:

@@ -11,15 +11,14 @@ from pathlib import Path
 
 import neumann
 import neumann.sync
-from bench.harness import filled
 from bench.harness.measured import Measured, Round, growth, progress, tell
 from bench.harness.stage import OURS, Stage
 from bench.memory import mib
+from tests.support import shop
 
 _ROWS = 1_000_000
 _QUICK_ROWS = 20_000
 _CHANGES = 1000
-_BATCH_ROWS = 5000
 _PROTECT_S = 300.0
 
 
@@ -33,19 +32,19 @@ def measure(stage: Stage) -> Measured:
     rounds: list[Round] = []
     with _open(root) as db:
         progress(f"undo: writing {rows:,} rows")
-        for first in range(0, rows, _BATCH_ROWS):
-            db.batch(_put(number, rng) for number in range(first, first + _BATCH_ROWS))
+        for batch in shop.batches(rows):
+            db.batch(batch)
         db.backup(repo.location)
         since = db.index()
         for number in rng.sample(range(rows), _CHANGES):
-            until = db.batch([_put(number, rng)])
+            until = db.put(shop.ORDERS, shop.key(number), shop.advanced(shop.order(number)))
         db.wait_protected(_PROTECT_S)
         for number in range(1, stage.rounds + 1):
             rounds.append({OURS: _time_diff(repo, since, until)})
             tell("undo", number, stage.rounds, rounds[-1])
 
         progress("undo: deleting the table, and reverting that")
-        db.delete_all(filled.TABLE)
+        db.delete_all(shop.ORDERS)
         db.wait_protected(_PROTECT_S)
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as client:
             rounds.append({OURS: client.submit(_revert, root, until, rows).result()})
@@ -55,10 +54,6 @@ def measure(stage: Stage) -> Measured:
 
 def _open(root: Path) -> neumann.sync.Store:
     return neumann.sync.open(root / "data", protect=root / "backups", shared=True)
-
-
-def _put(number: int, rng: random.Random) -> neumann.Put:
-    return neumann.Put(filled.TABLE, filled.key(number), filled.value(rng))
 
 
 def _time_diff(repo: neumann.Repository, since: int, until: int) -> dict[str, float]:

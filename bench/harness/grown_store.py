@@ -48,20 +48,21 @@ class GrownStore:
     backup_bytes: int
     backup_ids: frozenset[str]
 
-    def copy_repository(self, target: Path, *, as_bucket: bool = False) -> None:
-        """A repository for one restore, which adds a timeline to it. Table files are linked. An object store
-        has them in `tables/`."""
 
-        def copy(source: str, destination: str) -> None:
-            if not source.endswith(".table"):
-                shutil.copy2(source, destination)
-            elif not as_bucket:
-                os.link(source, destination)
-            elif not (shared := target / "tables" / Path(source).name).exists():
-                shared.parent.mkdir(exist_ok=True)
-                os.link(source, shared)
+def copy_repository(repo: Path, target: Path, *, as_bucket: bool = False) -> None:
+    """A repository for one restore, which adds a timeline to it. Table files are linked. An object store
+    has them in `tables/`."""
 
-        shutil.copytree(self.repo, target, copy_function=copy)
+    def copy(source: str, destination: str) -> None:
+        if not source.endswith(".table"):
+            shutil.copy2(source, destination)
+        elif not as_bucket:
+            os.link(source, destination)
+        elif not (shared := target / "tables" / Path(source).name).exists():
+            shared.parent.mkdir(exist_ok=True)
+            os.link(source, shared)
+
+    shutil.copytree(repo, target, copy_function=copy)
 
 
 def grow(root: Path, megabytes: int) -> GrownStore:

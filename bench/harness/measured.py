@@ -79,7 +79,9 @@ class Measured:
         ours = self.side(OURS) or {}
         more = [(ours[figure], meaning) for figure, meaning in self.more_ratios if figure in ours]
         ratios = [(self.ratio, self.meaning), *more]
-        return "\n".join(f"{self.name:24} {ratio:6.2f}x {meaning}" for ratio, meaning in ratios)
+        return "\n".join(
+            f"{self.name:24} {ratio:6.{3 if ratio < 0.1 else 2}f}x {meaning}" for ratio, meaning in ratios
+        )
 
     def lines(self) -> list[str]:
         """A line for each figure and side."""

@@ -28,3 +28,7 @@ class Stage:
     """Also use the largest stores."""
     megabytes: int | None = None
     """The size of the store of `store_size`, in place of its default."""
+    keep: Path | None = None
+    """The directory in which `busy_store` keeps its repositories for later runs."""
+    prepare: bool = False
+    """Only create those repositories."""

@@ -26,7 +26,7 @@ _PACKET_BYTES = 64 * 1024
 class Bucket(ThreadingHTTPServer):
     """`downloads` counts the GET requests of each key, `peak` the most requests that were open at once.
     `pages` counts those `requests` that are listings, and `sent_bytes` the bodies of all responses. These
-    share a link of `bytes_per_s`, unless that is 0."""
+    share a link of `bytes_per_s`, unless that is 0. `table_bytes` counts those of table files."""
 
     daemon_threads, request_queue_size = True, 64
 
@@ -38,13 +38,13 @@ class Bucket(ThreadingHTTPServer):
         self.cold_class = "GLACIER"
         self.lock = threading.Lock()
         self.downloads: Counter[str] = Counter()
-        self.requests = self.pages = self.open = self.peak = self.sent_bytes = 0
+        self.requests = self.pages = self.open = self.peak = self.sent_bytes = self.table_bytes = 0
         self.bytes_per_s = self._link_free_s = 0.0
         self._listed: dict[str, tuple[int, list[str]]] = {}
 
     def reset(self) -> None:
         self.downloads.clear()
-        self.requests = self.pages = self.peak = self.sent_bytes = 0
+        self.requests = self.pages = self.peak = self.sent_bytes = self.table_bytes = 0
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """A client that is killed resets its connections, which is not an error of the server."""
@@ -119,6 +119,8 @@ class _Handler(BaseHTTPRequestHandler):
             status, headers, data = self._respond(
                 key, dict(parse_qsl(url.query, keep_blank_values=True)), body
             )
+            if key.endswith(".table"):
+                bucket.table_bytes += len(data)
         self.send_response(status)
         for name, value in {"Content-Length": str(len(data)), **headers}.items():
             self.send_header(name, value)

@@ -96,7 +96,7 @@ class Process:
 
 def cpu_seconds(root: int) -> float:
     """User and system time of a process, and of its living and ended children."""
-    return sum(_own_seconds(pid) + _ended_seconds(pid) for pid in _tree(root))
+    return sum(_own_seconds(pid) + _ended_seconds(pid) for pid in process_tree(root))
 
 
 def own_children() -> set[int]:
@@ -104,7 +104,8 @@ def own_children() -> set[int]:
     return set(map(int, Path("/proc/thread-self/children").read_text().split()))
 
 
-def _tree(pid: int) -> list[int]:
+def process_tree(pid: int) -> list[int]:
+    """A process and its descendants."""
     pids = [pid]
     for parent in pids:
         for children in Path(f"/proc/{parent}/task").glob("*/children"):

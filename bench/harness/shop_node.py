@@ -1,0 +1,83 @@
+"""A running node of the shop: the latency of puts beside background work, and the memory of an index."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import statistics
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+import neumann
+import neumann.sync
+from bench.harness.grown_store import TIMEOUT_S
+from bench.memory import mib
+from neumann.env.lock import lock_holder
+from neumann.format.names import Paths
+from tests.support import shop
+from tests.support.cluster import BIN, must
+from tests.support.ports import free_ports
+
+_FLUSHES = 5
+_FLUSH_ROWS = 9000
+"""Just too few for an automatic snapshot."""
+_ALONE_S = 2.0
+_PAUSE_S = 0.001
+
+
+def measure(repo: Path, root: Path, rows: int) -> dict[str, float]:
+    """Restore the repository below `root`, and measure a node process on it."""
+    data, backups = root / "data", root / "backups"
+    backups.mkdir(parents=True)
+    neumann.Repository(repo).restore(data, until="latest", as_new_cluster=True)
+    figures = _memory(data, rows)
+    with neumann.sync.open(data, shared=True, timeout_s=TIMEOUT_S) as db:
+        latencies = {"alone": _puts_during(db, lambda: time.sleep(_ALONE_S)), "flush": []}
+        db.snapshot()
+        for _ in range(_FLUSHES):
+            for batch in shop.batches(_FLUSH_ROWS):
+                db.batch(batch)
+            latencies["flush"] += _puts_during(db, db.snapshot)
+        backup: list[str | Path] = [BIN / "neumann-admin", "backup", "--data-dir", data, "--repo", backups]
+        latencies["backup"] = _puts_during(db, lambda: must(backup, timeout_s=TIMEOUT_S))
+    shutil.rmtree(root)
+    for name, seconds in latencies.items():
+        figures[f"put_p99_{name}_ms"] = statistics.quantiles(seconds, n=100, method="inclusive")[-1] * 1000
+    return figures
+
+
+def _memory(data: Path, rows: int) -> dict[str, float]:
+    """The index is on a UUID. The node's own estimate of it is what counts against `index_bytes_max`."""
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with neumann.sync.open(data, admin_listen=address, timeout_s=TIMEOUT_S, query_timeout_s=TIMEOUT_S) as db:
+        node = lock_holder(Paths(str(data)).lock)
+        idle_mib = mib(node, "VmRSS")
+        db.count(shop.ORDERS, {"customer": shop.order(0)["customer"]})
+        index_mib = mib(node, "VmRSS") - idle_mib
+        with closing(HTTPConnection(address)) as connection:
+            connection.request("GET", "/metrics")
+            [estimate] = re.findall(rb"(?m)^neumann_index_bytes (.*)", connection.getresponse().read())
+    return {
+        "node_idle_mib": idle_mib,
+        "index_bytes_per_row": float(estimate) / rows,
+        "index_resident_bytes_per_row": index_mib * 2**20 / rows,
+    }
+
+
+def _puts_during(db: neumann.sync.Store, work: Callable[[], object]) -> list[float]:
+    """The seconds of each put of one client, which pauses for a millisecond between them."""
+    seconds: list[float] = []
+    with ThreadPoolExecutor(1) as thread:
+        working = thread.submit(work)
+        while not working.done():
+            key, order = shop.key(len(seconds)), shop.order(len(seconds))
+            began = time.perf_counter()
+            db.put(shop.ORDERS, key, order)
+            seconds.append(time.perf_counter() - began)
+            time.sleep(_PAUSE_S)
+        working.result()
+    return seconds
