@@ -15,10 +15,9 @@ import google_crc32c
 import pytest
 
 import neumann.sync
-from tests.released.test_repairs import KEY, rows
 from tests.support.cluster import BIN, must
 
-TOTALS = {"a": 70, "b": 5.0, KEY: 2**63 + 1}
+TOTALS = {"a": 70, "b": 5.0, neumann.key("ü ☃", 43): 2**63 + 1}
 
 
 @dataclasses.dataclass
@@ -32,6 +31,10 @@ def stored(tmp_path, monkeypatch):
     must(["tar", "-xzf", Path(__file__).with_name("undone-v3.3.tar.gz"), "-C", tmp_path])
     monkeypatch.chdir(tmp_path)  # revert saves its undo file in the working directory
     return tmp_path
+
+
+def rows(db, table):
+    return {row.key: row.value for row in db.scan(table)}
 
 
 def totals(db):
