@@ -227,6 +227,11 @@ def directory_lost(data_dir: str, cause: str) -> StorageFailed:
     )
 
 
+def repository_full(message: str) -> DiskFull:
+    """The error of a write to a full repository, rather than a node's disk. `detail` has `in_repository`."""
+    return DiskFull(message, remedy="free some space there", detail={"in_repository": True})
+
+
 def all_error_classes() -> dict[str, type[NeumannError]]:
     """`code` -> class, to turn an error response back into its exception."""
     classes: dict[str, type[NeumannError]] = {}

@@ -16,3 +16,14 @@ def repository_options(location: str, key_file: str = "") -> list[str]:
 def install_extra(extra: str) -> str:
     """How to install optional dependencies. On PyPI, the name `neumann` belongs to an unrelated package."""
     return f"in the clone of neumann, run: pip install '.[{extra}]'"
+
+
+def free_repository(location: str, key_file: str) -> str:
+    """The remedy for a full repository."""
+    options = repository_options(location, key_file)
+    return (
+        "enlarge the repository, or delete what retention does not keep: "
+        f"{admin_command('expire', *options, '--confirm')}; --keep-days N and --keep-weekly-days N keep "
+        "less; or delete a backup, and lose the states that only it restores: "
+        + admin_command("backup-delete", "ID", *options)
+    )

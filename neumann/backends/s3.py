@@ -44,7 +44,7 @@ from neumann.backends.location import parse
 from neumann.backends.s3_client import CONNECTIONS_MAX, Client
 from neumann.backends.s3_secrets import without_password
 from neumann.env.interfaces import ReadableFile
-from neumann.errors import AccessDenied, ColdObject, Corrupt, NotFound, Unavailable
+from neumann.errors import AccessDenied, ColdObject, Corrupt, NotFound, Unavailable, repository_full
 
 PART_BYTES = 16 * 1024 * 1024
 """The size of every part of an upload but the last. Cloudflare R2 rejects parts of different sizes."""
@@ -56,6 +56,8 @@ _CHANGED = frozenset({"412", "PreconditionFailed"})
 _CONFLICT = frozenset({"409", "ConditionalRequestConflict"})
 _UNSUPPORTED = frozenset({"501", "NotImplemented"})
 _DENIED = frozenset({"403", "AccessDenied"})
+_FULL = frozenset({"QuotaExceeded", "XMinioAdminBucketQuotaExceeded"})
+"""The codes of Ceph and MinIO for a bucket at its quota. A store whose disks are full replies with 507."""
 _COLD_CLASSES = frozenset({"GLACIER", "DEEP_ARCHIVE"})
 _PERMISSIONS = {
     "get_object": "s3:GetObject",
@@ -428,6 +430,8 @@ class S3Backend(Backend):
                     self._learned.tiered.add(path)
                 raise self.cold_error([key]) from error
             status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+            if status == 507 or code in _FULL:
+                raise repository_full(f"{path}: the object store is full: {secrets.redact(error)}") from None
             if status in (400, 401, 403):  # an expired token is a 400
                 self._client.distrust()
             if code in _UNSUPPORTED:

@@ -4,44 +4,54 @@ The first run marks files for deletion in a `condemned` record. A later run dele
 agrees, so an operator who notices a mistake in time can pin a backup.
 
 A backup in progress may reuse a table file in `tables/`. Therefore every deletion is preceded by a fresh
-`condemned` record and another listing of all manifests; `create.py` has the other half of this protocol. A
+`condemned` record and another listing of all manifests; `upload.py` has the other half of this protocol. A
 record is kept for at least a day, because a concurrent run may still rely on it, and is removed only by a run
 that has acted on it, so the interval between runs does not matter.
+
+A full repository has no space for these records. An operator's run then deletes backups that the policy does
+not keep immediately, oldest first, until the records fit. That is safe because no backup depends on the
+directory of another. The log and `tables/` are never deleted without their records.
 
 A run can be killed at any point and repeated, and two can run concurrently.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import neumann.upgrade_guard_legacy  # noqa: F401
+from neumann.backup.archive.catalog import Catalog
 from neumann.backup.files.check_records import remove_checks
 from neumann.backup.files.expired import note_expired
 from neumann.backup.files.extent import forget_log
 from neumann.backup.files.header_cache import open_log, remember_log
-from neumann.backup.files.repository import BEGUN, LOG, MARKED, PIN, RepositoryFiles
+from neumann.backup.files.repository import BEGUN, LOG, MARKED, PIN, Backup, RepositoryFiles
 from neumann.backup.retention import inventory, policy
 from neumann.backup.retention.inventory import Inventory
 from neumann.backup.retention.inventory_cache import InventoryCache
 from neumann.backup.retention.policy import DAY_NS, Contents, Keep, RetentionPlan
-from neumann.errors import ColdObject, Corrupt, Unavailable
+from neumann.env.files import is_full
+from neumann.errors import ColdObject, Corrupt, DiskFull, Unavailable, repository_full
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
 from neumann.progress import Progress
+from neumann.remedy import free_repository
 from neumann.storage.store.table_reader import Table
 
 WAIT_NS = 3600 * NS_PER_S
 _BATCH = 1000
 """An object store deletes this many files in one request."""
+_log = logging.getLogger("neumann.backup")
 
 
 class Expiry(NamedTuple):
     """What a run of `expire` did, or would do if it is not `confirmed`. Paths are relative to the repository.
 
     Attributes:
-        deleted: The paths that were marked at least an hour ago, and that this run deleted.
+        deleted: The paths that were marked at least an hour ago, and that this run deleted. In a full
+            repository, also the backups that it deleted to make space for its records.
         marked: The paths that this run marked for deletion.
         waiting: The paths that were marked less than an hour ago.
         held: The reason why nothing may be deleted, or "".
@@ -73,21 +83,27 @@ def expire(
     running: str = "",
     progress: Progress | None = None,
     use_cache: bool = False,
+    makes_space: bool = True,
 ) -> Expiry:
     """Apply the retention policy, or without `confirm` report what that would do.
 
     `running` is the timeline of the running cluster, if it is known. `progress` counts deleted files.
-    `use_cache`: see inventory_cache.py.
+    `use_cache`: see inventory_cache.py. Without `makes_space`, a full repository deletes no backup early.
+    Raises DiskFull if the records do not fit.
     """
     catalog = open_log(repository)
     inventories = InventoryCache(repository, keep, running, is_used=use_cache)
     prepared = prepare(repository, inventories.take(catalog), keep, clock())
     if not confirm:
         return prepared.expiry
-    remember_log(repository, catalog)  # first, so that the second inventory reads no segment again
-    inventories.save()
-    deleted = _execute(repository, prepared, keep, clock, inventories, progress)
-    return prepared.expiry._replace(confirmed=True, deleted=tuple(deleted))
+    space = _Space(repository, _expendable(repository, inventories, keep) if makes_space else iter(()))
+    deleted = _execute(repository, prepared, keep, clock, catalog, inventories, space, progress)
+    return prepared.expiry._replace(
+        confirmed=True,
+        deleted=(*space.deleted, *deleted),
+        marked=tuple(path for path in prepared.expiry.marked if path not in space.deleted),
+        waiting=tuple(path for path in prepared.expiry.waiting if path not in space.deleted),
+    )
 
 
 def prepare(repository: RepositoryFiles, current: Inventory, keep: Keep, now_ns: int) -> Prepared:
@@ -124,18 +140,73 @@ def mark(repository: RepositoryFiles, paths: list[str], now_ns: int, *, corrupt:
     repository.write_record(MARKED, f"{repository.token.hex()}-{now_ns}", record)
 
 
+def fits(write: Callable[[], None]) -> bool:
+    """Carry out a write to a repository. False if it failed because the repository is full."""
+    try:
+        write()
+    except (DiskFull, OSError) as error:
+        if not is_full(error):
+            raise
+        return False
+    return True
+
+
+def delete_backup(repository: RepositoryFiles, backup: Backup) -> None:
+    """Delete a backup with its pin and its checks. This needs no free space."""
+    repository.remove_backup(backup)
+    repository.remove_record(PIN, backup.id)
+    remove_checks(repository, {backup.id})
+
+
+class _Space:
+    """Makes space for records by deleting `expendable` backups. `deleted` has their paths."""
+
+    def __init__(self, repository: RepositoryFiles, expendable: Iterator[Backup]) -> None:
+        self._repository = repository
+        self._expendable = expendable
+        self.deleted: list[str] = []
+
+    def write(self, write_record: Callable[[], None]) -> None:
+        """Repeat a write until it fits. Raises DiskFull when no expendable backup is left."""
+        repository = self._repository
+        while not fits(write_record):
+            if (backup := next(self._expendable, None)) is None:
+                done = f", even after deleting {', '.join(self.deleted)}" if self.deleted else ""
+                error = repository_full(f"{repository.location} has no space for the records of expiry{done}")
+                error.remedy = free_repository(repository.location, repository.key_file)
+                raise error
+            delete_backup(repository, backup)
+            self.deleted.append(inventory.name_of(repository, backup))
+
+
+def _expendable(repository: RepositoryFiles, inventories: InventoryCache, keep: Keep) -> Iterator[Backup]:
+    """The backups that the policy does not keep, oldest first, except those that a copy may be writing. The
+    inventory is taken when the first one is needed."""
+    current = inventories.take(open_log(repository))
+    backups = {inventory.name_of(repository, backup): backup for backup in current.backups}
+    unfinished = inventory.unfinished(repository, current.backups)
+    for path in policy.plan(current.contents, keep).going:
+        if path in backups and backups[path].id not in unfinished:
+            yield backups[path]
+
+
 def _execute(
     repository: RepositoryFiles,
     prepared: Prepared,
     keep: Keep,
     clock: Callable[[], int],
+    catalog: Catalog,
     inventories: InventoryCache,
+    space: _Space,
     progress: Progress | None,
 ) -> list[str]:
     """Return the deleted paths: the prepared ones, except those that have become needed since."""
     begun_ns, expiry = clock(), prepared.expiry
     if expiry.marked or expiry.deleted:
-        mark(repository, [*expiry.marked, *expiry.deleted], begun_ns)
+        space.write(lambda: mark(repository, [*expiry.marked, *expiry.deleted], begun_ns))
+    # The caches are not worth a backup. With them, the second inventory reads no segment again.
+    if not (fits(lambda: remember_log(repository, catalog)) and fits(inventories.save)):
+        _log.warning("%s is full, so its caches were not updated", repository.location)
     going: list[str] = []
     if expiry.deleted:
         catalog = open_log(repository)
@@ -144,8 +215,10 @@ def _execute(
             raise Unavailable(f"nothing was deleted: {again.contents.suspended}", remedy="run expire again")
         going = _deletes(repository, again, policy.plan(again.contents, keep), set(expiry.deleted), begun_ns)
         backups = {inventory.name_of(repository, backup): backup for backup in again.backups}
-        note_expired(repository, catalog.names, going)
-        forget_log(repository, catalog.names, {path.removeprefix(f"{names.WAL}/") for path in going})
+        log_files = {path.removeprefix(f"{names.WAL}/") for path in going}
+        space.write(lambda: note_expired(repository, catalog.names, going))
+        space.write(lambda: forget_log(repository, catalog.names, log_files))
+        going = [path for path in going if path not in space.deleted]
         _remove_probe_caches(repository, again.contents, set(going))
         files, done = [path for path in going if path not in backups], 0
         batches = [[path] for path in going if path in backups]
@@ -164,6 +237,8 @@ def _execute(
         remove_checks(repository, {backups[path].id for path in going if path in backups})
     for name in prepared.old_records:
         repository.remove_record(MARKED, name)
+    if space.deleted and not fits(lambda: note_expired(repository, (), space.deleted)):
+        _log.warning("%s is still full, so a copy may transfer deleted backups again", repository.location)
     return going
 
 

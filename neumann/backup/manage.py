@@ -6,8 +6,7 @@ from typing import NamedTuple
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.expire import mark
-from neumann.backup.files.check_records import remove_checks
+from neumann.backup.expire import delete_backup, fits, mark
 from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import PIN, Backup, RepositoryFiles
 from neumann.backup.restore.path import Snapshot, Window, empty_snapshots, windows
@@ -75,11 +74,10 @@ def delete(
             + admin_command("backup-delete", backup.id, *options, "--force"),
             detail={"reasons": list(reasons)},
         )
-    # If this is killed, the mark tells checks that the remains are not corruption.
-    mark(repository, [inventory.name_of(repository, backup)], now_ns)
-    repository.remove_backup(backup)
-    repository.remove_record(PIN, backup.id)
-    remove_checks(repository, {backup.id})
+    # If this is killed, the mark tells checks that the remains are not corruption. In a full repository it
+    # is left out, and checks report the remains until the command is repeated.
+    fits(lambda: mark(repository, [inventory.name_of(repository, backup)], now_ns))
+    delete_backup(repository, backup)
     return DeletedBackup(backup.id, backup.name, tuple(reasons.values()))
 
 

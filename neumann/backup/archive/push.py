@@ -20,12 +20,12 @@ from neumann.env.interfaces import Files
 from neumann.errors import (
     BadInput,
     Corrupt,
-    DiskFull,
     FormatTooNew,
     NeumannError,
     NotFound,
     RefusedByState,
     Unavailable,
+    repository_full,
 )
 from neumann.format import history as history_format
 from neumann.format import names
@@ -210,5 +210,5 @@ def _first_difference(one: bytes, other: bytes) -> int:
 def _failed(path: str, error: OSError) -> NeumannError:
     text = f"{path} could not be archived: {error.strerror or error}"
     if error.errno in FULL:
-        return DiskFull(text, remedy="free some space there; the copy is retried")
+        return repository_full(text)
     return Unavailable(text, remedy="the copy is retried")

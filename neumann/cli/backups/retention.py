@@ -111,7 +111,8 @@ def expire(
     verified backup, so nothing expires once backups stop.
 
     One run marks files for deletion, and a run at least an hour later deletes them. Until then, backup-pin
-    can still keep a backup.
+    can still keep a backup. If the repository is too full for the marks, expired backups are deleted
+    immediately, oldest first, until the marks fit.
     """
     keep, running = _keep(call, repo, keep_days, keep_min), running_timeline(call)
     if keep_weekly_days is not None:

@@ -7,8 +7,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
+from neumann.env.files import is_full
 from neumann.env.interfaces import Env, IoThread
-from neumann.errors import NeumannError, Unavailable
+from neumann.errors import NeumannError, Unavailable, repository_full
 
 T = TypeVar("T")
 _THREADS_MAX = 32
@@ -74,6 +75,8 @@ class Calls:
 def storage_error(error: OSError) -> NeumannError:
     """An error of the operating system, with the remedy for a repository."""
     where = f"{error.filename}: " if error.filename else ""
+    if is_full(error):
+        return repository_full(f"{where}{error.strerror}")
     remedy = "check that the repository is mounted and has free disk space"
     if isinstance(error, PermissionError):
         remedy = "give the user that runs neumann read and write permission in the repository"

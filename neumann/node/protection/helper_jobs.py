@@ -102,7 +102,13 @@ def expire_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
         if not expiry_schedule.is_due(repository, keep, timeline, now_ns, interval_ns):
             return {"confirmed": False, "held": "", "deleted": 0}
         expiry = expire.expire(
-            repository, keep, env.clock.wall_ns, confirm=True, running=timeline, use_cache=True
+            repository,
+            keep,
+            env.clock.wall_ns,
+            confirm=True,
+            running=timeline,
+            use_cache=True,
+            makes_space=False,
         )
         expiry_schedule.note_done(repository, keep, timeline, now_ns)
     return {"confirmed": expiry.confirmed, "held": expiry.held, "deleted": len(expiry.deleted)}

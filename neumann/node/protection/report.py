@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from neumann.backup.files.check_records import DRILL, Check
-from neumann.errors import RefusedByState, WrongHistory
+from neumann.errors import NeumannError, RefusedByState, WrongHistory
 from neumann.format.status import Problem, ProtectionStatus, RestorableWindow, StepResult
 from neumann.node.node import Node
 from neumann.node.protection.failures import ACCESS_STEPS, Failure, Failures
@@ -16,7 +16,7 @@ from neumann.node.protection.monitor import Monitor, View
 from neumann.node.protection.schedule import Schedule
 from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, free_repository
 
 LAG_S_MAX = 5.0
 """For SAFE, in addition to `upload_interval`."""
@@ -120,7 +120,7 @@ class Report:
                 continue
             if step in ACCESS_STEPS:
                 causes.append(failure)
-            yield Problem(step, f"{step} fails: {error.message}", error.remedy or _CHECK_STORAGE)
+            yield Problem(step, f"{step} fails: {error.message}", self._remedy(error))
         archiver = self._replica.archiving.archiver.status
         if archiver.failures_in_a_row >= _ARCHIVER_FAILURES_MAX and "upload" not in failing:
             yield Problem("archive", f"a segment cannot be uploaded: {archiver.last_error}", _CHECK_STORAGE)
@@ -148,6 +148,11 @@ class Report:
         if 0 < 2 * every_s <= (age_s := self._schedule.backup_age_s(view)):
             cause = f"no backup has been verified for {age_s:,.0f} s, and backup_every is {every_s:g} s"
             yield Problem("backup-age", cause, "neumann-admin backup && neumann-admin backup-verify")
+
+    def _remedy(self, error: NeumannError) -> str:
+        if "in_repository" in error.detail:
+            return free_repository(self._location, self._node.config.backup.encryption_key_file)
+        return error.remedy or _CHECK_STORAGE
 
 
 def _result(check: Check | None) -> StepResult | None:

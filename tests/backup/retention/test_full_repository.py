@@ -1,0 +1,93 @@
+"""`expire` and `backup-delete` free a repository that has no space for their records."""
+
+import pytest
+
+from neumann.backup import manage
+from neumann.backup.copy import copy
+from neumann.backup.expire import expire
+from neumann.backup.retention.policy import Keep
+from neumann.errors import DiskFull
+from tests.backup.conftest import problems_in
+from tests.backup.months import DAY, Months, in_memory
+from tests.backup.retention.expiring import HOUR
+from tests.support.histories import T0
+
+KEEP = Keep(1, 1, 1)
+NOW_NS = T0 + 8 * DAY
+
+
+@pytest.fixture(scope="module")
+def months(tmp_path_factory):
+    made = Months(tmp_path_factory.mktemp("months"))
+    made.pass_days(8)
+    return made
+
+
+def fill(storage, backups_max):
+    """Refuse every write while the repository has more backups than this."""
+
+    def refuse(operation, key):
+        if operation == "put" and sum(key.endswith("/manifest") for key in storage.objects) > backups_max:
+            raise DiskFull(key)
+
+    storage.on_request = refuse
+
+
+def oldest_first(repository):
+    return [backup.id for backup in reversed(repository.backups())]
+
+
+def shared_files(storage):
+    return {key for key in storage.objects if key.startswith(("wal/", "tables/"))}
+
+
+def test_expire_deletes_the_oldest_backups_until_its_records_fit(months):
+    storage, repository = in_memory(months)
+    pinned, first, second, *others = oldest_first(repository)
+    manage.pin(repository, pinned)
+    shared = shared_files(storage)
+    fill(storage, 6)
+    done = expire(repository, KEEP, lambda: NOW_NS, confirm=True)
+    assert done.deleted == (f"snapshots/{first}", f"snapshots/{second}")
+    assert done.marked and not set(done.marked) & set(done.deleted)
+    assert oldest_first(repository) == [pinned, *others]
+    assert shared_files(storage) == shared
+    assert not copy(months.repository(), repository, lambda: NOW_NS).backups
+
+    fill(storage, 5)
+    later = expire(repository, KEEP, lambda: NOW_NS + HOUR, confirm=True)
+    assert sorted(later.deleted) == sorted(done.marked)
+    assert shared_files(storage) < shared
+    assert problems_in(repository) == []
+
+
+def test_log_and_shared_table_files_are_never_deleted_without_records(months):
+    storage, repository = in_memory(months)
+    marked = expire(repository, KEEP, lambda: NOW_NS, confirm=True).marked
+    kept = [backup for backup in oldest_first(repository) if f"snapshots/{backup}" not in marked]
+    shared = shared_files(storage)
+    fill(storage, 0)
+    with pytest.raises(DiskFull):
+        expire(repository, KEEP, lambda: NOW_NS + HOUR, confirm=True)
+    assert oldest_first(repository) == kept
+    assert shared_files(storage) == shared
+    assert problems_in(repository) == []
+
+
+def test_a_preview_and_automatic_expiry_delete_nothing_early(months):
+    storage, repository = in_memory(months)
+    before = dict(storage.objects)
+    fill(storage, 7)
+    expire(repository, KEEP, lambda: NOW_NS, confirm=False)
+    with pytest.raises(DiskFull):
+        expire(repository, KEEP, lambda: NOW_NS, confirm=True, makes_space=False)
+    assert storage.objects == before
+
+
+def test_a_backup_is_deleted_without_its_mark(months):
+    storage, repository = in_memory(months)
+    oldest, *others = oldest_first(repository)
+    fill(storage, 0)
+    manage.delete(repository, oldest, NOW_NS)
+    assert oldest_first(repository) == others
+    assert problems_in(repository) == []
