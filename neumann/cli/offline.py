@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import time
 
 from neumann.backup.planning import planned
@@ -66,7 +65,6 @@ def open_directory(data_dir: str) -> PastState:
 def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_dir: str | None) -> PastState:
     """The rows at a recovery target. The snapshots in the node's data directory may serve as a base too."""
     root = find_node(call, NodeOptions(data_dir), needed=False).node.data_dir
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # unwinding removes the scratch directory
     request = Request(
         target.parse(),
         repo=configured_repo(call, archive),

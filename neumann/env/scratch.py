@@ -14,10 +14,19 @@ from neumann.env.parent_death import on_parent_death
 _MEMORY_BYTES = 64 * 1024 * 1024
 
 
+class _Directory(tempfile.TemporaryDirectory[str]):
+    def cleanup(self) -> None:
+        try:
+            super().cleanup()
+        except KeyboardInterrupt:  # the remaining files may hold decrypted rows
+            super().cleanup()
+            raise
+
+
 def scratch_directory() -> AbstractContextManager[str]:
     """A private directory that is removed when the `with` block ends."""
     try:
-        return tempfile.TemporaryDirectory(prefix="neumann-", dir=_root())
+        return _Directory(prefix="neumann-", dir=_root())
     except OSError as error:
         text = f"{error.strerror} (set TMPDIR to a writable directory with disk space for a copy of the data)"
         raise OSError(error.errno, text, _root()) from error

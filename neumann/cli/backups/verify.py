@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Any
@@ -91,8 +90,6 @@ def check(
     call: Call, repository: RepositoryFiles | Source, scope: Scope, files: Backends | None = None
 ) -> Verification:
     """Run the verification engine, with a progress bar. A Source is read through `files`."""
-    if scope.restore:
-        signal.signal(signal.SIGTERM, signal.default_int_handler)  # unwinding removes the scratch directory
     cluster = query_cluster(call) if scope.log else NO_CLUSTER
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as progress:
         return engine.verify(repository, scope, env=file_env(files), cluster=cluster, progress=progress)

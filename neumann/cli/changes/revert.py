@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -93,7 +92,6 @@ def revert(
         raise BadInput("no changes are selected", remedy='give --from "15 minutes ago", or --input FILE')
     if call.admin is None and call.config is None and call.node_dir is None:
         call = replace(call, admin=call.node.url)  # The node on the default port must upload its log too.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
     with ExitStack() as stack:
         is_stopped = addresses is None and is_stopped_store(call)
         store = stack.enter_context(_open_stopped(call) if is_stopped else connect(call, addresses))

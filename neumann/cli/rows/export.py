@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import signal
 import sys
 from typing import Any
 
@@ -63,7 +62,6 @@ def export(
     with = + - or @ gets a leading apostrophe, so that a spreadsheet does not evaluate it; import removes it.
     """
     as_csv = as_csv or (path or "").endswith(".csv")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that temporary files are removed
     source = _source(call, **given)
     if path is None and isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.isatty():
         sys.stdout.reconfigure(encoding="utf-8")  # as with --output, whatever the locale

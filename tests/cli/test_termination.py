@@ -1,0 +1,49 @@
+"""SIGTERM and SIGHUP end a command, and leave no rows in TMPDIR."""
+
+import os
+import signal
+import subprocess
+
+import pytest
+
+from tests.backup.months import Months
+from tests.support.bucket import LOCATION, serving
+from tests.support.cluster import BIN
+
+
+@pytest.fixture(scope="module")
+def repository(tmp_path_factory):
+    months = Months(tmp_path_factory.mktemp("months"))
+    months.pass_days(1)
+    return months.path
+
+
+def signalled_drill(repository, scratch, disposition, signals):
+    """The signals arrive while the drill has temporary files, and waits for a reply from the bucket."""
+    words = [BIN / "neumann-admin", "drill", "--repo", LOCATION]
+    unsent = list(signals)
+
+    def before_reply(size):
+        with bucket.lock:
+            while unsent and list(scratch.iterdir()):
+                drill.send_signal(unsent.pop())
+
+    with serving(repository) as bucket:
+        bucket.wait_for_link = before_reply
+        drill = subprocess.Popen(
+            ["env", f"--{disposition}-signal=HUP,TERM", *words],
+            env=os.environ | bucket.environ | {"TMPDIR": str(scratch)},
+        )
+        drill.wait()
+    assert not unsent
+    assert not list(scratch.iterdir())
+    return drill.returncode
+
+
+@pytest.mark.parametrize("signals", [[signal.SIGHUP], [signal.SIGTERM], [signal.SIGTERM, signal.SIGHUP]])
+def test_temporary_files_are_removed(repository, tmp_path, signals):
+    assert signalled_drill(repository, tmp_path, "default", signals) == 1
+
+
+def test_an_ignored_signal_stays_ignored(repository, tmp_path):
+    assert signalled_drill(repository, tmp_path, "ignore", [signal.SIGHUP]) == 0
