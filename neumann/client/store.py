@@ -501,6 +501,8 @@ class Store:
         *,
         fields: Iterable[str] | None = None,
         by_value: bool = False,
+        merge: bool = False,
+        confirm: bool = True,
         progress: Progress | None = None,
     ) -> RevertResult:
         """Undo changes: put back each `before` with its expiry time, and keep all later writes.
@@ -508,12 +510,15 @@ class Store:
         A row that is no longer `after` is a conflict, unless it already equals `before`. If `before` would
         have expired by now, the row ends up absent. An absent row whose `after` has expired is put back.
 
-        Of several changes of one row, the newest unbroken run is undone as one change. Older ones, which
-        another write separates from that run, are conflicts.
+        Of several changes of one row, the newest unbroken chain is undone as one change. Older ones, which
+        another write separates from that chain, are conflicts.
+
+        Warnings are logged and returned. Those about split transactions and missed rows need the result of
+        `diff` or `history` itself, not a list of its changes. No undo file is written.
 
         The revert is atomic if it fits one batch. A larger one checks all rows first, and then writes in
-        batches. So does one with `fields` or `by_value` whose rows keep changing. If it stops, the error's
-        `detail` has `reverted`, and a revert of the same changes finishes the work.
+        batches. So does one with `merge`, `fields` or `by_value` whose rows keep changing. If it stops, the
+        error's `detail` has `reverted`, and a revert of the same changes finishes the work.
 
         Args:
             changes: Changes from `Repository.diff` or `Repository.history`, in any order.
@@ -522,10 +527,14 @@ class Store:
             fields: Put back only these top-level fields, where they still have the value of `after`. The
                 other fields and the expiry stay as they are now. Inserts and deletes are left alone.
             by_value: Also accept a row that was written again, if it has the value of `after`.
+            merge: Undo each field of a map on its own, including nested fields and the expiry. A later value
+                is a conflict of that field alone, and `skip_conflicts` repairs the rest of its row.
+            confirm: With False, this is a preview. It writes nothing, returns conflicts instead of raising,
+                and does not use up a diff or a history.
             progress: Gets the rows written and the rows to write after each batch, in another thread.
 
         Returns:
-            The number of reverted rows, and the changes that were skipped as conflicts.
+            The number of reverted rows, the changes that were skipped as conflicts, and `warnings`.
 
         Raises:
             ConditionFailed: There is a conflict. Nothing was written, unless it arose between two batches.
@@ -542,7 +551,16 @@ class Store:
         """
         from neumann.client.undo.revert import revert_in_thread  # A store that reverts nothing starts faster.
 
-        return await revert_in_thread(self.transport, changes, skip_conflicts, fields, by_value, progress)
+        return await revert_in_thread(
+            self.transport,
+            changes,
+            skip_conflicts=skip_conflicts,
+            fields=fields,
+            by_value=by_value,
+            merge=merge,
+            confirm=confirm,
+            progress=progress,
+        )
 
     async def transact(
         self,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import sys
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
 from typing import Any
@@ -12,7 +13,7 @@ import click
 
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.changes.text import Summary, bounds_text
+from neumann.cli.changes.text import bounds_text, listed_row, rows_text
 from neumann.cli.changes.window import Window, selection_options, window_options
 from neumann.client.undo.row_change import RowChange
 from neumann.offline.changes.lines import change_line
@@ -36,7 +37,8 @@ def diff(
     cluster_id and before_postponed_ns. Both before and after are null, or have value, revision, time and
     expires. Values have the same form as in export.
     """
-    summary = Summary(("inserted", "updated", "deleted"), limit)
+    counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    listed: list[tuple[str, ...]] = []
     with (
         private_output(settings.absolute(path)) if path is not None else nullcontext() as file,
         Window(**window).diff(call, tables, prefix) as changes,
@@ -45,11 +47,15 @@ def diff(
             print_lines(_counted(changes, quiet=call.quiet or sys.stdout.isatty()))
             return
         for change in _counted(changes, quiet=call.quiet):
-            summary.add(change, change.kind)
+            counts[change.table][change.kind] += 1
+            if len(listed) < limit:
+                listed.append(listed_row(change, change.kind))
             if file is not None:
                 file.write(change_line(change) + "\n")
-    body = {"from": str(changes.since), "to": str(changes.until), "tables": summary.counts, "file": path}
-    call.show(body, lambda: f"{bounds_text(changes)}\n\n{summary.text()}")
+    body = {"from": str(changes.since), "to": str(changes.until), "tables": counts, "file": path}
+    total = sum(kinds.total() for kinds in counts.values())
+    text = rows_text(listed, total, counts, ("inserted", "updated", "deleted"))
+    call.show(body, lambda: f"{bounds_text(changes)}\n\n{text}")
 
 
 def _counted(changes: Iterable[RowChange], *, quiet: bool) -> Iterator[RowChange]:

@@ -10,9 +10,10 @@ import click
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.changes.diff import print_lines
-from neumann.cli.changes.text import bounds_text, describe, shortened, typical
+from neumann.cli.changes.text import bounds_text, describe, typical
 from neumann.cli.changes.window import Window, filter_options, window_options
 from neumann.cli.row_keys import key_json_option, key_of, key_text
+from neumann.client.undo.fields import shortened
 from neumann.format.times import time_text
 from neumann.offline.changes.filters import condition_text
 from neumann.offline.changes.summary import GROUPS_LISTED, Group, TableSummary

@@ -23,7 +23,6 @@ from neumann.client.undo.row_change import RowChange
 from neumann.embedded import protection_note
 from neumann.errors import BadInput
 from neumann.format.times import time_text
-from neumann.offline.changes.filters import parse_conditions
 from neumann.progress import no_progress
 from neumann.sync.transport import finish
 
@@ -43,6 +42,7 @@ from neumann.sync.transport import finish
     metavar="NAME",
     help="Put back only this top-level field; may be repeated.",
 )
+@click.option("--merge", is_flag=True, help="Undo each field on its own. --writer and --changed imply it.")
 @click.option("--by-value", is_flag=True, help="Accept a row that was written again with the same value.")
 @click.option("--confirm", is_flag=True, help="Write. Without it, this is a preview.")
 @click.option("--skip-conflicts", is_flag=True, help="Keep rows with later writes, and revert the others.")
@@ -59,6 +59,7 @@ def revert(
     path: str | None,
     encoding: str,
     fields: tuple[str, ...],
+    merge: bool,
     by_value: bool,
     confirm: bool,
     skip_conflicts: bool,
@@ -96,7 +97,13 @@ def revert(
         is_stopped = addresses is None and is_stopped_store(call)
         store = stack.enter_context(_open_stopped(call) if is_stopped else connect(call, addresses))
         work = Revert(
-            store.transport, lambda start: finish(start()), skip_conflicts, fields or None, by_value
+            store.transport,
+            lambda start: finish(start()),
+            skip_conflicts,
+            fields or None,
+            by_value,
+            merge,
+            listed_max=0 if confirm else limit,
         )
         run = RevertRun(call, work, limit, is_stopped=is_stopped)
         changes: Iterable[RowChange]
@@ -108,10 +115,9 @@ def revert(
         else:
             changes = _selected(read_input(path, encoding), tables, window.key_prefix(prefix))
         with output.progress("reading changes", quiet=call.quiet) as advance:
-            observe = run.count_fields if fields and not confirm else None
-            stack.enter_context(work.spooled(changes, advance or no_progress, observe))
-        are_alike = bool(fields) and set(fields) <= set(parse_conditions(window.where) or ())
-        run.check(compare_updates=not confirm and not are_alike)
+            stack.enter_context(work.spooled(changes, advance or no_progress))
+        with output.progress("checking", quiet=call.quiet) as advance:
+            work.check(advance or no_progress)
         if confirm:
             stamp = time_text(time.time_ns(), 6).replace(":", "")
             run.write(settings.absolute(undo_file or f"revert-{stamp}.jsonl"))

@@ -2,39 +2,27 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterator
-from functools import cached_property
+from collections.abc import Sequence
 from itertools import islice
 
 from neumann.cli import output
 from neumann.cli.call import Call
 from neumann.cli.changes.command_line import this_command
-from neumann.cli.changes.text import Patterns, Summary, pattern_of, row_name
+from neumann.cli.changes.text import describe, listed_row, row_name, rows_text
 from neumann.cli.changes.undo_file import UndoFile
-from neumann.cli.row_keys import key_text
 from neumann.cli.rows.node_rows import count
-from neumann.client.undo.change import Change
-from neumann.client.undo.fields import changed_fields
+from neumann.client.undo.conflicts import Conflict
+from neumann.client.undo.decision import Action, Decision, FieldConflict
+from neumann.client.undo.report import OUTCOMES
+from neumann.client.undo.report_warnings import RevertWarning, counts_text, warnings_of
 from neumann.client.undo.revert import Revert
 from neumann.client.undo.revert_batch import Step
-from neumann.client.undo.revert_rules import Action
-from neumann.client.undo.source import SplitTransactions, TransientRows
 from neumann.errors import ConditionFailed, NeumannError, OutcomeUnknown, StorageFailed
 from neumann.offline.changes.result import RowChanges
 from neumann.offline.tools.journal import LineJournal, open_journal
 from neumann.progress import no_progress
 
-_KINDS = {
-    Action.PUT: "restore",
-    Action.REVIVE: "restore",
-    Action.DELETE: "delete",
-    Action.EXPIRE: "delete",
-    Action.NONE: "unchanged",
-    Action.CONFLICT: "conflict",
-    Action.REWRITTEN: "conflict",
-    Action.OLDER: "conflict",
-}
+_FIELDS_LISTED = 4
 _REMARKS = {
     Action.EXPIRE: "its earlier value has expired by now",
     Action.NONE: "already as it was, or expired by now",
@@ -43,16 +31,10 @@ _REMARKS = {
     Action.OLDER: "an older change, followed by a write that is not selected",
 }
 _SELECTION = (
-    *("since", "until", "timeline", "repo", "key_option", "limit"),
+    *("since", "until", "timeline", "repo", "key_option", "limit", "writers", "changed"),
     *("tables", "prefix", "prefix_json", "where", "only", "encoding", "skip_conflicts", "by_value"),
 )
-"""The options that an undo leaves out. It keeps --field, so that it keeps later writes to other fields."""
-
-
-def _remark(step: Step, action: Action) -> str:
-    if action is Action.CONFLICT and step.current is None:
-        return "deleted later, or expired"
-    return _REMARKS.get(action, "")
+"""The options that an undo leaves out. It keeps --field and --merge, which spare later writes."""
 
 
 class RevertRun:
@@ -64,75 +46,32 @@ class RevertRun:
         self._work = work
         self._limit = limit
         self._is_stopped = is_stopped
-        self._summary = Summary(list(dict.fromkeys(_KINDS.values())), limit)
-        self._checked = 0
-        self._counts: Counter[str] = Counter()
-        self._patterns: defaultdict[str, Patterns] = defaultdict(Patterns)
-        self._field_sets: defaultdict[str, Patterns] = defaultdict(Patterns)
+        self._report = work.report
 
     @property
     def _bounds(self) -> dict[str, str]:
         """The absolute form of --from and --to."""
         return {"since": str(self.source.since), "until": str(self.source.until)} if self.source else {}
 
-    @property
-    def _transient(self) -> dict[str, TransientRows]:
-        return self.source.transient if self.source else {}
-
-    @cached_property
-    def _splits(self) -> SplitTransactions | None:
-        """Read it only when the conflicts are complete."""
-        return self._work.splits(self.source) if self.source else None
-
-    def count_fields(self, change: Change) -> None:
-        """Note all fields of an update that --field has selected. A good update often changes that field
-        together with another one, such as a total and its discount."""
-        if change.kind == "updated" and change.writes == 1:  # A diff merges unrelated writes.
-            names = changed_fields(change.before.value, change.after.value)
-            self._field_sets[change.table].add(", ".join(names))
-
-    def check(self, *, compare_updates: bool) -> None:
-        """`compare_updates` looks for good updates among the bad ones, which decodes every row."""
-
-        def observe(step: Step, action: Action) -> None:
-            change = step.change
-            if self._checked < self._limit:
-                shown = step.own_change(0, 0).public("")._replace(writes=change.writes)
-                self._summary.add(shown, _KINDS[action], _remark(step, action))
-            else:
-                self._summary.counts[change.table][_KINDS[action]] += 1
-            self._checked += 1
-            if change.writes > 1:
-                self._counts["written_more_than_once"] += 1
-            if action is Action.REVIVE:
-                self._counts["expired"] += 1
-            if action is Action.CONFLICT and step.current is None:
-                self._counts["deleted_later"] += 1
-            if compare_updates and action is Action.PUT and step.current is not None:
-                self._patterns[change.table].add(pattern_of(step.own_change(0, 0).public("")))
-            if advance is not None:
-                advance(self._checked, self._work.selected)
-
-        with output.progress("checking", quiet=self._call.quiet) as advance:
-            self._work.check(observe)
-
     def preview(self) -> None:
-        work = self._work
+        report = self._report
         # --limit only shortens the list, but beside --confirm it would seem to limit the revert.
         command = this_command(**self._bounds, limit=None, confirm=True)
-        lines = ["", self._summary.text(), "", *self._conflict_lines(), *self._warnings()]
-        if self.source is None and work.planned:
+        listed = [self._listed_row(step, decision) for step, decision in report.listed]
+        rows = rows_text(
+            listed, report.actions.total(), report.tables, list(dict.fromkeys(OUTCOMES.values()))
+        )
+        lines = ["", rows, "", *self._conflict_lines(), *self._warnings()]
+        if self.source is None and report.planned:
             lines.append("A file does not show whether its changes are only a part of their transactions.")
         lines.append("This is a preview; nothing was written.")
-        is_blocked = work.conflict_count and not work.rules.skip_conflicts
+        is_blocked = report.conflicts.count and not report.rules.skip_conflicts
         if is_blocked:
             lines.append("A conflict stops the whole revert, unless you add --skip-conflicts.")
-        if work.planned:
-            lines.append("A revert undoes every selected change, including good writes inside the window.")
+        if report.planned:
+            lines.append("A revert undoes every selected change, including good ones.")
             action = "add --skip-conflicts to this command" if is_blocked else "run"
-            if any(self._mixed_warnings()):
-                lines.append("Go on only if every group of updates in the warning above is a bad one.")
-            lines.append(f"To revert {count(work.planned)}, {action}:\n  {command}")
+            lines.append(f"To revert {count(report.planned)}, {action}:\n  {command}")
         self._show({"confirmed": False, "command": command}, lines)
 
     def write(self, undo_path: str) -> None:
@@ -152,13 +91,14 @@ class RevertRun:
                 raise self._stopped(failure, journal) from error
             except NeumannError as error:
                 raise self._stopped(error, journal) from error
-        lines = [*self._conflict_lines(), *self._warnings(), f"{count(work.reverted)} reverted"]
-        if work.reverted and self._is_stopped:
+        reverted = self._report.reverted
+        lines = [*self._conflict_lines(), *self._warnings(), f"{count(reverted)} reverted"]
+        if reverted and self._is_stopped:
             lines.append("The store is stopped, so its next start uploads this revert to the repository.")
-        if work.reverted:
-            undo = this_command(**dict.fromkeys(_SELECTION), path=undo_path, undo_file=None)
+        if reverted:
+            undo = self._command_for_file(undo_path, undo_file=None)
             lines.append(f"To undo this revert, run:\n  {undo}")
-        self._show({"confirmed": True, "undo_file": undo_path if work.reverted else None}, lines)
+        self._show({"confirmed": True, "undo_file": undo_path if reverted else None}, lines)
 
     def _stopped(self, error: NeumannError, journal: LineJournal) -> NeumannError:
         """Add the command that continues. Relative bounds would select other changes by then."""
@@ -169,7 +109,7 @@ class RevertRun:
         else:
             command = this_command(**self._bounds, undo_file=None)
             remedy = "; ".join(filter(None, (error.remedy, f"to continue, run {command}")))
-        detail = {**error.detail, "reverted": self._work.reverted, "command": command}
+        detail = {**error.detail, "reverted": self._report.reverted, "command": command}
         if not journal.is_empty:
             detail["undo_file"] = journal.path
             files = f" and {journal.pending_path} have" if journal.is_pending else " has"
@@ -177,118 +117,100 @@ class RevertRun:
         return type(error)(error.message, remedy=remedy, detail=detail)
 
     def _by_value_hint(self) -> str:
-        rows = self._work.same_value_count
+        rows = self._report.same_value_conflicts()
         return f"--by-value accepts {count(rows)} written again with the same value" if rows else ""
 
+    def _command_for_file(self, path: str, **replaced: object) -> str:
+        """--writer and --changed imply --merge, which a command without them must spell out."""
+        merge = self._report.rules.merge or None
+        return this_command(**dict.fromkeys(_SELECTION), path=path, merge=merge, **replaced)
+
+    def _listed_row(self, step: Step, decision: Decision) -> tuple[str, str, str]:
+        action = decision.action
+        shown = step.own_change(0, 0).public(self._work.cluster_id)._replace(writes=step.change.writes)
+        remark = _REMARKS.get(action) or describe(shown)
+        if action is Action.CONFLICT and step.current is None:
+            remark = "deleted later, or expired"
+        if decision.fields:
+            remark += f"; conflict in {_later_values(decision.fields)}"
+        return listed_row(shown, OUTCOMES[action], remark)
+
     def _conflict_lines(self) -> list[str]:
-        total = self._work.conflict_count
+        report = self._report
+        total = report.conflicts.count
         if not total:
             return []
-        names = [f"  {row_name(change)}" for change in islice(self._work.conflicts(), self._limit)]
-        if total > len(names):
-            names.append(f"  ... and {total - len(names):,} more; --format json lists all")
-        if deleted := self._counts["deleted_later"]:
-            names.append(f"Of these, {count(deleted)} had been deleted or had expired.")
+        lines = [
+            f"  {row_name(conflict.change)}  {_later_values(conflict.fields)}".rstrip()
+            for conflict in islice(report.conflicts, self._limit)
+        ]
+        if total > len(lines):
+            lines.append(f"  ... and {total - len(lines):,} more; --format json lists all")
+        for table, fields in report.conflicts_by_field().items():
+            lines.append(f"Conflicts by field in {output.one_line(table)}: {counts_text(fields)}")
+        if report.deleted_later:
+            lines.append(f"Of the conflicts, {count(report.deleted_later)} had been deleted or had expired.")
         if hint := self._by_value_hint():
-            names.append(f"{hint}, as after an undone revert.")
-        return [f"Conflicts, which keep their later writes ({total:,}):", *names]
+            lines.append(f"{hint}, as after an undone revert.")
+        return [f"Conflicts, which keep their later writes ({total:,}):", *lines]
 
-    def _warnings(self) -> Iterator[str]:
-        """Yield what this revert leaves behind, and what it may undo wrongly."""
-        work = self._work
-        for table, transient in self._transient.items():
-            yield self._transient_warning(table, transient)
-        if self._splits is not None and self._splits.entries:
-            yield self._splits_warning(self._splits)
-        yield from self._mixed_warnings()
-        if work.unaltered_fields:
-            names = output.one_line(", ".join(sorted(work.unaltered_fields)))
-            yield f"Warning: no selected update altered these top-level fields: {names}"
-        if work.left_alone:
-            kinds = " and ".join(f"{rows:,} {kind}" for kind, rows in sorted(work.left_alone.items()))
-            yield f"--field leaves inserts and deletes alone: {kinds}."
-        if work.written_repeatedly:
-            yield (
-                f"Warning: {count(work.written_repeatedly)} had more than one write, and all are undone."
-                " If some were good, put back only the damaged fields with --field."
+    def _warnings(self) -> list[str]:
+        return [f"Warning: {warning.text}{self._next_step(warning)}" for warning in warnings_of(self._report)]
+
+    def _next_step(self, warning: RevertWarning) -> str:
+        if warning.topic == "transient" and self.source is not None:
+            transient = self.source.transient[warning.table]
+            timeline = self.source.until.timeline
+            command = this_command(
+                since=f"{transient.since}@{timeline}",
+                until=f"{transient.until}@{timeline}",
+                tables=warning.table,
+                only="deleted",
+                confirm=None,
+                undo_file=None,
             )
-        if expired := self._counts["expired"]:
-            yield (
-                f"Warning: this restores {count(expired)} whose expiry time has passed."
-                " A client may have deleted some of them before that time."
-            )
-
-    def _mixed_warnings(self) -> Iterator[str]:
-        for table in self._summary.counts:
-            if self._field_sets[table].are_mixed:
-                yield self._mixed_warning(table, "They changed", self._field_sets[table])
-            elif self._patterns[table].are_mixed:
-                yield self._mixed_warning(table, "This puts back", self._patterns[table])
-
-    def _mixed_warning(self, table: str, heading: str, patterns: Patterns) -> str:
+            return f"\nTo preview the revert of those deletes, run:\n  {command}"
+        if warning.topic != "mixed" or self._report.reverted:
+            return ""
         if self.source is None:
-            advice = "delete their lines from the file."
-        else:
-            command = this_command(**dict.fromkeys(_SELECTION), path="bad.jsonl")
-            advice = f"save only the bad lines of history --format json in bad.jsonl, and run:\n  {command}"
+            return "\nTo keep good updates, delete their lines from the file."
+        command = self._command_for_file("bad.jsonl", confirm=None)
         return (
-            f"Warning: the updates of {output.one_line(table)} are not all alike, so some may be good ones."
-            f' {heading}:\n{patterns.text()}\nThe guide "Undo a mistake" has a script that selects updates.'
-            f"\nTo keep good updates, {advice}"
-        )
-
-    def _transient_warning(self, table: str, transient: TransientRows) -> str:
-        assert self.source is not None
-        timeline = self.source.until.timeline
-        command = this_command(
-            since=f"{transient.since}@{timeline}",
-            until=f"{transient.until}@{timeline}",
-            tables=table,
-            only="deleted",
-            confirm=None,
-            undo_file=None,
-        )
-        return (
-            f"Warning: this does not bring back {count(transient.rows)} of {output.one_line(table)}, created"
-            f" and deleted inside the window, such as {', '.join(map(key_text, transient.keys))}."
-            f"\nTo preview the revert of those deletes, run:\n  {command}"
-        )
-
-    def _splits_warning(self, splits: SplitTransactions) -> str:
-        what = (
-            "1 transaction or batch" if splits.entries == 1 else f"{splits.entries:,} transactions or batches"
-        )
-        condition = "with its conflicts skipped, " if self._work.conflict_count else ""
-        tables = ", ".join(
-            f"{output.one_line(table)} ({writes:,})" for table, writes in splits.tables.items()
-        )
-        indexes = ", ".join(map(str, splits.indexes)) + (
-            ", ..." if splits.entries > len(splits.indexes) else ""
-        )
-        return (
-            f"Warning: {condition}this undoes only a part of {what} (index {indexes})."
-            f" It leaves their other writes in: {tables}."
-            "\nIf those rows belong together, such as both sides of a transfer, select all of them, or repair"
-            " them with a compensating transaction."
+            "\nTo keep good updates, select the bad ones with --writer, --changed or --where. Or save their"
+            f" lines of history --format json in bad.jsonl, and run:\n  {command}"
         )
 
     def _show(self, fields: dict[str, object], lines: list[str]) -> None:
-        work = self._work
-        conflicts = work.conflicts() if self._call.as_json else ()
-        body = {
-            **fields,
+        self._call.show(fields | self._report_json() if self._call.as_json else {}, lambda: "\n".join(lines))
+
+    def _report_json(self) -> dict[str, object]:
+        report = self._report
+        transient = self.source.transient if self.source else {}
+        return {
             "from": self._bounds.get("since"),
             "to": self._bounds.get("until"),
-            "tables": self._summary.counts,
-            "written_more_than_once": self._counts["written_more_than_once"],
-            "restored_after_expiry": self._counts["expired"],
-            "left_alone": work.left_alone,
-            "planned": work.planned,
-            "reverted": work.reverted,
-            "conflicts": [{"table": change.table, "key": change.key} for change in conflicts],
-            "same_value_conflicts": work.same_value_count,
-            "created_and_deleted": {table: transient.rows for table, transient in self._transient.items()},
-            "split_transactions": self._splits and self._splits._asdict(),
-            "warnings": list(self._warnings()),
+            "tables": report.tables,
+            "written_more_than_once": report.written_more_than_once,
+            "restored_after_expiry": report.actions[Action.REVIVE],
+            "left_alone": report.left_alone,
+            "planned": report.planned,
+            "reverted": report.reverted,
+            "conflicts": [_conflict_json(conflict) for conflict in report.conflicts],
+            "conflicts_by_field": report.conflicts_by_field(),
+            "same_value_conflicts": report.same_value_conflicts(),
+            "created_and_deleted": {table: rows.rows for table, rows in transient.items()},
+            "split_transactions": report.splits and report.splits._asdict(),
+            "warnings": self._warnings(),
         }
-        self._call.show(body, lambda: "\n".join(lines))
+
+
+def _conflict_json(conflict: Conflict) -> dict[str, object]:
+    body: dict[str, object] = {"table": conflict.change.table, "key": conflict.change.key}
+    if conflict.fields:
+        body["fields"] = {field.name: field.later for field in conflict.fields}
+    return body
+
+
+def _later_values(fields: Sequence[FieldConflict]) -> str:
+    text = ", ".join(f"{field.name}: {field.later}" for field in fields[:_FIELDS_LISTED])
+    return output.one_line(text) + (", ..." if len(fields) > _FIELDS_LISTED else "")

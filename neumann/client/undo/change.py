@@ -42,6 +42,12 @@ class RowState(Struct, array_like=True, frozen=True, gc=False):
     def expires_ns(self) -> int | None:
         return None if self.due_ns is None else self.due_ns + self.postponed_ns
 
+    def keeps_expiry_of(self, earlier: RowState) -> bool:
+        """Whether no write has changed the expiry since an earlier state. A restore only postpones it."""
+        if earlier.expires_ns is None or self.expires_ns is None:
+            return earlier.expires_ns == self.expires_ns
+        return 0 <= self.expires_ns - earlier.expires_ns <= self.postponed_ns
+
     def row(self, table: str, key: str) -> Row | None:
         return None if self.packed is None else row_of(table, key, (self.packed, self.revision, self.time_ns))
 
@@ -68,6 +74,15 @@ class Change(Struct, array_like=True, frozen=True, gc=False):
     def size(self) -> int:
         """Roughly its bytes in memory."""
         return len(self.key) + len(self.before.packed or b"") + len(self.after.packed or b"")
+
+    @property
+    def is_update(self) -> bool:
+        """Whether the row exists in both states, whatever its `kind`."""
+        return self.before.packed is not None and self.after.packed is not None
+
+    @property
+    def alters_expiry(self) -> bool:
+        return self.before.due_ns != self.after.due_ns and self.before.expires_ns != self.after.expires_ns
 
     def public(self, cluster_id: str) -> RowChange:
         change_class = PendingChange if self.is_pending else _CLASSES.get(self.kind, RowChange)

@@ -21,7 +21,7 @@ def parse_conditions(conditions: Sequence[str]) -> dict[str, Any] | None:
     wanted: dict[str, Any] = {}
     for condition in conditions:
         field, equals, value = condition.partition("=")
-        if not field or not equals or field[-1] in "<>! " or value.startswith("="):
+        if not equals or not is_field_name(field) or value.startswith("="):
             raise BadInput(
                 f"invalid --where {condition!r}",
                 remedy="give a field and its new value, as in --where total=0",
@@ -30,6 +30,11 @@ def parse_conditions(conditions: Sequence[str]) -> dict[str, Any] | None:
             raise BadInput(f"--where names {field!r} twice", remedy="run the command once for each value")
         wanted[field] = values.stored(_parse_value(value))
     return wanted or None
+
+
+def is_field_name(field: str) -> bool:
+    """Whether --where can name this field. It refuses what looks like another comparison, such as a>=1."""
+    return bool(field) and "=" not in field and field[-1] not in "<>! "
 
 
 def condition_text(field: str, value: str | float | None) -> str:
@@ -54,6 +59,13 @@ def wanted_value(value: object) -> Decimal | bytes:
     """A finite number is compared as a decimal, and any other value in its packed form."""
     number = _number(value)
     return pack_value(value) if number is None else number
+
+
+def is_numeric(value: object) -> bool:
+    """Whether this is a number, or text with a decimal point, which is how a typed table stores an amount."""
+    if isinstance(value, str):
+        return "." in value and _DECIMAL_TEXT.fullmatch(value) is not None
+    return _number(value) is not None
 
 
 def _number(value: object) -> Decimal | None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from neumann.format import values
+from neumann.format.times import time_text
 
 MISSING: Any = object()
 """The value of a field that a map does not have."""
@@ -16,6 +18,7 @@ Path = tuple[Any, ...]
 _EXACT_TYPES = frozenset({str, int, bool, bytes, type(None), type(MISSING)})
 """Two equal values of one of these types are identical. That is not so for -0.0, or for [1] and [1.0]."""
 _NAME_TYPES = frozenset({str, int, bytes})
+_VALUE_CHARACTERS = 100
 _LEVELS_MAX = 100
 """A deeper map is one value, which keeps the comparison within Python's recursion limit."""
 
@@ -42,6 +45,14 @@ def differences(old: Any, new: Any, path: Path = ()) -> Iterator[tuple[Path, Any
         yield path, old, new
 
 
+def differences_in(old: Any, new: Any, names: Collection[str]) -> Iterator[tuple[Path, Any, Any]]:
+    """Yield the differences within these top-level fields, or all of them if there are no names."""
+    if not names:
+        yield from differences(old, new)
+    for name in names:
+        yield from differences(value_at(old, (name,)), value_at(new, (name,)), (name,))
+
+
 def has_fields(value: Any) -> bool:
     """Whether this is a map whose keys can name fields. Python confuses the keys 1.0 and True with 1."""
     return isinstance(value, dict) and _NAME_TYPES.issuperset(map(type, value))
@@ -56,6 +67,19 @@ def value_at(value: Any, path: Path) -> Any:
 
 def path_text(path: Path) -> str:
     return ".".join(map(str, path))
+
+
+def value_text(value: object) -> str:
+    """Return the start of a value, for people."""
+    return shortened("(absent)" if value is MISSING else json.dumps(values.plain(value), ensure_ascii=False))
+
+
+def shortened(text: str, characters: int = _VALUE_CHARACTERS) -> str:
+    return text if len(text) <= characters else f"{text[:characters]}..."
+
+
+def expiry_text(expires_ns: int | None) -> str:
+    return "never" if expires_ns is None else time_text(expires_ns, 3)
 
 
 def _changed_keys(old: dict[Any, Any], new: dict[Any, Any]) -> list[Any]:

@@ -8,8 +8,8 @@ from msgspec import Struct
 
 from neumann.client.rows import condition
 from neumann.client.undo.change import ABSENT, Change, RowState, kind_between
-from neumann.client.undo.revert_check import Current, reverted_record
-from neumann.client.undo.revert_rules import has_passed, is_same_write
+from neumann.client.undo.revert_check import Current, has_passed, reverted_record
+from neumann.client.undo.revert_rules import is_same_write
 from neumann.errors import TooLarge
 from neumann.format import command, limits
 from neumann.format.command import CHECK, DELETE, EXPIRY_TABLE, PUT

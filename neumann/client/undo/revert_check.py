@@ -25,6 +25,17 @@ class Current(RowState, frozen=True):
     reverted_to_ns: int | None = None
     kept_record: bytes | None = None
     """The expiry record with which a new value keeps this expiry."""
+    expiry_index: int | None = None
+    """The index of the entry that set this expiry."""
+
+    def has_expiry_of(self, state: RowState) -> bool:
+        if self.due_ns is None or state.due_ns is None:
+            return self.due_ns == state.due_ns
+        return self.due_ns == state.due_ns or self.reverted_to_ns == state.expires_ns
+
+
+def has_passed(expires_ns: int | None, now_ns: int) -> bool:
+    return expires_ns is not None and expires_ns <= now_ns
 
 
 def reverted_record(table: str, key: str, expires_ns: int, now_ns: int) -> bytes:
@@ -77,6 +88,7 @@ def _current(row: Version, stored_record: Version) -> Current | None:
     if record is None or record.row_revision(record_revision) != revision:
         return Current(value, revision, time_ns, record_revision=record_revision)
     reverted_to_ns = command.unpack_value(packed).get(_REVERTED_TO)
+    expiry_index, _ = record.start(record_revision, written_ns)
     *_, kept = command.kept_record(record, record_revision, written_ns)
     return Current(
         value,
@@ -86,4 +98,5 @@ def _current(row: Version, stored_record: Version) -> Current | None:
         record_revision=record_revision,
         reverted_to_ns=reverted_to_ns,
         kept_record=kept,
+        expiry_index=expiry_index,
     )

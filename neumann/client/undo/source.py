@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from neumann.client.undo.change import Change
@@ -51,7 +51,8 @@ class Source(Protocol):
     """`RowChanges`, as a revert uses it. The methods are private to keep `Change` out of the public API."""
 
     cluster_id: str
-    notes: tuple[str, ...]
+    warnings: tuple[str, ...]
+    _where_fields: Collection[str]
     transient: dict[str, TransientRows]
 
     def _remaining(self, *, consume: bool) -> Iterator[Change]:

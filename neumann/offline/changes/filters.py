@@ -38,6 +38,7 @@ class Filter:
         self._kind = "updated" if where else only
         self.accepts_all = self._kind is None
         self._wanted = {text("a field", name): _wanted(value) for name, value in (where or {}).items()}
+        self.where_fields = tuple(self._wanted)
 
     def accepts(self, change: Change) -> bool:
         if self._kind not in (None, change.kind):

@@ -59,7 +59,13 @@ def history(env: Env, files: RepositoryFiles, query: Query, progress: Progress |
         if selected[0].kind != "expired":
             transactions.add(selected[0].index, [(change.table, change.key) for change in selected], others)
 
-    return RowChanges(changes, read_history(env, files, query, consume, progress), transactions, {})
+    return RowChanges(
+        changes,
+        read_history(env, files, query, consume, progress),
+        transactions,
+        {},
+        query.filter.where_fields,
+    )
 
 
 def read_history(

@@ -6,7 +6,7 @@ change is yielded, and the result needs no connection to the repository.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple, Self
 
@@ -26,6 +26,7 @@ class Extent(NamedTuple):
     until: Bound
     cluster_id: str
     notes: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
 
 
 class RowChanges:
@@ -37,6 +38,7 @@ class RowChanges:
         since: The state that the earlier bound meant.
         until: The state that the later bound meant.
         notes: What you should know, such as a table that has no rows, or a start that was moved.
+        warnings: The notes that a revert repeats, such as a run that began before `since`.
         transient: By table, the rows that were created and deleted between the two states of a diff. The
             diff does not have them, so its revert does not bring them back.
     """
@@ -47,8 +49,10 @@ class RowChanges:
         extent: Extent,
         transactions: Transactions,
         transient: Mapping[str, TransientRows],
+        where_fields: Collection[str] = (),
     ) -> None:
-        self.since, self.until, self.cluster_id, self.notes = extent
+        self.since, self.until, self.cluster_id, self.notes, self.warnings = extent
+        self._where_fields = where_fields
         self.transient = dict(transient)
         self._count = changes.count
         self._yielded = 0

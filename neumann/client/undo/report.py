@@ -1,0 +1,158 @@
+"""`Report`: what a revert does, and what it leaves. The command prints it, and `Store.revert` logs it."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from itertools import chain
+
+from neumann.client.undo.change import Change
+from neumann.client.undo.conflicts import Conflict, Conflicts
+from neumann.client.undo.decision import WRITES, Action, Decision, field_conflict
+from neumann.client.undo.fields import differences_in, is_same, value_at
+from neumann.client.undo.revert_batch import Step
+from neumann.client.undo.revert_rules import Rules, altered_fields
+from neumann.client.undo.source import Kept, Source, SplitTransactions
+from neumann.client.undo.spool import SpooledList
+from neumann.client.undo.updates import Updates
+
+OUTCOMES = {
+    Action.PUT: "restore",
+    Action.REVIVE: "restore",
+    Action.DELETE: "delete",
+    Action.EXPIRE: "delete",
+    Action.NONE: "unchanged",
+    Action.CONFLICT: "conflict",
+    Action.REWRITTEN: "conflict",
+    Action.OLDER: "conflict",
+}
+_FIELDS_COUNTED = 1000
+"""The keys of a map can be data, so the number of fields has no limit."""
+
+
+class Report:
+    """The findings of one revert. report_warnings.py puts them into words.
+
+    Attributes:
+        source: The diff or history, or None for a list or a file of changes.
+        selected: The number of changes, without those that `fields` leaves out.
+        left_alone: The number of inserts and deletes that `fields` leaves out, by kind.
+        unaltered_fields: The `fields` that no update has altered.
+        listed: The first decisions of the check.
+        actions: The number of decisions, by action.
+        tables: The same by table and outcome. A row that is partly merged also counts as a conflict.
+        written_more_than_once: The number of decisions about more than one write.
+        loses_writes: The number of rows that lose several writes, of which some may be good ones.
+        deleted_later: The number of conflicts whose rows are absent.
+        changed_numbers: By table and field, how many of the damaged numbers others have changed since.
+        planned: The number of rows that the check found to need a write.
+        reverted: The number of rows that were written so far.
+        splits: The transactions that are partly undone, or None without a `source`.
+    """
+
+    def __init__(self, rules: Rules, listed_max: int) -> None:
+        self.rules = rules
+        self.source: Source | None = None
+        self.selected = 0
+        self.left_alone: Counter[str] = Counter()
+        self.unaltered_fields = set(rules.fields)
+        self.updates = Updates(rules.fields)
+        self.listed: list[tuple[Step, Decision]] = []
+        self.actions: Counter[Action] = Counter()
+        self.tables: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self.written_more_than_once = 0
+        self.loses_writes = 0
+        self.deleted_later = 0
+        self.changed_numbers: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self.conflicts = Conflicts()
+        self.planned = 0
+        self.reverted = 0
+        self.splits: SplitTransactions | None = None
+        self._listed_max = listed_max
+        self._left_out = SpooledList(list[Kept])
+
+    def select(self, change: Change) -> bool:
+        """Count a change of the input, and return whether the revert concerns it."""
+        if self.rules.fields and not self._alters_a_field(change):
+            self._left_out.extend([Kept(change.table, change.key, change.index, change.writes > 1)])
+            return False
+        self.selected += 1
+        if change.is_update:
+            self.updates.add(change)
+        if self.rules.merge and not self.rules.fields:  # Only a diff hides single writes from a merge.
+            self.loses_writes += change.writes > 1
+        return True
+
+    def add(self, step: Step, decision: Decision) -> None:
+        """Count a decision of the check."""
+        change, action = step.change, decision.action
+        if len(self.listed) < self._listed_max:
+            self.listed.append((step, decision))
+        self.actions[action] += 1
+        self.tables[change.table][OUTCOMES[action]] += 1
+        self.written_more_than_once += change.writes > 1
+        if action in WRITES:
+            self.planned += 1
+            if decision.fields:
+                self.tables[change.table]["conflict"] += 1
+            if not self.rules.fields and not self.rules.merge:
+                self.loses_writes += change.writes > 1
+        elif action is Action.CONFLICT and step.current is None:
+            self.deleted_later += 1
+        self.add_conflicts(step, decision)
+        for name in self._changed_numbers(step, decision):
+            _count(self.changed_numbers[change.table], name)
+
+    def add_conflicts(self, step: Step, decision: Decision) -> None:
+        """Record a decision if it is a conflict, of the row or of some fields."""
+        if decision.is_conflict:
+            self.conflicts.add(Conflict(step.change, decision.action, decision.fields))
+
+    def find_splits(self) -> None:
+        """Call this when the conflicts are complete."""
+        if self.source is not None:
+            conflicts = (
+                Kept(one.change.table, one.change.key, one.change.index, is_partial=one.is_partial)
+                for one in self.conflicts
+            )
+            self.splits = self.source._splits(chain(self._left_out, conflicts))  # noqa: SLF001
+
+    def same_value_conflicts(self) -> int:
+        """Return the number of conflicts that `by_value` would accept."""
+        return sum(conflict.action is Action.REWRITTEN for conflict in self.conflicts)
+
+    def conflicts_by_field(self) -> dict[str, Counter[str]]:
+        """Count the conflicts of a merge by table and field."""
+        tables: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        for conflict in self.conflicts:
+            for field in conflict.fields:
+                _count(tables[conflict.change.table], field.name)
+        return tables
+
+    def close(self) -> None:
+        for spool in (self.updates, self.conflicts, self._left_out):
+            spool.close()
+
+    def _alters_a_field(self, change: Change) -> bool:
+        if not change.is_update:
+            self.left_alone["inserted" if change.before.packed is None else "deleted"] += 1
+            return False
+        altered = altered_fields(change.before.value, change.after.value, self.rules.fields)
+        self.unaltered_fields.difference_update(altered)
+        return bool(altered)
+
+    def _changed_numbers(self, step: Step, decision: Decision) -> list[str]:
+        """A counter can reach its old value again, so a number counts even if it is not a conflict."""
+        change, current = step.change, step.current
+        if current is None or current.packed == change.after.packed or not change.is_update:
+            return [field.name for field in decision.fields if field.is_number]
+        value = current.value
+        changed = (
+            field_conflict(path, new, later)
+            for path, _, new in differences_in(change.before.value, change.after.value, self.rules.fields)
+            if not is_same(new, later := value_at(value, path))
+        )
+        return [field.name for field in changed if field.is_number]
+
+
+def _count(fields: Counter[str], name: str) -> None:
+    fields[name if name in fields or len(fields) < _FIELDS_COUNTED else "(others)"] += 1

@@ -1,0 +1,124 @@
+"""What a revert leaves behind, and what it may undo wrongly, in words.
+
+They name the options of the command. The arguments of `history` and `revert` in Python correspond to them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Literal, NamedTuple
+
+from neumann.client.undo.conditions import is_field_name, where_option
+from neumann.client.undo.decision import Action
+from neumann.client.undo.fields import value_text
+from neumann.client.undo.report import Report
+from neumann.client.undo.source import SplitTransactions, TransientRows
+from neumann.errors import BadInput
+from neumann.format import tuple_keys, values
+
+_NAMES_LISTED = 10
+
+
+class RevertWarning(NamedTuple):
+    """For some topics, the command line adds a command that continues from here."""
+
+    text: str
+    topic: Literal["transient", "mixed", ""] = ""
+    table: str = ""
+
+
+def warnings_of(report: Report) -> Iterator[RevertWarning]:
+    if report.source is not None:
+        yield from map(RevertWarning, report.source.warnings)
+        for table, transient in report.source.transient.items():
+            yield RevertWarning(_transient_text(table, transient), "transient", table)
+    if report.splits is not None and report.splits.entries:
+        yield RevertWarning(_splits_text(report.splits, has_conflicts=report.conflicts.count > 0))
+    for table in report.updates.totals:
+        yield from _good_updates(report, table)
+    for table, numbers in report.changed_numbers.items():
+        yield RevertWarning(
+            f"others have since changed these numbers in {_name(table)}: {counts_text(numbers)}."
+            " If one is a counter or a balance, it may still include the mistake, even if it has its old"
+            " value again. Correct it with a compensating transaction."
+        )
+    if report.unaltered_fields:
+        names = ", ".join(map(_name, sorted(report.unaltered_fields)))
+        yield RevertWarning(f"no selected update altered these top-level fields: {names}")
+    if report.left_alone:
+        kinds = " and ".join(f"{rows:,} {kind}" for kind, rows in sorted(report.left_alone.items()))
+        yield RevertWarning(f"a revert of named fields leaves inserts and deletes alone: {kinds}.")
+    if report.loses_writes:
+        yield RevertWarning(
+            f"{_rows(report.loses_writes)} had more than one write, and all are undone."
+            " If some were good, select the bad ones with --writer, or the damaged fields with --field."
+        )
+    if revived := report.actions[Action.REVIVE]:
+        yield RevertWarning(
+            f"this restores {_rows(revived)} whose expiry time has passed."
+            " A client may have deleted some of them before that time."
+        )
+
+
+def counts_text(counts: Mapping[str, int]) -> str:
+    """Return the most frequent names, as in "total (12), status (1)"."""
+    listed = [f"{_name(name)} ({count:,})" for name, count in Counter(counts).most_common(_NAMES_LISTED)]
+    return ", ".join(listed) + (", ..." if len(counts) > len(listed) else "")
+
+
+def _good_updates(report: Report, table: str) -> Iterator[RevertWarning]:
+    for usual in report.updates.usual_values(table):
+        text = (
+            f"most selected updates of {_name(table)} ({usual.updates:,}) set {_name(usual.field)} to"
+            f" {value_text(usual.value)}. The others ({usual.others:,}) may be corrections."
+        )
+        if is_field_name(usual.field):
+            text += f"\nTo spare them, select with {where_option(usual.field, values.plain(usual.value))}"
+        yield RevertWarning(text)
+    heading, groups = "They changed", report.updates.field_sets(table)
+    # If `where` names the new value of every reverted field, then the old types do not matter.
+    where = report.source._where_fields if report.source else ()  # noqa: SLF001
+    are_alike = report.rules.fields and set(report.rules.fields) <= set(where)
+    if len(groups) < 2 and not are_alike:
+        heading, groups = "This puts back", report.updates.patterns(table)
+    if len(groups) > 1:
+        lines = [f"the updates of {_name(table)} are not all alike, so some may be good ones. {heading}:"]
+        lines += [f"{updates:>9,}  {_name(label)}" for label, updates in groups]
+        yield RevertWarning("\n".join(lines), "mixed", table)
+
+
+def _transient_text(table: str, transient: TransientRows) -> str:
+    return (
+        f"this does not bring back {_rows(transient.rows)} of {_name(table)}, created and deleted inside the"
+        f" window, such as {', '.join(map(_key, transient.keys))}. The table's history has those deletes"
+        f" after index {transient.since} and up to index {transient.until}."
+    )
+
+
+def _splits_text(splits: SplitTransactions, *, has_conflicts: bool) -> str:
+    what = "1 transaction or batch" if splits.entries == 1 else f"{splits.entries:,} transactions or batches"
+    condition = "with its conflicts skipped, " if has_conflicts else ""
+    indexes = ", ".join(map(str, splits.indexes)) + (", ..." if splits.entries > len(splits.indexes) else "")
+    return (
+        f"{condition}this undoes only a part of {what} (index {indexes})."
+        f" It leaves their other writes in: {counts_text(splits.tables)}."
+        "\nIf those rows belong together, such as both sides of a transfer, select all of them, or repair"
+        " them with a compensating transaction."
+    )
+
+
+def _rows(rows: int) -> str:
+    return "1 row" if rows == 1 else f"{rows:,} rows"
+
+
+def _name(name: str) -> str:
+    """Names are stored text, which must not start a line of its own in a terminal or a log."""
+    return name if name.isprintable() else repr(name)
+
+
+def _key(key: str) -> str:
+    try:
+        return _name(str(tuple_keys.split_key(key) or key))
+    except BadInput:  # an ordinary key
+        return _name(key)

@@ -1,0 +1,136 @@
+"""Looks for good updates among the selected ones. The writes of one bug are usually alike."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from typing import Any, NamedTuple
+
+from neumann.client.undo.change import Change
+from neumann.client.undo.fields import MISSING, changed_fields, differences_in, path_text, shortened, value_at
+from neumann.client.undo.spool import Spool, scratch_errors
+from neumann.format.command import pack_value, unpack_value
+
+_COUNTS_IN_MEMORY = 10_000
+_PATTERNS_LISTED = 5
+_PATTERN_CHARACTERS = 200
+_USUAL_BYTES_MAX = 200
+_USUAL_UPDATES_MIN = 3
+_USUAL_LISTED = 3
+_TYPE_NAMES = {
+    type(MISSING): "absent",
+    type(None): "null",
+    bool: "boolean",
+    int: "number",
+    float: "number",
+    str: "text",
+    bytes: "bytes",
+    list: "list",
+    dict: "map",
+}
+
+
+class UsualValue(NamedTuple):
+    """Most selected updates of a table set this field to this value, and `others` did not."""
+
+    field: str
+    value: Any
+    updates: int
+    others: int
+
+
+class Updates(Spool):
+    """Counts the updates of each table by what they changed. `names` are the fields of the revert.
+
+    The counts are on disk, because each update can have values, and even fields, of its own."""
+
+    def __init__(self, names: Collection[str]) -> None:
+        super().__init__(
+            "CREATE TABLE counts (name, topic, label, value, updates,"
+            " PRIMARY KEY (name, topic, label, value)) WITHOUT ROWID"
+        )
+        self.totals: Counter[str] = Counter()
+        self._names = names
+        self._counts: Counter[tuple[str, str, str, bytes]] = Counter()
+
+    def add(self, change: Change) -> None:
+        table, old, new = change.table, change.before.value, change.after.value
+        self.totals[table] += 1
+        if pattern := pattern_of(new, old, change.alters_expiry and not self._names, self._names):
+            self._counts[table, "pattern", pattern, b""] += 1
+        changed = changed_fields(old, new)
+        if self._names and change.writes == 1:  # A diff merges unrelated writes.
+            self._counts[table, "fields", shortened(", ".join(changed), _PATTERN_CHARACTERS), b""] += 1
+        for name in changed:
+            if not self._names or name in self._names:
+                self._add_value(table, name, value_at(old, (name,)), value_at(new, (name,)))
+        if len(self._counts) >= _COUNTS_IN_MEMORY:
+            self._flush()
+
+    def patterns(self, table: str) -> list[tuple[str, int]]:
+        """Count the updates by the `pattern_of` their revert."""
+        return self._most_common(table, "pattern")
+
+    def field_sets(self, table: str) -> list[tuple[str, int]]:
+        """Count the updates of the named fields by all fields that they changed. A good update often changes
+        such a field together with another one, such as a total and its discount."""
+        return self._most_common(table, "fields")
+
+    def usual_values(self, table: str) -> Iterator[UsualValue]:
+        """A field that was only incremented is left out: its updates are alike, whatever their values."""
+        total = self.totals[table]
+        for field, packed, updates in self._select(
+            "SELECT label, value, updates FROM counts"
+            " WHERE name = :table AND topic = 'value' AND updates >= :least AND updates < :total"
+            " AND label IN (SELECT label FROM counts WHERE name = :table AND topic = 'assigned')"
+            " ORDER BY updates DESC LIMIT :listed",
+            table=table,
+            least=max(total // 2 + 1, _USUAL_UPDATES_MIN),
+            total=total,
+            listed=_USUAL_LISTED,
+        ):
+            yield UsualValue(field, unpack_value(packed), updates, total - updates)
+
+    def _add_value(self, table: str, field: str, old: Any, new: Any) -> None:
+        if type(old) is not int or new != old + 1:
+            self._counts[table, "assigned", field, b""] += 1
+        if isinstance(new, float) and new.is_integer() and abs(new) < 2**53:
+            new = int(new)  # `where` does not tell 0.0 from 0.
+        if new is not MISSING and len(packed := pack_value(new)) <= _USUAL_BYTES_MAX:
+            self._counts[table, "value", field, packed] += 1
+
+    def _most_common(self, table: str, topic: str) -> list[tuple[str, int]]:
+        rows = "FROM counts WHERE name = :table AND topic = :topic"
+        [(total,)] = self._select(f"SELECT coalesce(sum(updates), 0) {rows}", table=table, topic=topic)
+        listed = self._select(
+            f"SELECT label, updates {rows} ORDER BY updates DESC LIMIT {_PATTERNS_LISTED}",
+            table=table,
+            topic=topic,
+        )
+        if others := total - sum(updates for _, updates in listed):
+            listed.append(("others", others))
+        return listed
+
+    @scratch_errors()
+    def _select(self, query: str, **parameters: object) -> list[Any]:
+        self._flush()
+        return self._db.execute(query, parameters).fetchall()
+
+    @scratch_errors()
+    def _flush(self) -> None:
+        self._db.executemany(
+            "INSERT INTO counts VALUES (?, ?, ?, ?, ?)"
+            " ON CONFLICT (name, topic, label, value) DO UPDATE SET updates = updates + excluded.updates",
+            ((*key, updates) for key, updates in self._counts.items()),
+        )
+        self._counts.clear()
+
+
+def pattern_of(old: Any, new: Any, alters_expiry: bool, names: Collection[str] = ()) -> str:
+    """Return the nested fields that an update changes, with any change of their types."""
+    parts = ["the expiry"] if alters_expiry else []
+    for path, old_field, new_field in differences_in(old, new, names):
+        old_type, new_type = (_TYPE_NAMES.get(type(one), "extension") for one in (old_field, new_field))
+        name = path_text(path) or "the value"
+        parts.append(name if old_type == new_type else f"{name} ({old_type} -> {new_type})")
+    return shortened(", ".join(sorted(parts)), _PATTERN_CHARACTERS)
