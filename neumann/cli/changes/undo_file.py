@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 from neumann.cli import output, settings
 from neumann.client.undo.row_change import RowChange
-from neumann.offline.changes.lines import change_line, read_changes, with_pending
+from neumann.offline.changes.lines import LINE_BYTES_MAX, change_line, read_changes, with_pending
 from neumann.offline.tools.import_reader import utf8_lines
 from neumann.offline.tools.journal import PENDING_SUFFIX, LineJournal
 from neumann.offline.tools.streams import rewindable
@@ -43,5 +43,5 @@ def read_input(path: str, encoding: str) -> Iterator[RowChange]:
 def _read(path: str, encoding: str, *, may_be_torn: bool) -> Iterator[RowChange]:
     with ExitStack() as stack:
         file = sys.stdin.buffer if path == "-" else stack.enter_context(open(settings.absolute(path), "rb"))
-        lines = utf8_lines(stack.enter_context(rewindable(file)), encoding)
+        lines = utf8_lines(stack.enter_context(rewindable(file)), encoding, LINE_BYTES_MAX)
         yield from read_changes(lines, path, may_be_torn=may_be_torn)

@@ -15,9 +15,12 @@ from neumann.backup.archive.targets import parse_time
 from neumann.client.rows import Row, row_of
 from neumann.client.undo.row_change import ExpiredChange, PendingChange, RestoredChange, RowChange
 from neumann.errors import BadInput
-from neumann.format import values
+from neumann.format import limits, values
 from neumann.format.times import time_text
 from neumann.offline.changes import exact_numbers
+
+LINE_BYTES_MAX = 20 * limits.VALUE_BYTES_MAX
+"""A line has two values, and JSON can take several times the bytes of MessagePack."""
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, check_circular=False).encode
 _time_text = lru_cache(256)(time_text)  # All rows of a batch have one time.
@@ -52,6 +55,8 @@ def read_changes(lines: Iterable[bytes], name: str, *, may_be_torn: bool = False
 
     With `may_be_torn`, its writer was killed, so an incomplete last line is ignored."""
     for number, line in enumerate(lines, 1):
+        if len(line) > LINE_BYTES_MAX:
+            raise _invalid_line(name, number, BadInput(f"the line is longer than {LINE_BYTES_MAX:,} bytes"))
         if not line.strip():
             continue
         try:
@@ -59,11 +64,15 @@ def read_changes(lines: Iterable[bytes], name: str, *, may_be_torn: bool = False
         except BadInput as error:
             if may_be_torn and not line.endswith((b"\n", b"\r")):
                 return
-            raise BadInput(
-                f"{name}, line {number}: {error.message}; nothing was written",
-                remedy=error.remedy or "each line must be one that neumann-admin diff --format json prints",
-                detail={"line": number},
-            ) from error
+            raise _invalid_line(name, number, error) from error
+
+
+def _invalid_line(name: str, number: int, error: BadInput) -> BadInput:
+    return BadInput(
+        f"{name}, line {number}: {error.message}; nothing was written",
+        remedy=error.remedy or "each line must be one that neumann-admin diff --format json prints",
+        detail={"line": number},
+    )
 
 
 def with_pending(changes: Iterable[RowChange], pending: Iterable[RowChange]) -> Iterator[RowChange]:
