@@ -56,6 +56,12 @@ def describe_cluster(get: Callable[[str, Mapping[str, object]], Reply]) -> Reply
         return get("/admin/cluster", {})
 
 
+def is_unanswered(error: NeumannError) -> bool:
+    """Whether a request timed out or was cut off. The node may then be running, but slow."""
+    causes = TimeoutError, BlockingIOError, ConnectionResetError, BrokenPipeError, http.client.HTTPException
+    return isinstance(error.__cause__, causes)
+
+
 class Endpoint:
     """The HTTP port of a node. Each request but a GET tells the node `timeout_s`; this side waits a little
     longer."""
@@ -181,7 +187,11 @@ class Endpoint:
 
     def _lost(self, method: str, path: str, error: Exception) -> NeumannError:
         what = f"{self.url} did not respond to {method} {path}"
-        why = f"within {self._timeout_s:g} s" if isinstance(error, socket.timeout) else f"({error!r})"
+        why = (
+            f"within {self._timeout_s + _GRACE_S:g} s"
+            if isinstance(error, socket.timeout)
+            else f"({error!r})"
+        )
         if self._context is None and isinstance(error, ConnectionResetError):
             why += '; if it has tls = "require", it serves only https://, with --ca-file'
         if method == "GET":

@@ -208,14 +208,16 @@ def open_archive(call: Call, repo: str) -> Iterator[tuple[Backends, RepositoryFi
             yield files, None
 
 
-def query_cluster(call: Call) -> ClusterView:
-    """What the configured node knows about its archive: from its status, or else from its data directory."""
+def query_cluster(call: Call, timeout_s: float = _QUERY_TIMEOUT_S) -> ClusterView:
+    """What the configured node knows about its archive: from its status, or else from its data directory.
+
+    The default timeout suits a command that can do without the node, as in a disaster."""
     from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, archived_in, archived_on_disk
 
     if call.admin is None and call.config is None and call.node_dir is None:
         return NO_CLUSTER
     try:
-        status = replace(call, timeout_s=min(call.timeout_s, _QUERY_TIMEOUT_S)).node.get("/admin/status").body
+        status = replace(call, timeout_s=min(call.timeout_s, timeout_s)).node.get("/admin/status").body
         if "cluster_id" in status:
             is_caught_up = status["archive"]["on"] and not status["archive"]["lag_entries"]
             return ClusterView(archived_in(status), is_running=True, is_caught_up=is_caught_up)

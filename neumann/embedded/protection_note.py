@@ -53,10 +53,14 @@ def warning(disk: Disk, config: Config) -> str:
 
 @contextmanager
 def without_warning() -> Iterator[None]:
-    """For a command that opens a stopped store without its settings, and explains that itself."""
-    level = log.level
-    log.setLevel(logging.ERROR)
+    """For a command that opens a stopped store without its settings, and explains that itself.
+
+    After a few seconds, the node's verdict would repeat that the log is not uploaded."""
+    levels = {logger: logger.level for logger in (log, logging.getLogger("neumann.node.change_log"))}
+    for logger in levels:
+        logger.setLevel(logging.ERROR)
     try:
         yield
     finally:
-        log.setLevel(level)
+        for logger, level in levels.items():
+            logger.setLevel(level)

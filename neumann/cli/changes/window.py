@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ from neumann.cli import output
 from neumann.cli.call import Call
 from neumann.cli.changes.command_line import this_command
 from neumann.cli.connecting import connect
+from neumann.cli.http_client import is_unanswered
 from neumann.cli.options import open_repository, query_cluster, repo_option
 from neumann.cli.row_keys import tuple_key
 from neumann.errors import BadInput, BeyondArchive, Forbidden, NeumannError, RefusedByState
@@ -165,7 +165,6 @@ class Window(NamedTuple):
     @contextmanager
     def _reading(self, call: Call) -> Iterator[tuple[RepositoryFiles, str, Progress | None]]:
         """Yield the repository, the timeline of a running store, and the progress bar."""
-        signal.signal(signal.SIGTERM, signal.default_int_handler)  # Unwinding removes the scratch files.
         running = self._upload_log(call)
         with (
             open_repository(call, self.repo) as files,
@@ -176,29 +175,34 @@ class Window(NamedTuple):
 
     def _upload_log(self, call: Call) -> str:
         """Have a running store upload its log. Return its timeline, or "" if none runs."""
-        cluster = query_cluster(call)
+        cluster = query_cluster(call, call.timeout_s)
         if cluster.refusal is not None:
             raise cluster.refusal
         if self.is_stopped:
             output.remark("warning: the store is stopped, so the repository may lack its newest writes")
             return cluster.timeline
         failure = cluster.failure
+        if failure is not None and is_unanswered(failure):
+            self._refuse_open_end(failure)
         if cluster.is_running and cluster.timeline.startswith(self.timeline):
             try:
                 _upload(call)
             except RefusedByState as error:  # The store does not upload, but wal-receive may.
                 failure = error
             except NeumannError as error:
-                # Any other bound is refused if the repository does not reach it.
-                if self.until in (None, "latest") and not self.timeline:
-                    raise type(error)(
-                        f"the store has not uploaded its newest writes: {error.message}",
-                        remedy="see neumann-admin status, or give an earlier --to",
-                    ) from error
+                self._refuse_open_end(error)
                 failure = error
         if failure is not None:
             output.remark(f"warning: the repository may lack the newest writes: {failure.message}")
         return cluster.timeline
+
+    def _refuse_open_end(self, error: NeumannError) -> None:
+        """Any other bound is refused later, if the repository does not reach it."""
+        if self.until in (None, "latest") and not self.timeline:
+            raise type(error)(
+                f"the store may not have uploaded its newest writes: {error.message}",
+                remedy="see neumann-admin status, or give a longer --timeout or an earlier --to",
+            ) from error
 
 
 @contextmanager
