@@ -1,0 +1,100 @@
+"""revert and history with a node that does not respond, and with little memory or disk space."""
+
+import os
+import resource
+import signal
+import socket
+import subprocess
+import time
+from contextlib import contextmanager
+
+import pytest
+
+import neumann.sync
+from neumann.cli.changes.undo_file import UndoFile
+from neumann.client.undo.revert import Revert
+from neumann.env.lock import lock_holder
+from neumann.errors import BadInput, OutcomeUnknown, Unavailable
+from neumann.format.names import Paths
+from neumann.offline.tools.journal import open_journal
+from neumann.progress import no_progress
+from neumann.sync.transport import finish
+from tests.support.cluster import BIN
+
+
+@pytest.fixture
+def db(tmp_path):
+    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "backups", timeout_s=60) as store:
+        yield store
+
+
+@contextmanager
+def suspended(db, data_dir):
+    node = lock_holder(Paths(str(data_dir)).lock)
+    os.kill(node, signal.SIGSTOP)
+    db.transport.context.timeout_s = 1
+    try:
+        yield
+    finally:
+        db.transport.context.timeout_s = 60
+        os.kill(node, signal.SIGCONT)
+
+
+def run_limited(limit, value, *words):
+    return subprocess.run(
+        [BIN / "neumann-admin", *map(str, words)],
+        preexec_fn=lambda: resource.setrlimit(limit, (value, value)),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+def test_a_batch_whose_response_is_lost_stays_in_the_undo_file(admin, db, tmp_path):
+    since = db.put("t", "k", {"total": 70})
+    db.put("t", "k", {"total": 0})
+    db.wait_protected()
+    revert = Revert(db.transport, lambda start: finish(start()), skip_conflicts=False, merge=True)
+    undo = str(tmp_path / "undo")
+    with revert.spooled(neumann.Repository(tmp_path / "backups").diff(since)), open_journal(undo) as journal:
+        revert.check()
+        with suspended(db, tmp_path / "data"), pytest.raises(OutcomeUnknown):
+            revert.write(no_progress, UndoFile(journal))
+    deadline = time.monotonic() + 60
+    while db.get("t", "k").value != {"total": 70}:  # The node finds the batch in its socket.
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    words = "revert", "--input", undo, "--merge", "--confirm", "--undo-file", tmp_path / "redo"
+    assert admin(*words, "--data-dir", tmp_path / "data").code == 0
+    assert db.get("t", "k").value == {"total": 0}
+
+
+def test_a_silent_node_is_not_taken_for_a_stopped_one(admin, db, tmp_path):
+    db.put("t", "k", 1)
+    db.wait_protected()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        words = "diff", "--from", "0", "--repo", tmp_path / "backups", "--admin", url, "--timeout", "0.1"
+        assert admin(*words).code == Unavailable.exit_code
+    assert admin(*words).code == 0
+
+
+def test_a_line_without_an_end_is_refused(db, tmp_path):
+    with open(tmp_path / "wrong", "wb") as file:
+        file.write('{"table": "😀'.encode())
+        file.truncate(600_000_000)
+    words = "revert", "--data-dir", tmp_path / "data", "--input", tmp_path / "wrong"
+    ended = run_limited(resource.RLIMIT_DATA, 400_000_000, *words)
+    assert ended.returncode == BadInput.exit_code, ended.stderr
+
+
+def test_a_summary_does_not_spool_every_deleted_value(db, tmp_path):
+    keys = [str(number) for number in range(300)]
+    db.batch([neumann.Put("t", key, os.urandom(20_000)) for key in keys])
+    db.backup(tmp_path / "backups")
+    since = db.put("other", "k", 1)
+    for key in keys:
+        db.delete("t", key)
+    words = "history", "t", "--from", since, "--data-dir", tmp_path / "data"
+    ended = run_limited(resource.RLIMIT_FSIZE, 500_000, *words)
+    assert ended.returncode == 0 and "deleted" in ended.stdout, ended.stderr

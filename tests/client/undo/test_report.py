@@ -1,0 +1,102 @@
+"""`Store.revert` previews, logs and returns what the command prints."""
+
+import copy
+import pickle
+
+import pytest
+
+import neumann.sync
+from neumann import Put
+from neumann.errors import ConditionFailed
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    return tmp_path_factory.mktemp("report")
+
+
+@pytest.fixture(scope="module")
+def db(root):
+    with neumann.sync.open(root / "data", protect=root / "backups", timeout_s=60) as store:
+        yield store
+
+
+@pytest.fixture
+def repo(db, root):
+    def uploaded():
+        db.wait_protected()
+        return neumann.Repository(root / "backups")
+
+    return uploaded
+
+
+def write(db, table, **rows):
+    return db.batch([Put(table, key, value) for key, value in rows.items()])
+
+
+def mentions(result, text):
+    return any(text in warning for warning in result.warnings)
+
+
+@pytest.mark.parametrize("merge", [False, True])
+def test_half_a_transfer_is_previewed_logged_and_returned(db, repo, caplog, merge):
+    since = write(db, "accounts", ann={"cents": 10, "at": "mon"}, bob={"cents": 10, "at": "mon"})
+    until = write(db, "accounts", ann={"cents": 7, "at": "tue"}, bob={"cents": 13, "at": "tue"})
+    write(db, "accounts", bob={"cents": 12, "at": "wed"})
+    if merge:  # Then both rows are conflicts, and one is repaired all the same.
+        write(db, "accounts", ann={"cents": 7, "at": "wed"})
+    changes = repo().diff(since, until)
+    preview = db.revert(changes, merge=merge, confirm=False)
+    with pytest.raises(ConditionFailed):
+        db.revert(repo().diff(since, until), merge=merge)
+    assert db.get("accounts", "ann").value["cents"] == 7
+    caplog.clear()
+
+    result = db.revert(changes, merge=merge, skip_conflicts=True)
+    assert db.get("accounts", "ann").value["cents"] == 10
+    assert (result, result.warnings) == (preview, preview.warnings)
+    assert mentions(result, f"index {until}")
+    assert all(caplog.text.count(warning) == 1 for warning in result.warnings)
+
+
+def test_fields_that_leave_a_part_of_a_batch_cause_a_warning(db, repo):
+    since = write(db, "parts", a={"x": 1}, b={"y": 1})
+    until = write(db, "parts", a={"x": 2}, b={"y": 2})
+    assert mentions(db.revert(repo().history("parts", since=since), fields=["x"]), f"index {until}")
+
+
+def test_rows_that_a_diff_cannot_bring_back_are_named(db, repo):
+    since = write(db, "people", old=1)
+    write(db, "people", newcomer=2)
+    db.delete_all("people")
+    assert mentions(db.revert(repo().diff(since)), "newcomer")
+
+
+def test_updates_to_an_unusual_value_may_be_corrections(db, repo):
+    since = write(db, "orders", **{key: {"state": "new", "version": 1} for key in "abcd"})
+    write(db, "orders", **{key: {"state": "a b", "version": 2} for key in "abcd"})
+    write(db, "orders", a={"state": "paid", "version": 3})
+    [warning] = db.revert(repo().history("orders", since=since), merge=True, confirm=False).warnings
+    assert warning.endswith("""--where 'state="a b"'""")
+    spared = repo().history("orders", since=since, where={"state": "a b"})
+    assert not mentions(db.revert(spared, merge=True, confirm=False), "--where")
+
+
+@pytest.mark.parametrize(("later", "conflicts", "warns"), [(0, 0, False), (1, 1, True), (2, 0, True)])
+def test_a_counter_is_reported_even_if_it_has_reached_its_old_value(db, repo, later, conflicts, warns):
+    since = write(db, "users", ann={"logins": 2})
+    until = write(db, "users", ann={"logins": 0})
+    write(db, "users", ann={"logins": later, "name": "Ann"})
+    result = db.revert(repo().diff(since, until), merge=True, skip_conflicts=True)
+    assert (len(result.conflicts), mentions(result, "logins")) == (conflicts, warns)
+
+
+def test_the_extra_attributes_survive_copies_and_leave_the_tuples_as_they_were():
+    plain = neumann.RowChange("t", "k", None, None, None, None, "cluster")
+    change = plain._replace(writer="job.py:7")._replace(key="k")
+    result = neumann.RevertResult(1, [change])
+    result.warnings = ["a warning"]
+    for other in (pickle.loads(pickle.dumps(result)), copy.deepcopy(result)):
+        assert other == (1, [plain])
+        assert (other.warnings, other.conflicts[0].writer) == (["a warning"], "job.py:7")
+    assert (len(change), plain.writer) == (11, None)
