@@ -43,13 +43,15 @@ class Capabilities(NamedTuple):
 
 class Entry(NamedTuple):
     """An object in a listing. `kind` is one of interfaces.KINDS. A cold object must be thawed before it
-    can be read. `version` changes when the object is rewritten; it is "" where the storage does not tell."""
+    can be read. `version` changes when the object is rewritten; it is "" where the storage does not tell.
+    Hard links have the same `inode`, which is 0 where the storage does not tell."""
 
     size: int
     kind: str = "file"
     is_cold: bool = False
     version: str = ""
     links: int = 1
+    inode: int = 0
 
 
 DIRECTORY = Entry(0, "directory")
@@ -70,8 +72,9 @@ class Upload(Protocol):
         ...
 
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
-        """Publish the object, replacing any other. `verify` reads back what was stored; if it raises
-        Corrupt, the object is not kept."""
+        """Publish the object, replacing any other. `verify` reads back what was stored. A backend with
+        `directories` calls it first, and publishes nothing if it raises. An object store can only call it
+        afterwards, and keeps the object: the read may be at fault, and a backup may need what is there."""
         ...
 
     def abort(self) -> None:
@@ -205,6 +208,10 @@ class Backend(ABC):
 
     def link(self, source: str, key: str) -> None:
         """Give an object a second name; FileExistsError if that is taken. Needs `hard_links`."""
+        raise AssertionError("this backend has no hard links")
+
+    def link_over(self, source: str, key: str) -> None:
+        """Replace an object by a link to another one, atomically. Needs `hard_links`."""
         raise AssertionError("this backend has no hard links")
 
     def sync(self, key: str) -> bool:

@@ -164,6 +164,16 @@ class DirectoryBackend(Backend):
         self._make_parent(key)
         self._files.link(self.path(source), self.path(key))
 
+    def link_over(self, source: str, key: str) -> None:
+        self._remove_leftovers(key)
+        path, temporary = self.path(key), self._temporary(key)
+        self._files.link(self.path(source), temporary)
+        try:
+            self._files.rename(temporary, path)
+        finally:
+            self._unlink(temporary)  # a rename between two links to one file leaves both
+        self._files.sync_dir(posixpath.dirname(path))
+
     def sync(self, key: str) -> bool:
         with contextlib.closing(self._files.open(self.path(key))) as file:
             try:
@@ -286,4 +296,4 @@ class _FileUpload:
 
 def as_entry(stat: FileStat) -> Entry:
     version = f"{stat.inode}-{stat.modified_ns}" if stat.modified_ns else ""
-    return Entry(stat.size_bytes, stat.kind, version=version, links=stat.links)
+    return Entry(stat.size_bytes, stat.kind, version=version, links=stat.links, inode=stat.inode)

@@ -116,6 +116,10 @@ class EncryptedBackend(Backend):
         assert self._identity(source) == self._identity(key)
         self._storage.link(self._stored(source), self._stored(key))
 
+    def link_over(self, source: str, key: str) -> None:
+        assert self._identity(source) == self._identity(key)
+        self._storage.link_over(self._stored(source), self._stored(key))
+
     def sync(self, key: str) -> bool:
         return self._storage.sync(self._stored(key))
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 import contextlib
 import importlib
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
+from neumann.backends import bad_sectors
 from neumann.backends.base import Backend, Entry
 from neumann.backends.directory import DirectoryBackend
 from neumann.backends.location import SCHEMES, normalize, parse
@@ -37,6 +39,7 @@ class Backends:
         self._encrypted: dict[str, tuple[str, Backend]] = {}
         """For each open encrypted repository, its key file and the storage below the encryption."""
         self._listed: dict[str, dict[str, Entry]] = {}
+        self._repositories: set[str] = set()
         self._lock = threading.Lock()
 
     def backend(self, location: str) -> Backend:
@@ -62,6 +65,7 @@ class Backends:
 
             self.mount(EncryptedBackend(storage, key_file))
             self._encrypted[location] = key_file, storage
+        self._repositories.add(location)
         return self.backend(location)
 
     def archive(self, location: str, key_file: str = "", *, is_new: bool = True) -> Backend:
@@ -131,16 +135,26 @@ class Backends:
         """See `Backend.open_exact`."""
         backend, key = self._route(path)
         entry = self._entry(backend, key)
-        return backend.open_exact(key, entry if entry is not None and entry.kind == "file" else None)
+        listed = entry if entry is not None and entry.kind == "file" else None
+        return self._open(path, partial(backend.open_exact, key, listed))
+
+    def _open(self, path: str, open_file: Callable[[], ReadableFile]) -> ReadableFile:
+        """Only a repository has another backup to fall back on, so an EIO elsewhere stays an OSError."""
+        for location in tuple(self._repositories):
+            key = path.removeprefix(f"{location}/")
+            if key != path and bad_sectors.applies_to(key):
+                return bad_sectors.CheckedFile(self.backend(location), key, open_file)
+        return open_file()
 
     # --- interfaces.Files -----------------------------------------------------------------------------
 
     def open(self, path: str) -> ReadableFile:
         if self.is_on_disk(path):
-            return self.disk.open(path)
+            return self._open(path, partial(self.disk.open, path))
         backend, key = self._route(path)
         entry = self._entry(backend, key)
-        return backend.open(key, entry if entry is not None and entry.kind == "file" else None)
+        listed = entry if entry is not None and entry.kind == "file" else None
+        return self._open(path, partial(backend.open, key, listed))
 
     def exists(self, path: str) -> bool:
         if self.is_on_disk(path):
@@ -155,7 +169,7 @@ class Backends:
         entry = self._entry(backend, key)
         if entry is None or entry.kind != "file":
             entry = backend.stat(key)
-        return FileStat(entry.size, entry.links, 0, entry.kind, 0)
+        return FileStat(entry.size, entry.links, 0, entry.kind, entry.inode)
 
     def list(self, path: str) -> list[str]:
         return self.disk.list(path) if self.is_on_disk(path) else [*self.entries(path)]

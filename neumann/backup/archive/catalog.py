@@ -327,11 +327,19 @@ class Catalog:
         if scan is None and segment.path in self._parts:
             scan, bodies = scan_part(self.read(segment), segment.path), True
         elif scan is None:
-            data, is_own = self.read(segment), self.is_tail(segment)
-            scan = scan_segment(data, segment.path, bodies=bodies, may_be_open=is_own)
+            scan = self._scan_file(segment, bodies)
         if bodies or (segment.path, True) not in self._scans:
             self._scans[segment.path, bodies] = scan
         return scan
+
+    def _scan_file(self, segment: SegmentFile, bodies: bool) -> SegmentScan:
+        try:
+            data = self.read(segment)
+        except Corrupt as error:  # a bad sector after its header, which is all that was loaded
+            head, _ = _read_head(self._disk, segment.path)
+            empty = scan_segment(head[:SEGMENT_HEADER_BYTES], segment.path, bodies=bodies)
+            return empty._replace(end=End.BROKEN, corruption=error.message)
+        return scan_segment(data, segment.path, bodies=bodies, may_be_open=self.is_tail(segment))
 
     def read(self, segment: SegmentFile) -> bytes:
         if segment.path in self._unread_parts:

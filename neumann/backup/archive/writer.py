@@ -16,8 +16,10 @@ from __future__ import annotations
 
 import contextlib
 import posixpath
+from functools import partial
 from itertools import islice
 
+from neumann.backends import bad_sectors
 from neumann.backends.base import Backend, Stored
 from neumann.backup.archive import backups_only, claim, ownership
 from neumann.backup.archive.log_keys import after_index, key_of, parse_name
@@ -76,7 +78,7 @@ def read_intact(backend: Backend, key: str) -> Stored | None:
     """A sealed segment; None if it is missing, corrupt, or another segment under this name."""
     name = posixpath.basename(key)
     try:
-        stored = backend.read(key)
+        stored = bad_sectors.checked(backend, key, partial(backend.read, key))
         scan = scan_segment(stored.data if stored else b"", name, bodies=True)
     except Corrupt:
         return None
