@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from neumann.format.job_states import JobCounts, JobState
     from neumann.format.status import (
         CopyStatus,
+        DamageStatus,
         MemberStatus,
         Problem,
         ProtectionStatus,
@@ -76,7 +77,8 @@ old_names.install()
 
 __all__ = [
     "BackupInfo", "BackupResult", "Bound", "Change", "Check", "Client", "CopyInfo", "CopyResult",
-    "CopyStatus", "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "FoundRows",
+    "CopyStatus", "DamageStatus",
+    "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "FoundRows",
     "Held", "Job", "JobCounts", "JobState", "Listing", "MemberStatus", "NeumannError", "Operation", "Params",
     "PastState", "PathLike", "Pin", "Problem", "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue",
     "Repository", "RestorableWindow", "RestorePoint", "RestoreResult", "RevertResult", "Row", "RowChange",
@@ -115,7 +117,8 @@ _EXPORTS = {
     "errors": "NeumannError",
     "format.job_states": "JobCounts JobState",
     "format.status": (
-        "CopyStatus MemberStatus Problem ProtectionStatus RestorableWindow Status StepResult Verdict"
+        "CopyStatus DamageStatus MemberStatus Problem ProtectionStatus RestorableWindow Status StepResult "
+        "Verdict"
     ),
     "format.tuple_keys": "key split_key",
     "offline.past": "PastState",

@@ -44,7 +44,7 @@ from neumann.backends.location import parse
 from neumann.backends.s3_client import CONNECTIONS_MAX, Client
 from neumann.backends.s3_secrets import without_password
 from neumann.env.interfaces import ReadableFile
-from neumann.errors import AccessDenied, ColdObject, Corrupt, NotFound, Unavailable, repository_full
+from neumann.errors import AccessDenied, ColdObject, NotFound, Unavailable, repository_full
 
 PART_BYTES = 16 * 1024 * 1024
 """The size of every part of an upload but the last. Cloudflare R2 rejects parts of different sizes."""
@@ -478,9 +478,6 @@ class _MultipartUpload:
             verify(self._backend.open(self._key))
         except FileNotFoundError as error:
             raise _failed(self._backend.path(self._key), "the upload was not stored") from error
-        except Corrupt:
-            self._backend.remove(self._key)
-            raise
 
     def abort(self) -> None:
         if self._id:

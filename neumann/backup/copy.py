@@ -47,7 +47,6 @@ from neumann.env.files import read_file, size_of
 from neumann.env.interfaces import ReadableFile
 from neumann.errors import (
     BadInput,
-    ColdObject,
     Corrupt,
     FormatTooNew,
     NeumannError,
@@ -64,7 +63,6 @@ from neumann.format.times import time_text
 from neumann.progress import Progress
 from neumann.remedy import admin_command, repository_options
 from neumann.storage.snapshot.publish import table_path
-from neumann.storage.store.table_reader import Table
 from neumann.storage.wal.segment_file import End, intact_frames, scan_part
 
 _Work = dict[str, Callable[[], int | None]]
@@ -496,7 +494,6 @@ def _copy_backup(
     verified. One that `has_failed` a check there must pass a check of its rows instead."""
     path, now_ns = backup.published.path, clock()
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
-    _remove_corrupt_tables(target, backup)
     made = upload.create(target, upload.Source(manifest, _Tables(source, path)), now_ns, intact=intact)
     _remove_partial_tables(target, backup)
     if has_failed:
@@ -506,18 +503,6 @@ def _copy_backup(
     timeline, index = str(made.manifest.history.timeline), made.manifest.point.index
     write_check(target, Check(backup.id, READ, now_ns, "", timeline, index, inventory.state_ns(backup)))
     return made.moved_bytes
-
-
-def _remove_corrupt_tables(target: RepositoryFiles, backup: Backup) -> None:
-    """A file in the backup's own directory would hide an intact one that `create` finds elsewhere."""
-    folder = f"{names.SNAPSHOTS}/{backup.id}"
-    for name in backup.tables.intersection(target.files.list(f"{target.location}/{folder}")):
-        try:
-            Table(target.files, f"{target.location}/{folder}/{name}", None).check()
-        except (ColdObject, FileNotFoundError):
-            continue
-        except Corrupt:
-            target.remove(f"{folder}/{name}")
 
 
 def _remove_partial_tables(target: RepositoryFiles, backup: Backup) -> None:

@@ -1,7 +1,8 @@
 """Copies a table file into a repository: verified on the way, and read back before it counts.
 
 The verification reads the table in order, from its first byte to its last block. So the verified bytes are
-the ones that are sent, and a corrupt table of a node never reaches a repository.
+the ones that are sent, and a corrupt table of a node never reaches a repository. An object that fails its
+read-back stays in the bucket, where other backups may need it, and is marked so that no backup reuses it.
 """
 
 from __future__ import annotations
@@ -11,29 +12,46 @@ from collections.abc import Callable
 
 from neumann.backends.base import Upload
 from neumann.backends.remote import ReadAhead
+from neumann.backup.expire import mark
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.env.interfaces import Openable, ReadableFile
-from neumann.errors import NeumannError
+from neumann.errors import Corrupt, NeumannError
+from neumann.format import names
 from neumann.format.manifest import TableRef
 from neumann.storage.store.table_reader import Table
 
 PART_BYTES = 16 * 1024 * 1024
+_READ_BACK_TRIES = 3
+"""Another writer may replace the object while it is read, and with encryption its bytes differ."""
 Moved = Callable[[int], None]
 """Called with the number of bytes of each part that was written."""
 
 
 def copy_table(
-    source: Openable, path: str, ref: TableRef, repository: RepositoryFiles, target: str, moved: Moved
+    source: Openable, ref: TableRef, repository: RepositoryFiles, target: str, now_ns: int, moved: Moved
 ) -> None:
-    """Copy the table at `path` of `source` to `target` in the repository. Corrupt if the source is corrupt,
-    or if the repository returns other bytes than it was given."""
-    writing = repository.backend.upload(target)
+    """Copy a table file, which `source` opens by its name, to `target` in the repository. Corrupt if the
+    source is corrupt, or if the repository returns other bytes than it was given."""
+    name, backend = names.table_name(ref.digest), repository.backend
+
+    def read_back(stored: ReadableFile, tries_left: int = _READ_BACK_TRIES) -> None:
+        try:
+            Table(_One(stored), backend.path(target), ref).check()
+        except Corrupt:
+            if backend.capabilities.directories:  # the file has not been published
+                raise
+            if tries_left == 1:
+                mark(repository, [target], now_ns, corrupt=True)
+                raise
+            read_back(backend.open(target), tries_left - 1)
+
+    writing = backend.upload(target)
     try:
-        copied = _Copied(source.open(path), writing, moved)
-        table = Table(_One(copied), path, ref)  # closes the file when it is forgotten
+        copied = _Copied(source.open(name), writing, moved)
+        table = Table(_One(copied), name, ref)  # closes the file when it is forgotten
         table.check()
         copied.finish()
-        writing.commit(lambda stored: Table(_One(stored), repository.backend.path(target), ref).check())
+        writing.commit(read_back)
     except BaseException:
         # If this fails too, the next backup removes what is left.
         with contextlib.suppress(OSError, NeumannError):

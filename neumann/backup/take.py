@@ -1,7 +1,7 @@
 """Takes a backup of a running cluster: snapshot, copy, record, and wait for the log archive.
 
 The cluster is reached through `Cluster`, so the same steps serve the command over HTTP, `db.backup` over
-RPC or in process, and automatic protection. `create.py` does the copy.
+RPC or in process, and automatic protection. `upload.py` does the copy.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from neumann.format import manifest as manifest_format
 from neumann.format import names
 from neumann.format.manifest import Manifest
 from neumann.format.times import NS_PER_S, time_text
+from neumann.pickling import accepts_older_pickles
 from neumann.progress import Progress
 
 _NAME_CHARS_MAX = 100
@@ -52,6 +53,7 @@ class Cluster(admission.Writer, Protocol):
         """The response of `GET /admin/cluster`. Its `rows` may be None."""
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class BackupResult:
     """A backup that was just taken. It holds the state at `time_ns`."""
@@ -71,6 +73,8 @@ class BackupResult:
     has_log: bool
     """Whether that log is in this repository. Without it, only the backups are recovery targets."""
     seconds: float
+    repaired: tuple[str, ...] = ()
+    """The ids of the earlier backups whose corrupt table files it has replaced."""
 
 
 def take_backup(
@@ -93,7 +97,7 @@ def take_backup(
     _check_name(repository, name)
     snapshot_id = _snapshot(repository, cluster)
     files = cluster.files(snapshot_id)
-    source = upload.Source(read_file(files, names.MANIFEST), files)
+    source = upload.Source(read_file(files, names.MANIFEST), files, cluster.files)
     info, manifest = cluster.info(), manifest_format.decode(source.manifest, "the manifest of the node")
     protect = str(info.get("protect", config.backup.protect if config is not None else ""))
     admission.admit(repository, manifest, cluster, protect=protect, init=init)
@@ -114,7 +118,9 @@ def take_backup(
     note_log(repository)
     seconds = round((clock.monotonic_ns() - started_ns) / NS_PER_S, 3)
     sizes = copied.moved_bytes, copied.bytes
-    return BackupResult(snapshot_id, name, manifest.time_ns, *count, *sizes, archived, has_log, seconds)
+    return BackupResult(
+        snapshot_id, name, manifest.time_ns, *count, *sizes, archived, has_log, seconds, copied.repaired
+    )
 
 
 def _check_name(repository: RepositoryFiles, name: str) -> None:

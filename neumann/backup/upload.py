@@ -3,20 +3,24 @@
 Only table files that the repository lacks are transferred. The others are hard links into earlier backups, or
 are already in `tables/`. The manifest is written last and makes the backup visible, so the copy can be
 killed, repeated, or run by two writers at once. `repository.py` describes the layout, and how this avoids a
-race with `expire`.
+race with `expire`. Table files that are known to be corrupt are repaired first: see `repair.py`.
 """
 
 from __future__ import annotations
 
-import posixpath
+import logging
 from bisect import bisect_right
+from collections.abc import Callable
 from typing import NamedTuple
 
+from neumann.backup import damage
 from neumann.backup.archive.ownership import require_own
 from neumann.backup.files.repository import BEGUN, RepositoryFiles
+from neumann.backup.repair import Original, repair
 from neumann.backup.tables import copy_table
-from neumann.env.interfaces import Files, Openable
-from neumann.errors import ColdObject, Corrupt, WrongHistory
+from neumann.env.files import size_of
+from neumann.env.interfaces import Openable
+from neumann.errors import ColdObject, Corrupt, NeumannError, NotFound, WrongHistory
 from neumann.format import manifest as manifest_format
 from neumann.format import names
 from neumann.format.manifest import Manifest, TableRef, layout_digest
@@ -25,23 +29,28 @@ from neumann.progress import Progress
 from neumann.storage.snapshot.publish import list_published
 from neumann.storage.store.table_reader import Table
 
+_log = logging.getLogger("neumann.backup")
 _DAY_NS = 86_400 * 1_000_000_000
 _NEIGHBORS = 8
 
 
 class Copied(NamedTuple):
-    """A backup that is visible and complete. `moved_bytes` of its `bytes` were copied."""
+    """A backup that is visible and complete. `moved_bytes` of its `bytes` were copied. `repaired` has the
+    ids of the backups whose corrupt files were replaced."""
 
     manifest: Manifest
     moved_bytes: int
     bytes: int
+    repaired: tuple[str, ...]
 
 
 class Source(NamedTuple):
-    """A published snapshot of a node: its manifest, and its files by their names."""
+    """A published snapshot of a node: its manifest, and its files by their names. `older` opens the files
+    of another snapshot by its id; the node may have deleted it."""
 
     manifest: bytes
     files: Openable
+    older: Callable[[str], Openable] | None = None
 
 
 def create(
@@ -59,23 +68,25 @@ def create(
     that are known to be intact, so that the next call does not read them again.
     """
     manifest = manifest_format.decode(source.manifest, "the manifest of the node")
-    check_owner(repository, manifest)
+    stored = check_owner(repository, manifest)
     repository.backend.probe(repair=True)
+    unread = _unread(repository, stored)
     remove_leftovers(repository, now_ns)
     begun = f"{manifest.snapshot_id}.{repository.token.hex()}"
     tables = [names.table_name(ref.digest) for ref in manifest.tables]
     repository.write_record(BEGUN, begun, {"begun": time_text(now_ns), "begun_ns": now_ns, "tables": tables})
-    work = _Work(repository, source, manifest, progress, intact)
+    work = _Work(repository, source, manifest, now_ns, progress, intact, unread)
     work.copy_tables()
     repository.write(f"{work.directory}/{names.MANIFEST}", source.manifest)
     work.copy_marked()
     repository.remove_record(BEGUN, begun)
-    return Copied(manifest, work.moved, work.size)
+    return Copied(manifest, work.moved, work.size, work.repaired)
 
 
-def check_owner(repository: RepositoryFiles, manifest: Manifest) -> None:
+def check_owner(repository: RepositoryFiles, manifest: Manifest) -> list[Manifest]:
     """WrongHistory if there are backups of another cluster, or another backup under this id. Every backup has
-    passed this check, so the oldest and the newest one stand for those between them."""
+    passed this check, so the oldest and the newest one stand for those between them. Returns the manifests
+    that it has read."""
     own = manifest.history.cluster_id
     listed = repository.files.list(repository.snapshots)
     points = {name: point for name in listed if (point := names.parse_snapshot(name))}
@@ -91,6 +102,16 @@ def check_owner(repository: RepositoryFiles, manifest: Manifest) -> None:
         require_own(repository.location, [other.history.cluster_id], own, is_archiving=False)
         if backup.id == manifest.snapshot_id and layout_digest(other) != layout_digest(manifest):
             raise WrongHistory(f"{backup.path} holds a different backup", remedy="take a new one")
+    return [backup.manifest for backup in backups if backup.manifest is not None]
+
+
+def _unread(repository: RepositoryFiles, stored: list[Manifest]) -> set[str]:
+    """The table files that a failed or running backup may have put into a bucket, and not read back."""
+    if repository.backend.capabilities.directories:
+        return set()
+    finished = {names.table_name(ref.digest) for manifest in stored for ref in manifest.tables}
+    begun = repository.records(BEGUN).good.values()
+    return {name for record in begun for name in record["tables"]} - finished
 
 
 def remove_leftovers(repository: RepositoryFiles, now_ns: int) -> list[str]:
@@ -119,17 +140,23 @@ class _Work:
         repository: RepositoryFiles,
         source: Source,
         manifest: Manifest,
+        now_ns: int,
         progress: Progress | None,
         intact: set[str] | None,
+        unread: set[str],
     ) -> None:
         self.directory = f"{names.SNAPSHOTS}/{manifest.snapshot_id}"
         self.moved = 0
         self.size = 0
+        self.repaired: tuple[str, ...] = ()
         self._repository = repository
         self._source = source
         self._manifest = manifest
         self._progress = progress
         self._intact = intact
+        self._unread = unread
+        self._now_ns = now_ns
+        self._tables = {names.table_name(ref.digest): ref for ref in manifest.tables}
         self._expected = 0
 
     def copy_tables(self) -> None:
@@ -137,16 +164,22 @@ class _Work:
         repository, root = self._repository, self._repository.location
         marked = repository.marked()
         may_reuse = marked.is_certain and not repository.records(BEGUN).corrupt
-        there = _find(repository, self._manifest, marked.paths, self._intact) if may_reuse else {}
+        own = frozenset(repository.files.list(f"{root}/{self.directory}"))
+        there, corrupt = self._find(own, marked.paths) if may_reuse else ({}, [])
+        if corrupt or marked.corrupt:
+            self._repair(corrupt)
+            there, _ = self._find(own, repository.marked().paths) if may_reuse else ({}, [])
         missing = [ref for ref in self._manifest.tables if ref not in there]
-        self._expected = sum(self._size(ref) for ref in missing)
-        self.size = self._expected + sum(
+        missing_bytes = sum(size_of(self._source.files, names.table_name(ref.digest)) for ref in missing)
+        self._expected = self.moved + missing_bytes
+        self.size = missing_bytes + sum(
             repository.files.stat(f"{root}/{path}").size_bytes for path in there.values()
         )
         for ref, path in there.items():
             self._link(ref, path)
+        uses_pool = may_reuse and not repository.backend.capabilities.hard_links
         for ref in missing:
-            is_shared = may_reuse and not repository.backend.capabilities.hard_links
+            is_shared = uses_pool and names.table_name(ref.digest) not in own
             self._copy(ref, names.TABLES if is_shared else self.directory)
 
     def copy_marked(self) -> None:
@@ -164,6 +197,66 @@ class _Work:
             if name not in own and not is_safe:
                 self._copy(ref, self.directory)
 
+    def _find(self, own: frozenset[str], marked: frozenset[str]) -> tuple[dict[TableRef, str], list[str]]:
+        """The paths of the table files that can be reused, and the full paths of those that proved corrupt.
+        `own` has the names in this backup's directory, where a file hides every other copy from a restore."""
+        repository = self._repository
+        paths: dict[TableRef, str] = {}
+        corrupt = []
+        for directory in (self.directory, *_directories(repository, self._manifest)):
+            where = f"{repository.location}/{directory}"
+            listed = own if directory == self.directory else frozenset(repository.files.list(where)) - own
+            for name in sorted(listed):
+                ref, path = self._tables.get(name), f"{directory}/{name}"
+                if ref is None or ref in paths or path in marked:
+                    continue
+                try:
+                    if self._is_reusable(ref, path):
+                        paths[ref] = path
+                except Corrupt:
+                    corrupt.append(f"{where}/{name}")
+            if len(paths) == len(self._tables):
+                break
+        return paths, corrupt
+
+    def _is_reusable(self, ref: TableRef, path: str) -> bool:
+        """False if the file is unreadable or in cold storage. Opening it finds a truncated or foreign one."""
+        is_unread = names.table_name(ref.digest) in self._unread
+        needs_check = is_unread if self._intact is None else path not in self._intact
+        try:
+            table = Table(self._repository.files, f"{self._repository.location}/{path}", ref)
+            if needs_check:
+                table.check()
+        except (ColdObject, FileNotFoundError, PermissionError):
+            return False
+        self._note_intact(path)
+        return True
+
+    def _repair(self, corrupt: list[str]) -> None:
+        """The new backup matters more than the old ones, so it continues if they cannot be repaired."""
+        repository = self._repository
+        try:
+            damage.record(repository, damage.examine(repository, corrupt).corrupt, self._now_ns)
+            self.repaired = tuple(repair(repository, self._find_original, self._now_ns, self._count))
+        except (NeumannError, OSError) as error:
+            _log.warning("the corrupt backups in %s were not repaired: %s", repository.location, error)
+
+    def _find_original(self, name: str) -> Original | None:
+        """After a compaction, the node may still have the file in the snapshot of an earlier backup."""
+        if name in self._tables:
+            return self._source.files, self._tables[name]
+        if self._source.older is None:
+            return None
+        backups = self._repository.backups(with_records=False)
+        if (newest := next((one.manifest for one in backups if name in one.tables), None)) is None:
+            return None
+        try:
+            files = self._source.older(newest.snapshot_id)
+            size_of(files, name)
+        except (FileNotFoundError, NotFound):
+            return None
+        return files, next(ref for ref in newest.tables if names.table_name(ref.digest) == name)
+
     def _link(self, ref: TableRef, path: str) -> None:
         """Give a table of an earlier backup a name in this one."""
         backend, name = self._repository.backend, names.table_name(ref.digest)
@@ -179,7 +272,9 @@ class _Work:
 
     def _copy(self, ref: TableRef, directory: str) -> None:
         name = names.table_name(ref.digest)
-        copy_table(self._source.files, name, ref, self._repository, f"{directory}/{name}", self._count)
+        copy_table(
+            self._source.files, ref, self._repository, f"{directory}/{name}", self._now_ns, self._count
+        )
         self._note_intact(f"{directory}/{name}")
 
     def _note_intact(self, path: str) -> None:
@@ -189,36 +284,7 @@ class _Work:
     def _count(self, size: int) -> None:
         self.moved += size
         if self._progress is not None:
-            self._progress(self.moved, self._expected)
-
-    def _size(self, ref: TableRef) -> int:
-        file = self._source.files.open(names.table_name(ref.digest))
-        try:
-            return file.size()
-        finally:
-            file.close()
-
-
-def _find(
-    repository: RepositoryFiles, manifest: Manifest, marked: frozenset[str], intact: set[str] | None
-) -> dict[TableRef, str]:
-    """The paths of the table files that can be reused. Each is opened, and one that is truncated, foreign,
-    unreadable or in cold storage is uploaded again."""
-    wanted = {names.table_name(ref.digest): ref for ref in manifest.tables}
-    paths: dict[TableRef, str] = {}
-    for directory in _directories(repository, manifest):
-        for name in repository.files.list(f"{repository.location}/{directory}"):
-            ref, path = wanted.get(name), f"{directory}/{name}"
-            if ref is None or ref in paths or path in marked:
-                continue
-            check = intact is not None and path not in intact
-            if _is_table(repository.files, f"{repository.location}/{path}", ref, check=check):
-                paths[ref] = path
-                if intact is not None:
-                    intact.add(path)
-        if len(paths) == len(wanted):
-            break
-    return paths
+            self._progress(self.moved, max(self.moved, self._expected))
 
 
 def _directories(repository: RepositoryFiles, manifest: Manifest) -> list[str]:
@@ -232,13 +298,3 @@ def _directories(repository: RepositoryFiles, manifest: Manifest) -> list[str]:
         position = bisect_right(backups, index, key=lambda point: point[0])
         near.update(backups[max(0, position - _NEIGHBORS) : position + _NEIGHBORS])
     return [f"{names.SNAPSHOTS}/{names.snapshot_name(*one)}" for one in sorted(near, reverse=True)]
-
-
-def _is_table(files: Files, path: str, ref: TableRef, *, check: bool) -> bool:
-    try:
-        table = Table(files, path, ref)
-        if check:
-            table.check()
-    except (ColdObject, Corrupt, FileNotFoundError, PermissionError):
-        return False
-    return posixpath.basename(path) == names.table_name(ref.digest)

@@ -14,7 +14,17 @@ from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.cluster import position
 from neumann.errors import BadInput, NeumannError, Unavailable
-from neumann.format.status import COPY_STEP, CopyStatus, Problem, ProtectionStatus, Status, StepResult, assess
+from neumann.format.status import (
+    COPY_STEP,
+    CopyStatus,
+    DamageStatus,
+    Problem,
+    ProtectionStatus,
+    Status,
+    StepResult,
+    assess,
+)
+from neumann.format.times import time_text
 
 _POLL_S, _REPOSITORY_POLL_S = 0.2, 2.0
 _REPOSITORY_STEP = "repository"
@@ -147,6 +157,8 @@ def _rows(report: Status) -> Iterator[tuple[str, str]]:
     if protection is not None:
         yield "protection:", f"{protection.repository}, {_reach(protection)}"
         yield "backups:", _backups(protection)
+        if protection.damage is not None:
+            yield "damage:", _damage(protection.damage)
         if protection.copy is not None:
             yield "off-site:", _copy(protection.copy)
     elif reach := _archive_reach(report):
@@ -171,6 +183,8 @@ def _status_text(report: Status) -> str:
         lines.append(f"archive  last failure at {archive['last_failure']}: {archive['last_error']}")
     if protection:
         lines.append(f"backups  {_backups(protection)}")
+        if protection.damage is not None:
+            lines.append(f"damage   {_damage(protection.damage)}")
         if protection.copy is not None:
             lines.append(f"off-site {_copy(protection.copy)}")
     if report.remedy:
@@ -193,6 +207,17 @@ def _backups(protection: ProtectionStatus) -> str:
 
     results = protection.last_backup, protection.last_verification, protection.last_drill
     return "taken {}, verified {}, drill {}".format(*map(when, results))
+
+
+def _damage(damage: DamageStatus) -> str:
+    corrupt = "1 backup is corrupt" if damage.backups == 1 else f"{damage.backups:,} backups are corrupt"
+    if not damage.last_time_ns:
+        return f"{corrupt}; none of the restorable window is lost"
+    lost = (
+        f"{output.duration(damage.lost_s)} of the restorable window" if damage.lost_s else "each one's state"
+    )
+    first, last = time_text(damage.first_time_ns, 0), time_text(damage.last_time_ns, 0)
+    return f"{corrupt}; {lost} is lost, between {first} and {last}"
 
 
 def _copy(copy: CopyStatus) -> str:

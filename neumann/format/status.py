@@ -65,6 +65,20 @@ class CopyStatus:
     problem: Problem | None
 
 
+@dataclass(frozen=True, slots=True)
+class DamageStatus:
+    """How many `backups` are known to be corrupt, and how much of the restorable window is lost with them.
+
+    The `lost_s` seconds lie between `first_time_ns` and `last_time_ns`. All three are 0 if an older backup
+    and the log still lead to every state. Damage that `latest` does not need leaves the cluster SAFE.
+    """
+
+    backups: int
+    lost_s: float
+    first_time_ns: int
+    last_time_ns: int
+
+
 @accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class ProtectionStatus:
@@ -86,6 +100,7 @@ class ProtectionStatus:
     last_verification: StepResult | None
     last_drill: StepResult | None
     copy: CopyStatus | None = None
+    damage: DamageStatus | None = None
 
     @property
     def ok(self) -> bool:
@@ -114,6 +129,7 @@ class ProtectionStatus:
             "last_verification": _result_to_json(self.last_verification),
             "last_drill": _result_to_json(self.last_drill),
             "copy": _copy_to_json(self.copy),
+            "damage": _damage_to_json(self.damage),
         }
 
     @classmethod
@@ -139,6 +155,7 @@ class ProtectionStatus:
             _result_from_json(body["last_verification"]),
             _result_from_json(body["last_drill"]),
             _copy_from_json(body.get("copy")),
+            _damage_from_json(body.get("damage")),
         )
 
 
@@ -234,6 +251,25 @@ def _result_to_json(result: StepResult | None) -> dict[str, Any] | None:
 
 def _result_from_json(body: Mapping[str, Any] | None) -> StepResult | None:
     return StepResult(body["backup"], _ns(body["time"]), body["error"]) if body else None
+
+
+def _damage_to_json(damage: DamageStatus | None) -> dict[str, Any] | None:
+    if damage is None:
+        return None
+    return {
+        "backups": damage.backups,
+        "lost_seconds": damage.lost_s,
+        "first_time": _text(damage.first_time_ns),
+        "last_time": _text(damage.last_time_ns),
+    }
+
+
+def _damage_from_json(body: Mapping[str, Any] | None) -> DamageStatus | None:
+    if body is None:
+        return None
+    return DamageStatus(
+        body["backups"], body["lost_seconds"], _ns(body["first_time"]), _ns(body["last_time"])
+    )
 
 
 def _copy_to_json(copy: CopyStatus | None) -> dict[str, Any] | None:

@@ -88,17 +88,19 @@ def test_an_upload_is_invisible_until_it_is_committed(backend):
     assert verified == [b"".join(pieces)] == [backend.read("tables/t").data]
 
 
-def test_an_upload_that_fails_its_verification_leaves_nothing(backend):
+def test_an_upload_that_fails_its_verification_deletes_nothing(backend):
     def reject(file):
         file.close()
         raise Corrupt("rejected")
 
+    backend.write("tables/t", b"old")
     upload = backend.upload("tables/t")
     upload.write(b"data")
     with pytest.raises(Corrupt):
         upload.commit(reject)
     upload.abort()
-    assert backend.list("tables") == {}
+    assert [*backend.list("tables")] == ["t"]
+    assert backend.read("tables/t").data == (b"old" if backend.capabilities.directories else b"data")
 
 
 def test_deleting(backend):
@@ -110,6 +112,10 @@ def test_deleting(backend):
         backend.link(keys[2], f"snapshots/2-1/{table}")
         with pytest.raises(FileExistsError):
             backend.link(keys[2], f"snapshots/2-1/{table}")
+        backend.write(f"snapshots/2-1/{table}", b"other")
+        backend.link_over(keys[2], f"snapshots/2-1/{table}")
+        assert [*backend.list("snapshots/2-1")] == [table]
+        assert backend.read(f"snapshots/2-1/{table}").data == b"data"
     backend.remove(keys[0])
     backend.remove_directory("snapshots/1-1")
     assert len(backend.list("snapshots/1-1")) == 2

@@ -245,7 +245,8 @@ def test_a_table_file_that_the_repository_changes_fails_the_backup(months, monke
     )
     with pytest.raises(Corrupt):
         upload.create(repository, months.same_rows(newest), T0)
-    assert repository.backups()[0].id == newest and not repository.backend.list("tables")
+    assert repository.backups()[0].id == newest
+    assert repository.marked().corrupt == {f"tables/{name}" for name in repository.backend.list("tables")}
 
 
 def test_a_shared_table_file_that_is_marked_during_a_backup_gets_a_copy(months, monkeypatch):

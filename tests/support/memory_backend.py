@@ -27,7 +27,7 @@ from neumann.backends.base import (
     taken,
 )
 from neumann.env.interfaces import ReadableFile
-from neumann.errors import AccessDenied, Corrupt, NotFound, Unavailable
+from neumann.errors import AccessDenied, NotFound, Unavailable
 from neumann.format.checksum import crc32c
 
 OBJECT_STORE = Capabilities(parallel_reads=1)
@@ -48,6 +48,10 @@ class Storage:
 
     `is_down` is an outage. `is_mounted` False makes the location itself disappear. With `random`, each
     request fails with the probability `fault_rate`. `on_request` is called before each request.
+
+    Hard links are keys with the very same bytes object. `bad_sectors` has such objects, each with an offset
+    that gives EIO. Reads of the `garbled` keys have a wrong bit, although the stored bytes are right. A write
+    that would exceed `capacity_bytes` gives ENOSPC.
     """
 
     objects: dict[str, bytes] = field(default_factory=dict)
@@ -55,6 +59,9 @@ class Storage:
     is_mounted: bool = True
     denied: set[Operation] = field(default_factory=set)
     unreadable: set[str] = field(default_factory=set)
+    bad_sectors: list[tuple[bytes, int]] = field(default_factory=list)
+    garbled: set[str] = field(default_factory=set)
+    capacity_bytes: int | None = None
     cold: set[str] = field(default_factory=set)
     random: Random | None = None
     fault_rate: float = 0.0
@@ -70,10 +77,17 @@ class Storage:
         self._planned += [(operation, keys, fault)] * times
 
     def corrupt(self, key: str, offset: int = -1) -> None:
-        """Flip one bit of an object."""
-        data = bytearray(self.objects[key])
-        data[offset] ^= 1
-        self.objects[key] = bytes(data)
+        """Flip one bit of an object, under all its names."""
+        self.objects.update(dict.fromkeys(self.links(key), _flipped(self.objects[key], offset)))
+
+    def links(self, key: str) -> list[str]:
+        """All names of an object. Only table files have more than one."""
+        if not key.endswith(".table"):
+            return [key]
+        return [other for other, data in self.objects.items() if data is self.objects[key]]
+
+    def used_bytes(self) -> int:
+        return sum({id(data): len(data) for data in self.objects.values()}.values())
 
     def deliver_late(self) -> None:
         """Let the writes that timed out take effect, as far as their conditions still hold."""
@@ -163,7 +177,7 @@ class MemoryBackend(Backend):
         return Stored(data, _tag(data))
 
     def read_range(self, key: str, offset: int, length: int) -> bytes:
-        return self._get(key)[offset : offset + length]
+        return self._get(key, slice(offset, offset + length))
 
     def create(self, key: str, data: bytes) -> None:
         self._put(key, lambda held: data if held is None else taken(self.path(key)))
@@ -185,7 +199,15 @@ class MemoryBackend(Backend):
 
     def link(self, source: str, key: str) -> None:
         assert self.capabilities.hard_links
-        self.create(key, self._get(source))
+        self.create(key, self._linked(source))
+
+    def link_over(self, source: str, key: str) -> None:
+        assert self.capabilities.hard_links
+        self.write(key, self._linked(source))
+
+    def _linked(self, source: str) -> bytes:
+        self.stat(source)
+        return self.storage.objects[self._key(source)]
 
     def remove(self, key: str) -> None:
         self.remove_all([key])
@@ -207,9 +229,11 @@ class MemoryBackend(Backend):
 
     def _entry(self, full: str) -> Entry:
         data = self.storage.objects[full]
-        return Entry(len(data), "file", full in self.storage.cold, _tag(data))
+        entry = Entry(len(data), "file", full in self.storage.cold, _tag(data))
+        links = self.storage.links(full) if self.capabilities.hard_links else [full]
+        return entry._replace(links=len(links), inode=id(data)) if len(links) > 1 else entry
 
-    def _get(self, key: str) -> bytes:
+    def _get(self, key: str, part: slice = slice(None)) -> bytes:
         full = self._key(key)
 
         def content() -> bytes:
@@ -218,9 +242,11 @@ class MemoryBackend(Backend):
                 raise missing(self.path(key))
             if full in self.storage.cold:
                 raise self.cold_error([key])
-            if full in self.storage.unreadable:
+            data = self.storage.objects[full]
+            is_bad = any(one is data and at in range(len(data))[part] for one, at in self.storage.bad_sectors)
+            if is_bad or full in self.storage.unreadable:
                 raise OSError(errno.EIO, "Input/output error", self.path(key))
-            return self.storage.objects[full]
+            return (_flipped(data, len(data) // 2) if full in self.storage.garbled else data)[part]
 
         return self.storage.request("get", full, content)
 
@@ -231,6 +257,9 @@ class MemoryBackend(Backend):
             result = change(self._writable().get(full))
             if isinstance(result, Exception):
                 raise result
+            capacity = self.storage.capacity_bytes
+            if capacity is not None and self.storage.used_bytes() + len(result) > capacity:
+                raise OSError(errno.ENOSPC, "No space left on device", self.path(key))
             self.storage.objects[full] = bytes(result)
             self.storage.unreadable.discard(full)
             self.storage.cold.discard(full)
@@ -248,15 +277,21 @@ class _Upload:
         self._held += data
 
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
-        self._backend.write(self._key, bytes(self._held))
-        try:
-            verify(self._backend.open(self._key))
-        except Corrupt:
-            self._backend.remove(self._key)
-            raise
+        backend, data = self._backend, bytes(self._held)
+        if backend.capabilities.directories:
+            verify(MemoryBackend(storage=Storage({"temporary": data})).open("temporary"))
+        backend.write(self._key, data)
+        if not backend.capabilities.directories:
+            verify(backend.open(self._key))
 
     def abort(self) -> None:
         self._held.clear()
+
+
+def _flipped(data: bytes, offset: int) -> bytes:
+    changed = bytearray(data)
+    changed[offset] ^= 1
+    return bytes(changed)
 
 
 def _tag(data: bytes) -> str:

@@ -1,6 +1,6 @@
 """Known losses: corruption that a check has reported, and that a restore of `latest` does not need.
 
-A lost segment or old backup cannot be repaired from the cluster, so it must not fail every drill until it
+The cluster may be unable to repair a lost segment or old backup, which must not fail every drill until it
 expires. The first check that finds it fails, and records it in `records/log/losses`. From then on the listed
 windows leave it out, and checks report it as a known loss. While `latest` cannot be restored, nothing is
 excused. If the record is lost, the next check fails once more and writes it again.
@@ -14,10 +14,12 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.repository import LOG, Backup, RepositoryFiles
-from neumann.backup.restore.path import Snapshot, Survey, all_windows, empty_snapshots, latest_refusal
+from neumann.backup.restore.path import Snapshot, Survey, Window, all_windows, empty_snapshots, latest_refusal
 from neumann.errors import ArchiveGap, Corrupt, NeumannError
 from neumann.format import names
+from neumann.format.ids import Timeline
 from neumann.storage.snapshot.publish import table_path
 
 _NAME = "losses"
@@ -36,10 +38,12 @@ class Loss(NamedTuple):
 
 class Losses(NamedTuple):
     """What earlier checks found, and the ids of corrupt backups. The message of each loss is stored only for
-    0.3.0, which compares messages."""
+    0.3.0, which compares messages. `spans` has, for each corrupt backup that no window covers, the first and
+    last time that could be restored from it."""
 
     messages: Mapping[Loss, str] = {}
     backups: frozenset[str] = frozenset()
+    spans: Mapping[str, tuple[int, int]] = {}
 
     def has(self, repository: RepositoryFiles, problem: NeumannError) -> bool:
         """Whether this problem was reported before."""
@@ -59,25 +63,32 @@ def read_losses(repository: RepositoryFiles) -> Losses:
     messages = record.get("errors", ())
     losses = [Loss(**one) for one in record["losses"]] if "losses" in record else map(_parse_0_3, messages)
     known = {loss: message for loss, message in zip(losses, messages, strict=True) if loss is not None}
-    return Losses(known, frozenset(record.get("backups", ())))
+    spans = {backup: (first_ns, last_ns) for backup, (first_ns, last_ns) in record.get("spans", {}).items()}
+    return Losses(known, frozenset(record.get("backups", ())), spans)
 
 
 def record_losses(
-    repository: RepositoryFiles, problems: Sequence[NeumannError], backups: Collection[str], *, replace: bool
+    repository: RepositoryFiles,
+    problems: Sequence[NeumannError],
+    backups: Collection[str],
+    *,
+    intact: Collection[str] = (),
+    replace: bool = False,
 ) -> None:
-    """Store these problems, and all `backups` that are corrupt. A check that read everything `replace`s the
-    earlier problems, which forgets those that were repaired."""
+    """Add these problems and corrupt `backups`, and forget the backups and paths that are `intact`. A check
+    that read everything `replace`s the earlier problems, which forgets those that were repaired."""
     before = read_losses(repository)
-    known = {} if replace else dict(before.messages)
+    known = {loss: text for loss, text in before.messages.items() if not replace and loss.path not in intact}
     for problem in problems:
         if (loss := _loss_of(repository, problem)) is not None:
             known[loss] = before.messages.get(loss) or problem.message.replace(f"{repository.location}/", "")
-    now = Losses(dict(sorted(known.items())), frozenset(backups))
+    lost = before.backups.difference(intact).union(backups)
+    now = Losses(dict(sorted(known.items())), lost, _lost_spans(repository, lost) if lost else {})
     if now != before and now == Losses():
         repository.remove_record(LOG, _NAME)
     elif now != before:
         record = {"losses": [loss._asdict() for loss in now.messages], "errors": [*now.messages.values()]}
-        repository.write_record(LOG, _NAME, record | {"backups": sorted(now.backups)})
+        repository.write_record(LOG, _NAME, record | {"backups": sorted(now.backups), "spans": now.spans})
 
 
 def is_loss(problem: NeumannError) -> bool:
@@ -89,7 +100,8 @@ def is_loss(problem: NeumannError) -> bool:
 def rescan(catalog: Catalog, losses: Losses) -> None:
     """Read the segments again that were found corrupt, because their headers alone may look intact."""
     for name in losses.segments:
-        if (begin := names.parse_segment(name)) is not None and (segment := catalog.last_to_begin(*begin)):
+        begin = names.parse_segment(name)
+        if begin is not None and (segment := catalog.last_to_begin(*begin, bodies=True)):
             catalog.scan(segment, bodies=True)
 
 
@@ -99,14 +111,17 @@ def affected_backups(
     """The ids of the backups whose own files these problems concern. A table file that was uploaded again
     has the same name as the corrupt one, so files are compared by identity."""
     paths = {str(problem.detail["path"]) for problem in problems if "path" in problem.detail}
-    corrupt = {_identity(repository, path) for path in paths if names.parse_table(path.rpartition("/")[2])}
+    corrupt = {
+        file_identity(repository, path) for path in paths if names.parse_table(path.rpartition("/")[2])
+    }
     tables = {path.rpartition("/")[2] for path in paths}
     return {
         backup.id
         for backup in backups
         if backup.published.path in paths
         or any(
-            _identity(repository, table_path(repository.files, backup.published.path, ref.digest)) in corrupt
+            file_identity(repository, table_path(repository.files, backup.published.path, ref.digest))
+            in corrupt
             for ref in (backup.manifest.tables if backup.manifest is not None else ())
             if names.table_name(ref.digest) in tables
         )
@@ -116,14 +131,7 @@ def affected_backups(
 def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str]) -> tuple[Survey, bool]:
     """The survey with windows that start at no `lost` backup, and whether `latest` can still be restored."""
     catalog = log.catalog
-    bases = [
-        Snapshot(backup.manifest, backup.published.path, "snapshot")
-        for backup in backups
-        if backup.manifest is not None and backup.is_complete
-    ]
-    bases = [one for one in bases if one.manifest.snapshot_id not in lost] + empty_snapshots(
-        catalog, bases, 1
-    )
+    bases = _bases(catalog, backups, lost)
     by_timeline = all_windows(catalog, bases)
     recoverable = {
         str(lineage.timeline): by_timeline[lineage.timeline]
@@ -132,6 +140,40 @@ def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str
     }
     is_restorable = log.latest is not None and latest_refusal(catalog, bases, log.latest) is None
     return log._replace(recoverable=recoverable), is_restorable
+
+
+def _bases(catalog: Catalog, backups: Sequence[Backup], lost: Collection[str]) -> list[Snapshot]:
+    """The states from which a restore can start."""
+    complete = [
+        Snapshot(backup.manifest, backup.published.path, "snapshot")
+        for backup in backups
+        if backup.manifest is not None and backup.is_complete
+    ]
+    intact = [one for one in complete if one.manifest.snapshot_id not in lost]
+    return intact + empty_snapshots(catalog, complete, 1)
+
+
+def _lost_spans(repository: RepositoryFiles, lost: Collection[str]) -> dict[str, tuple[int, int]]:
+    """See `Losses`. A span ends with its log, or at the next backup of its timeline."""
+    backups = repository.backups(with_records=False)
+    catalog = with_histories(open_log(repository), backups)
+    manifests = [backup.manifest for backup in backups if backup.manifest is not None]
+    before = all_windows(catalog, [Snapshot(manifest, "", "snapshot") for manifest in manifests])
+    after = all_windows(catalog, _bases(catalog, backups, lost))
+    spans = {}
+    next_ns: dict[Timeline, int] = {}
+    for manifest in manifests:  # newest first
+        timeline, index = manifest.history.timeline, manifest.point.index
+        window = _window_with(before[timeline], index)
+        if manifest.snapshot_id in lost and window and not _window_with(after[timeline], index):
+            last_ns = min(window.last_time_ns, next_ns.get(timeline, window.last_time_ns))
+            spans[manifest.snapshot_id] = manifest.time_ns, last_ns
+        next_ns[timeline] = manifest.time_ns
+    return spans
+
+
+def _window_with(windows: Sequence[Window], index: int) -> Window | None:
+    return next((window for window in windows if window.first_index <= index <= window.last_index), None)
 
 
 def _loss_of(repository: RepositoryFiles, problem: NeumannError) -> Loss | None:
@@ -158,8 +200,8 @@ def _parse_0_3(message: str) -> Loss | None:
     return None
 
 
-def _identity(repository: RepositoryFiles, path: str) -> tuple[str, int] | str:
-    """A remote host reports no inode. There, equal link counts stand for one file."""
+def file_identity(repository: RepositoryFiles, path: str) -> tuple[str, int] | str:
+    """What all hard links to a file have in common. Over ssh, the link count stands in for the inode."""
     with contextlib.suppress(FileNotFoundError):
         stat = repository.files.stat(path)
         if stat.links > 1:

@@ -58,6 +58,8 @@ def backup_create(call: Call, name: str, init: bool, repo: str | None) -> None:
         )
     if done.archived and not done.has_log:
         call.note(f"{repository.location} has no log: only its backups can be restored, no time between them")
+    if done.repaired:
+        call.note(f"corrupt backups repaired: {len(done.repaired):,}")
     call.show({**asdict(done), "time": time_text(done.time_ns)}, lambda: _text(done))
 
 

@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import json
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from neumann.backends.base import Backend
 from neumann.backup import expire, listing, take, verify
@@ -69,11 +69,11 @@ def _opened(env: Env, params: Mapping[str, Any]) -> Iterator[tuple[RepositoryFil
 def take_backup(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
     """Copy a published snapshot. The leader has verified that the repository's log is a prefix of its own.
 
-    params: directory, count (see `take.RowCount`), info. Result: id, rows, moved_bytes.
+    params: directory, count (see `take.RowCount`), info. Result: id, rows, moved_bytes, repaired.
     """
     with _opened(env, params) as (repository, config):
         taken = take.take_backup(repository, _LocalCluster(params, env.disk), env.clock, config=config)
-    return {"id": taken.id, "rows": taken.rows, "moved_bytes": taken.moved_bytes}
+    return {"id": taken.id, "rows": taken.rows, "moved_bytes": taken.moved_bytes, "repaired": taken.repaired}
 
 
 @EnvJob
@@ -158,6 +158,16 @@ def _listing_version(repository: RepositoryFiles, keep: Keep, timeline: str) -> 
     return hashlib.sha256(repr(state).encode()).hexdigest()
 
 
+class _Folder(NamedTuple):
+    """Opens the files of a directory by their names."""
+
+    disk: Disk
+    directory: str
+
+    def open(self, path: str) -> ReadableFile:
+        return self.disk.open(f"{self.directory}/{path}")
+
+
 class _LocalCluster:
     """See take.Cluster. The leader has taken and counted the snapshot, and it archives its log itself."""
 
@@ -172,10 +182,7 @@ class _LocalCluster:
         return self._directory.rpartition("/")[2]
 
     def files(self, snapshot_id: str) -> Openable:
-        return self
-
-    def open(self, path: str) -> ReadableFile:
-        return self._disk.open(f"{self._directory}/{path}")
+        return _Folder(self._disk, f"{self._directory.rpartition('/')[0]}/{snapshot_id}")
 
     def count(self, snapshot_id: str) -> take.RowCount:
         return self._count

@@ -13,15 +13,17 @@ import contextlib
 import errno
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import NamedTuple
 
+from neumann.backends import bad_sectors
 from neumann.backends.base import Entry
 from neumann.backends.prefetch import Prefetcher
 from neumann.backup.archive import claim, writer
 from neumann.backup.archive.catalog import NO_END
 from neumann.backup.archive.log_keys import first_index_of
 from neumann.backup.files.check_records import Check, check_names, read_check
-from neumann.backup.files.losses import read_losses
+from neumann.backup.files.losses import Losses, read_losses
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import manifest as manifest_format
@@ -56,6 +58,8 @@ class Findings:
     start         the index of the base, or without one, where the timeline begins
     segments      the last point of each segment after the base, by first index; None if it is corrupt
     checks        the newest checks of this timeline's backups by record name, newest first
+    losses        what checks have found corrupt, without the backups that were deleted since
+    check_names   the records of all checks when `losses` was read
     higher        backups with an index above this timeline's, which another timeline has stored
     uses_parent   the timeline has had no backup since its restore, and the files of its ancestors reach it
     is_complete   False if there were too many unknown segments for one probe
@@ -69,6 +73,8 @@ class Findings:
     parts: dict[str, Entry] = field(default_factory=dict)
     has_changed_part: bool = False
     checks: dict[str, Check] = field(default_factory=dict)
+    losses: Losses = field(default_factory=Losses)
+    check_names: list[tuple[str, str]] = field(default_factory=list)
     higher: tuple[str, ...] = ()
     uses_parent: bool = False
     is_complete: bool = True
@@ -111,6 +117,10 @@ def probe(
     own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] < highest]
     run.find_base(own)
     run.read_log()
+    losses = run.findings.losses
+    run.findings.losses = losses._replace(
+        backups=losses.backups & {names.snapshot_name(*one) for one in backups}
+    )
     run.findings.higher = tuple(names.snapshot_name(*one) for one in backups if one[0] >= highest)
     if before.uses_parent and run.findings.base is None and not run.findings.checks:
         run.findings.uses_parent = _ancestors_reach(repository, history, backups)
@@ -138,7 +148,7 @@ def _ancestors_reach(repository: RepositoryFiles, history: History, backups: lis
             return False
         if (base := run.findings.base) is not None:
             check = run.findings.last_check(base.backup)
-            return check is None or not check.error
+            return (check is None or not check.error) and base.backup not in run.findings.losses.backups
     return False
 
 
@@ -161,8 +171,9 @@ class _Probe:
         history, pool = self._history, None
         for backup in backups[:_CANDIDATES_MAX]:
             directory = f"{names.SNAPSHOTS}/{backup}"
+            key = f"{directory}/{names.MANIFEST}"
             try:
-                stored = self.backend.read(f"{directory}/{names.MANIFEST}")
+                stored = bad_sectors.checked(self.backend, key, partial(self.backend.read, key))
                 manifest = manifest_format.decode(stored.data, directory) if stored else None
             except Corrupt:
                 continue
@@ -198,7 +209,9 @@ class _Probe:
 
     def _read_checks(self, backups: list[str], base: str) -> str:
         """Read a few more checks than last time. Returns the record name of the base's last one."""
-        own = [(name, backup) for name, backup in check_names(self._repository) if backup in backups]
+        listed = check_names(self._repository)
+        self._read_losses(listed, base)
+        own = [(name, backup) for name, backup in listed if backup in backups]
         last_of_base = next((name for name, backup in own if backup == base), "")
         unread = [name for name, _ in own if name not in self._before.checks][:_NEW_CHECKS_MAX]
         for name, _ in own:
@@ -208,6 +221,15 @@ class _Probe:
             if check is not None and check.timeline in ("", str(self._history.timeline)):
                 self.findings.checks[name] = check
         return last_of_base
+
+    def _read_losses(self, checks: list[tuple[str, str]], base: str) -> None:
+        """A new loss comes with the record of a check, unless there was no backup to record it with."""
+        before, findings = self._before, self.findings
+        findings.losses, findings.check_names = before.losses, before.check_names
+        if checks != before.check_names or before.losses != Losses() or not base:
+            # A failed probe would stop the backup that repairs this, and every check reports the record.
+            with contextlib.suppress(Corrupt):
+                findings.losses, findings.check_names = read_losses(self._repository), checks
 
     # --- the log -----------------------------------------------------------------------------------
 
@@ -225,14 +247,7 @@ class _Probe:
         )
         segments = {name: listed[name] for name in own if name not in findings.parts}
         findings.log_bytes = sum(entry.size for entry in segments.values())
-        # A check records its result with a backup. Without one, only its list of losses shows what it found.
-        # The same holds if a later check of that backup passed without reading the log.
-        failed = {check.backup for check in findings.checks.values() if check.error}
-        needs_losses = findings.base is not None and findings.base.backup in {"", *failed}
-        try:
-            lost = read_losses(self._repository).segments if needs_losses else []
-        except Corrupt:  # a failed probe would stop the backup that repairs this, and every check reports it
-            lost = []
+        lost = findings.losses.segments
         findings.cache.reported = {name for one in lost for name in (one, one + names.PART) if name in own}
         self._suspects = findings.cache.reported - self._before.cache.reported
         findings.unsaved += len(self._suspects)

@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from neumann.backup.files.check_records import DRILL, Check
+from neumann.backup.files.losses import Losses
 from neumann.errors import NeumannError, RefusedByState, WrongHistory
-from neumann.format.status import Problem, ProtectionStatus, RestorableWindow, StepResult
+from neumann.format.status import DamageStatus, Problem, ProtectionStatus, RestorableWindow, StepResult
 from neumann.node.node import Node
 from neumann.node.protection.failures import ACCESS_STEPS, Failure, Failures
 from neumann.node.protection.monitor import Monitor, View
@@ -104,6 +105,7 @@ class Report:
             or (StepResult(base.backup, base.time_ns) if base and base.backup else None),
             last_verification=_result(next((check for check in checks if check.kind != DRILL), None)),
             last_drill=_result(next((check for check in checks if check.kind == DRILL), None)),
+            damage=_damage(view.findings.losses) if view is not None else None,
         )
 
     def _problems(self, view: View | None, limit_s: float) -> Iterator[Problem]:
@@ -153,6 +155,18 @@ class Report:
         if "in_repository" in error.detail:
             return free_repository(self._location, self._node.config.backup.encryption_key_file)
         return error.remedy or _CHECK_STORAGE
+
+
+def _damage(losses: Losses) -> DamageStatus | None:
+    if not losses.backups:
+        return None
+    spans = [span for backup, span in losses.spans.items() if backup in losses.backups]
+    return DamageStatus(
+        backups=len(losses.backups),
+        lost_s=round(sum(last_ns - first_ns for first_ns, last_ns in spans) / 1e9, 3),
+        first_time_ns=min((first_ns for first_ns, _ in spans), default=0),
+        last_time_ns=max((last_ns for _, last_ns in spans), default=0),
+    )
 
 
 def _result(check: Check | None) -> StepResult | None:

@@ -262,6 +262,10 @@ class Schedule:
         directory = f"{node.paths.snapshots}/{snapshot}"
         taken = await self._submit(helper_jobs.TAKE_BACKUP, directory=directory, count=counted, info=info)
         _log.info("backup: %s, %d rows, %d bytes copied", taken["id"], taken["rows"], taken["moved_bytes"])
+        if repaired := taken.get("repaired"):
+            _log.warning(
+                "replaced the corrupt table files of %d backups in %s", len(repaired), self._location
+            )
         self.failed_backup, self.steps = None, [("verify", taken["id"]), ("expire", taken["id"])]
 
     async def _verify(self, backup: str) -> None:

@@ -161,7 +161,8 @@ class Scenario:
             if status is not None and status.protection is not None:
                 if status.verdict == "SAFE" and status.protection.last_probe_ns > self.damaged_ns:
                     return status
-                if status.protection.last_probe_ns > self.damaged_ns or status.protection.broken:
+                is_full = self.world.storage.capacity_bytes is not None  # no probe runs while uploads fail
+                if status.protection.last_probe_ns > self.damaged_ns or status.protection.broken or is_full:
                     await self.follow_remedy(status)
             await asyncio.sleep(0.5)
         raise AssertionError(f"not SAFE after {_LIVE_S:g} s: {status and (status.reason, status.remedy)}")
@@ -260,7 +261,7 @@ class Scenario:
         if (key := self._some_key()) and storage.objects[key]:
             self.world.note("object corrupted", key)
             storage.corrupt(key, self.random.randrange(len(storage.objects[key])))
-            self.hidden[key] = storage.objects[key]
+            self.hidden |= dict.fromkeys(storage.links(key), storage.objects[key])
             self._damaged()
 
     async def unreadable(self):
@@ -341,11 +342,13 @@ class Scenario:
     async def months(self):
         """All machines are suspended for days, again and again."""
         for _ in range(self.random.randint(2, 8)):
-            jump_ns = self.random.choice((1, 3, 10, 40)) * DAY_S * 10**9
-            self.world.clock.skew_ns += jump_ns
-            self.world.clock.slept_ns += jump_ns
-            self.world.counts["days"] += jump_ns // DAY_S // 10**9
+            self.suspend(self.random.choice((1, 3, 10, 40)))
             await self.sleep(2, 7)
+
+    def suspend(self, days):
+        self.world.clock.skew_ns += days * DAY_S * 10**9
+        self.world.clock.slept_ns += days * DAY_S * 10**9
+        self.world.counts["days"] += days
 
 
 def _is_old_part(key, window):
@@ -359,10 +362,10 @@ def new_key_file(directory):
     return f"{directory}/key"
 
 
-def simulate(seed, key_file="", faults=None):
+def simulate(seed, key_file="", faults=None, kind=Scenario):
     """Run one seed and return its World. An AssertionError has the last events as a note."""
     with SimLoop() as loop:
-        scenario = Scenario(loop, seed, key_file, faults)
+        scenario = kind(loop, seed, key_file, faults)
         try:
             loop.run(scenario.run())
         except Exception as error:

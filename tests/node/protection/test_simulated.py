@@ -119,7 +119,7 @@ async def test_a_changed_table_file_leads_to_a_backup_that_does_not_share_it(it,
     storage.corrupt(it.keys(".table")[-1], 20)
     await it.heals()
     checks = read_checks(it.world.direct()[1])
-    assert [bool(check.error) for check in checks[:2]] == [False, True]
+    assert [bool(check.error) for check in checks[:3]] == [False, False, True]  # new, repaired, failed
 
 
 @pytest.mark.parametrize("every_s", [0, DAY_S])

@@ -1,0 +1,52 @@
+"""Replaces the table files that `damage.py` has marked as corrupt. Only backups and copies do this.
+
+A table file is named by the digest of its content, so any intact file of that name can replace it. Each copy
+is replaced atomically, and nothing is deleted: the mark may come from reads that were wrong for a while.
+"""
+
+from __future__ import annotations
+
+import logging
+import posixpath
+from collections import defaultdict
+from collections.abc import Callable
+
+from neumann.backup import damage
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.tables import Moved, copy_table
+from neumann.env.interfaces import Openable
+from neumann.errors import NeumannError
+from neumann.format.manifest import TableRef
+
+_log = logging.getLogger("neumann.backup")
+Original = tuple[Openable, TableRef]
+"""A table file outside the repository, and what opens it by its name."""
+
+
+def repair(
+    repository: RepositoryFiles, find_original: Callable[[str], Original | None], now_ns: int, moved: Moved
+) -> list[str]:
+    """Replace each marked file for whose name there is an original. Returns the ids of the backups that are
+    intact again. A file that cannot be replaced stays marked, and does not stop the others."""
+    marked: defaultdict[str, list[str]] = defaultdict(list)
+    for path in sorted(repository.marked().corrupt):
+        marked[posixpath.basename(path)].append(path)
+    replaced: set[str] = set()
+    for name, paths in marked.items():
+        try:
+            if (original := find_original(name)) is not None:
+                _replace(repository, original, list(filter(repository.backend.exists, paths)), now_ns, moved)
+                replaced.update(paths)
+        except (NeumannError, OSError) as error:
+            _log.warning("the corrupt file %s in %s was not repaired: %s", name, repository.location, error)
+    return damage.clear(repository, frozenset(replaced), now_ns)
+
+
+def _replace(
+    repository: RepositoryFiles, original: Original, paths: list[str], now_ns: int, moved: Moved
+) -> None:
+    for path in paths:
+        if path != paths[0] and repository.backend.capabilities.hard_links:
+            repository.backend.link_over(paths[0], path)
+        else:
+            copy_table(*original, repository, path, now_ns, moved)

@@ -1,0 +1,224 @@
+"""Damage to a shared table file counts for every backup that has it, and the next backup repairs them all."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+from pathlib import Path
+
+import pytest
+
+import neumann.sync
+from neumann import Put, Repository
+from neumann.backends.router import Backends
+from neumann.backup import upload
+from neumann.backup.copy import copy
+from neumann.backup.files.check_records import READ, Check, write_check
+from neumann.backup.files.header_cache import remember_log
+from neumann.backup.files.losses import read_losses
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.verify import CHECKSUMS, ONE_BACKUP, verify
+from neumann.env.disk import RealDisk
+from neumann.env.files import read_file
+from neumann.errors import Corrupt, Unavailable
+from tests.backup.months import DAY, Months, in_memory
+from tests.campaigns.protection.scenario import new_key_file
+from tests.support.histories import T0
+
+
+class Backups:
+    """An open store with three verified backups in a directory. They share one large table file."""
+
+    def __init__(self, root, key_file, db):
+        self.root, self.db = root, db
+        self.repository = Repository(root / "repo", encryption_key_file=key_file)
+        self._key_file = key_file
+        self.put_rows("k", 300)
+        self.ids = [self.take().id for _ in range(3)]
+        assert all(self.check_one(one).ok for one in self.ids)
+        self.shared = max((root / "repo").rglob("*.table"), key=os.path.getsize)
+
+    def put_rows(self, prefix, count):
+        self.db.batch([Put("t", f"{prefix}{n}", random.randbytes(1000)) for n in range(count)])
+
+    def take(self):
+        self.db.put("t", "last", random.random())
+        return self.db.backup(self.repository.location, encryption_key_file=self._key_file)
+
+    def check_one(self, backup):
+        files = RepositoryFiles(
+            Backends(RealDisk()), self.repository.location, os.urandom(8), self._key_file or ""
+        )
+        return verify(files, ONE_BACKUP._replace(backup=backup))
+
+    def verified(self):
+        return {one.id for one in self.repository.list().backups if one.verified and not one.problem}
+
+    def all_restore(self):
+        return all(self.repository.restore(self.root / one, until_name=one).rows == 301 for one in self.ids)
+
+
+@pytest.fixture(params=["plain", "encrypted"])
+def backups(request, tmp_path):
+    (tmp_path / "repo").mkdir()
+    with neumann.sync.open(tmp_path / "data") as db:
+        yield Backups(tmp_path, new_key_file(tmp_path) if request.param == "encrypted" else None, db)
+
+
+@pytest.fixture
+def bad_sectors(monkeypatch):
+    """Offsets that give EIO, by inode. A real bad sector would need a block device."""
+    sectors, real = {}, os.pread
+
+    def pread(descriptor, length, offset):
+        if sectors.get(os.fstat(descriptor).st_ino, -1) in range(offset, offset + length):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return real(descriptor, length, offset)
+
+    monkeypatch.setattr(os, "pread", pread)
+    monkeypatch.setattr("neumann.backup.verify._RECHECK_S", 0.0)
+    return sectors
+
+
+@pytest.fixture
+def months(tmp_path):
+    months = Months(tmp_path)
+    months.pass_days(3)
+    return months
+
+
+def flip(path: Path, offset: int = 100_000) -> None:
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 1
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize("offset", [0, 100_000])
+def test_one_check_fails_all_backups_and_one_backup_repairs_them(backups, offset):
+    flip(backups.shared, offset)
+    damaged = backups.shared.read_bytes()
+    assert not backups.check_one(backups.ids[1]).ok
+    assert backups.verified() == set() and backups.shared.read_bytes() == damaged
+    assert not any(timeline.windows for timeline in backups.repository.list().timelines)
+    taken = backups.take()
+    assert set(taken.repaired) == backups.verified() == set(backups.ids)
+    assert taken.moved_bytes < 1.1 * len(damaged) and backups.shared.stat().st_nlink == 4
+    assert backups.all_restore() and backups.take().moved_bytes < 10_000
+
+
+def test_a_backup_repairs_damage_that_it_finds_itself(backups):
+    os.truncate(backups.shared, 1000)
+    assert set(backups.take().repaired) == set(backups.ids) and backups.all_restore()
+
+
+def test_an_older_snapshot_repairs_a_file_that_was_compacted_away(backups):
+    while (backups.shared.parents[1] / backups.take().id / backups.shared.name).exists():
+        backups.put_rows("k", 600)
+    flip(backups.shared)
+    assert not backups.check_one(backups.ids[0]).ok
+    assert set(backups.take().repaired) >= set(backups.ids) and backups.all_restore()
+
+
+def test_a_bad_sector_is_corruption_until_a_check_can_read_it(backups, bad_sectors):
+    bad_sectors[backups.shared.stat().st_ino] = 100_000
+    [problem] = backups.check_one(backups.ids[0]).problems
+    assert isinstance(problem, Corrupt) and problem.detail["path"].endswith(backups.shared.name)
+    assert backups.verified() == set()
+    bad_sectors.clear()
+    assert backups.check_one(backups.ids[2]).ok and backups.verified() == set(backups.ids)
+    assert backups.take().moved_bytes < 10_000
+
+
+def test_a_file_system_that_fails_is_not_corruption(months, bad_sectors):
+    files = months.repository().files
+    bad_sectors.update({path.stat().st_ino: 0 for path in months.path.rglob("*")})
+    with pytest.raises(OSError, match="Input/output"):
+        read_file(files, str(next(months.path.rglob("*.table"))))
+
+
+def test_a_bad_sector_in_a_data_directory_stays_an_io_error(months, bad_sectors):
+    table = next(Path(months.cluster.paths.snapshots).rglob("*.table"))
+    bad_sectors[table.stat().st_ino] = 0
+    with pytest.raises(OSError, match="Input/output"):
+        read_file(months.repository().files, str(table))
+
+
+@pytest.mark.parametrize("kind", ["table", "manifest", "segment"])
+def test_latest_survives_a_bad_sector_and_a_check_records_it(months, bad_sectors, kind):
+    newest, before, _ = months.repository().backups()
+    path = {
+        "table": Path(newest.published.path, min(newest.tables - before.tables)),
+        "manifest": Path(newest.published.path, "manifest"),
+        "segment": sorted(months.path.glob("wal/*.wal"))[1],
+    }[kind]
+    bad_sectors[path.stat().st_ino] = path.stat().st_size - 1
+    repository = Repository(months.path)
+    assert repository.restore(months.root / "new", until="latest").rows == 4
+    assert any(str(path) in problem.message for problem in repository.verify().problems)
+    assert repository.list().backups and read_losses(months.repository()).messages and path.exists()
+
+
+def test_a_lost_segment_with_a_cached_header_does_not_fail_the_listing(months):
+    remember_log(months.repository())
+    flip(sorted(months.path.glob("wal/*.wal"))[1], 20)
+    assert not Repository(months.path).verify().ok
+    assert Repository(months.path).list().known_losses
+
+
+def test_a_repair_does_not_settle_another_failure(months):
+    storage, repository = in_memory(months)
+    newest = repository.find("latest")
+    timeline = str(newest.manifest.history.timeline)
+    write_check(repository, Check(newest.id, READ, T0 + 9 * DAY, "other rows", timeline, 0, 0))
+    storage.corrupt(f"tables/{min(newest.tables)}", 20)
+    assert not verify(repository, ONE_BACKUP).ok
+    assert newest.id not in upload.create(repository, months.same_rows(newest.id), T0).repaired
+    assert read_losses(repository).backups == {newest.id}
+
+
+def test_an_object_that_was_never_read_back_is_not_trusted(months):
+    storage, repository = in_memory(months)
+    months.pass_days(1)
+    newest = months.repository().find("latest")
+    key, source = (
+        f"tables/{min(newest.tables - repository.find('latest').tables)}",
+        months.same_rows(newest.id),
+    )
+    storage.fail("put", key, "lost response")
+    with pytest.raises(Unavailable):
+        upload.create(repository, source, T0)
+    storage.corrupt(key, 20)
+    made = upload.create(repository, source, T0 + 2 * DAY)
+    assert verify(repository, ONE_BACKUP._replace(backup=made.manifest.snapshot_id)).ok
+
+
+def test_a_read_back_that_another_writer_disturbs_is_repeated(months):
+    storage, repository = in_memory(months)
+    newest = repository.find("latest")
+    key = f"tables/{min(newest.tables)}"
+    del storage.objects[key]
+
+    def garble_the_first_reads(operation, requested):
+        storage.garbled = {key} if storage.reads[key] < 4 else set()
+
+    storage.reads.clear()
+    storage.on_request = garble_the_first_reads
+    upload.create(repository, months.same_rows(newest.id), T0)
+    assert not repository.marked().paths
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_wrong_reads_make_a_copy_delete_nothing(months, is_shared):
+    storage, target = in_memory(months)
+    newest = target.find("latest")
+    name = min(newest.tables - target.backups()[1].tables)
+    key = f"tables/{name}" if is_shared else f"snapshots/{newest.id}/{name}"
+    storage.objects[key] = intact = storage.objects.pop(f"tables/{name}")
+    storage.garbled = {key, f"tables/{name}"}
+    assert not verify(target, ONE_BACKUP).ok
+    assert not copy(months.repository(), target, lambda: T0).ok
+    assert storage.objects[key] == intact
+    storage.garbled.clear()
+    assert copy(months.repository(), target, lambda: T0).ok
+    assert verify(target, CHECKSUMS).ok and not read_losses(target).backups
