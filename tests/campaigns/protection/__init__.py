@@ -6,4 +6,6 @@ the repository alone reaches that window and gives the model's rows. The only ex
 no probe or check could have seen yet.
 
 Live: once faults stop, the cluster returns to SAFE. An operator acts only on a printed remedy.
+
+`lasting.py` adds damage that stays, and judges everything that the repository lists: see `properties.py`.
 """

@@ -1,4 +1,4 @@
-"""scripts/campaign sim-protection --seeds 0..1999 --jobs 2 [--encrypted]"""
+"""scripts/campaign sim-protection --seeds 0..1999 --jobs 2 [--encrypted] [--lasting]"""
 
 import argparse
 import logging
@@ -9,12 +9,13 @@ from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from tests.campaigns.protection.scenario import FAULTS, new_key_file, simulate
+from tests.campaigns.protection import lasting
+from tests.campaigns.protection.scenario import FAULTS, Scenario, new_key_file, simulate
 
 
-def run(seed, key_file, faults):
+def run(seed, key_file, faults, kind):
     try:
-        return simulate(seed, key_file, faults).counts, ""
+        return simulate(seed, key_file, faults, kind).counts, ""
     except Exception:
         return Counter(), traceback.format_exc(limit=-3)
 
@@ -26,14 +27,25 @@ def main():
     parser.add_argument("--seeds", default="0..1999", metavar="FIRST[..LAST]")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--encrypted", action="store_true", help="with an encrypted repository")
-    parser.add_argument("--faults", nargs="+", choices=FAULTS, help="default: each seed chooses some")
+    parser.add_argument(
+        "--lasting", action="store_true", help="with damage that stays, and restores of the past"
+    )
+    parser.add_argument(
+        "--faults", nargs="+", choices=FAULTS + lasting.FAULTS, help="default: each seed chooses some"
+    )
     parser.add_argument("--log", action="store_true", help="print the nodes' logs")
     given = parser.parse_args()
+    scenario, faults = (lasting.Lasting, lasting.FAULTS) if given.lasting else (Scenario, FAULTS)
+    if not set(given.faults or ()) <= set(faults):
+        parser.error(
+            f"{'with' if given.lasting else 'without'} --lasting, the faults are: {' '.join(faults)}"
+        )
     logging.basicConfig(level=logging.INFO if given.log else logging.CRITICAL)
     first, _, last = given.seeds.partition("..")
     seeds, total, failed = range(int(first), int(last or first) + 1), Counter(), []
     with tempfile.TemporaryDirectory() as directory, ProcessPoolExecutor(given.jobs) as pool:
-        one = partial(run, key_file=new_key_file(directory) if given.encrypted else "", faults=given.faults)
+        key_file = new_key_file(directory) if given.encrypted else ""
+        one = partial(run, key_file=key_file, faults=given.faults, kind=scenario)
         for seed, (counts, failure) in zip(seeds, pool.map(one, seeds), strict=True):
             total += counts
             if failure:

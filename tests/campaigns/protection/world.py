@@ -8,6 +8,7 @@ from random import Random
 from neumann.backends.router import Backends
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.planning import planned_restore
 from neumann.backup.restore.execute import execute_plan
 from neumann.config import (
     BackupConfig,
@@ -104,6 +105,24 @@ class Host(Machine):
         process.run(Protection(node).start)
 
 
+def restore_target(env, repository, target, timeline):
+    """Restore as the command does. Returns (cut, keys)."""
+    options = RestoreOptions(target, "/data", "n1", "n1:7878", timeline=timeline, segment_bytes=16384)
+    with planned_restore(env, options.request, options.destination, repository) as plan:
+        return execute_plan(env, plan).plan.path.cut, _stored_keys(env.disk, "/data")
+
+
+def _stored_keys(disk, data_dir):
+    store, live = Paths(data_dir).store, {}
+    for ref in load_newest(disk, store).tables:
+        for run in Table(disk, f"{store}/{ref.digest.hex()}.table", ref).chunks():
+            live = dict(zip(run.keys, run.values, strict=True)) | live
+    prefix = command.row_key(TABLE, "0")[:-1]
+    rows = {key[len(prefix) :]: value for key, value in live.items() if key.startswith(prefix) and value}
+    assert all(value == command.pack_value(key) for key, value in rows.items())
+    return set(rows)
+
+
 class World:
     """One cluster. `acknowledged` has (virtual time, index) of the writes on the current timeline."""
 
@@ -178,6 +197,7 @@ class World:
         """(Env, repository) of an operator, whose requests do not fail. `is_copy`: changes have no effect."""
         objects = self.storage.objects
         storage = Storage(dict(objects) if is_copy else objects, unreadable=set(self.storage.unreadable))
+        storage.bad_sectors = self.storage.bad_sectors
         env = self.file_env(disk or SimDisk(), {self.location: storage})
         return env, RepositoryFiles(env.backends, self.location, self.random.randbytes(8), self.key_file)
 
@@ -194,14 +214,7 @@ class World:
         )
         plan = plan_restore(env, request)
         execute_plan(env, plan)
-        store, live = Paths(own.data_dir).store, {}
-        for ref in load_newest(disk, store).tables:
-            for run in Table(disk, f"{store}/{ref.digest.hex()}.table", ref).chunks():
-                live = dict(zip(run.keys, run.values, strict=True)) | live
-        prefix = command.row_key(TABLE, "0")[:-1]
-        rows = {key[len(prefix) :]: value for key, value in live.items() if key.startswith(prefix) and value}
-        assert all(value == command.pack_value(key) for key, value in rows.items())
-        return str(plan.path.cut.history.timeline), plan.path.cut.index, set(rows)
+        return str(plan.path.cut.history.timeline), plan.path.cut.index, _stored_keys(disk, own.data_dir)
 
     def wrong_rows(self, index, keys):
         """The keys that the state at this index must have and lacks, or has and must not."""

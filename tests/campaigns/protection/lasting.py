@@ -1,0 +1,202 @@
+"""One seed with damage that stays. Each round adds a fault, lets checks and jobs meet it, and lets days pass.
+
+`properties.py` judges the repository after each of these steps, and the cluster must return to SAFE.
+"""
+
+import asyncio
+import contextlib
+import re
+from dataclasses import replace
+from unittest import mock
+
+from neumann.backends.s3 import _MultipartUpload
+from neumann.backup import expire, manage, verify
+from neumann.backup.automatic_restore import restore_latest
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.retention.policy import Keep
+from neumann.errors import DiskFull, NeumannError, RefusedByState
+from tests.campaigns.protection.properties import Damage, Properties
+from tests.campaigns.protection.scenario import Scenario
+from tests.campaigns.protection.world import DAY_S, Unversioned
+from tests.campaigns.sim.disk import SimDisk
+
+FAULTS = ("flipped_bit", "bad_sector", "lost_end", "full_disk", "wrong_reads", "pause")
+_JOBS_S = 7.0
+"""Enough for a backup, its check and an expiry."""
+
+
+class Rotting(Unversioned):
+    """As a bucket, it uploads with the code for S3, which decides what a failed read-back leaves."""
+
+    def upload(self, key):
+        return super().upload(key) if self.capabilities.directories else _MultipartUpload(self, key, 1 << 30)
+
+
+class Lasting(Scenario):
+    def __init__(self, loop, seed, key_file, faults):
+        super().__init__(loop, seed, key_file, faults or FAULTS)
+        world = self.world
+        self.properties = Properties(world)
+        world.backend_type = Rotting
+        retention = {"keep_snapshot_days": 2, "keep_full_days": 3, "keep_weekly_days": 14}
+        world.backup = replace(world.backup, backup_every=DAY_S, backup_log_bytes=0, **retention)
+        for host in world.hosts:
+            host.config = replace(host.config, backup=world.backup)
+
+    async def run(self):
+        real_verify = verify.verify
+
+        def observed_verify(repository, scope, **options):
+            report = real_verify(repository, scope, **options)
+            if scope.record:
+                self.properties.note_check(scope, report)
+            return report
+
+        with mock.patch.object(verify, "verify", observed_verify), mock.patch.object(verify, "sleep"):
+            await self._boot()
+            await self.until_safe()
+            await self._write(40)  # a table file that outlasts the compaction of the small ones
+            for _ in range(self.random.randint(2, 5)):
+                await self._work_and_wait(days=self.random.choice((1, 2)))
+            for _ in range(self.random.randint(2, 3)):
+                await self._round(self.random.choice(self.faults))
+            await self.recover()
+            self.properties.check_listing()
+
+    async def _round(self, fault):
+        self.world.note(fault)
+        await getattr(self, fault)()
+        self._damaged()
+        self.properties.check_latest()
+        if self.random.random() < 0.7:
+            self._check(is_full=self.random.random() < 0.3)
+            self.properties.check_listing()
+        with self.properties.losing_nothing():
+            await self._work_and_wait(days=1)
+        self.world.storage.garbled.clear()
+        with self.properties.losing_nothing():
+            await self.until_safe()
+        self.world.storage.capacity_bytes = None  # the leader's own expiry may have been enough
+        self.properties.check_listing()
+
+    async def _boot(self):
+        await asyncio.gather(*(host.boot() for host in self.world.hosts))
+
+    async def _stop(self):
+        await asyncio.gather(*(host.stop() for host in self.world.hosts))
+
+    async def _write(self, count):
+        world = self.world
+        for _ in range(count):
+            start_ns, before = world.clock.wall_ns(), len(world.acknowledged)
+            await world.write()
+            for _, index in world.acknowledged[before:]:
+                self.properties.writes.append((index, start_ns, world.clock.wall_ns()))
+            await asyncio.sleep(0.01)
+
+    async def _work_and_wait(self, days):
+        await self._write(self.random.randint(1, 4))
+        self.suspend(days)
+        await asyncio.sleep(_JOBS_S)
+
+    # --- the operator ------------------------------------------------------------------------------
+
+    def _operator(self):
+        """(Env, repository) of a command, which meets the same faults as the cluster."""
+        world = self.world
+        env = world.file_env(SimDisk())
+        return env, RepositoryFiles(env.backends, world.location, self.random.randbytes(8), world.key_file)
+
+    def _check(self, *, is_full):
+        if self.world.storage.capacity_bytes is not None:  # there is no space for its result
+            return
+        env, repository = self._operator()
+        one = verify.ONE_BACKUP._replace(backup=self.random.choice(repository.backups()).id)
+        report = verify.verify(repository, verify.FULL._replace(cluster=False) if is_full else one, env=env)
+        self.world.note("checked", *(problem.message for problem in report.problems))
+        self._damaged()
+
+    def check_repository(self):
+        self._check(is_full=True)
+
+    async def follow_remedy(self, status):
+        if self.world.storage.capacity_bytes is not None and re.search("space|expire", status.remedy):
+            self.world.note("remedy", status.remedy)
+            self._free_space()
+        await super().follow_remedy(status)
+
+    def _free_space(self):
+        """The commands must work on the full disk. It grows afterwards, because the log will need more."""
+        world, (_, repository) = self.world, self._operator()
+        with contextlib.suppress(DiskFull):  # retention keeps every backup
+            expire.expire(repository, Keep.of(world.backup), world.clock.wall_ns, confirm=True)
+        with contextlib.suppress(RefusedByState):  # a window needs it
+            manage.delete(repository, repository.backups()[-1].id, world.clock.wall_ns())
+        world.storage.capacity_bytes = None
+
+    # --- faults ------------------------------------------------------------------------------------
+
+    def _intact_key(self, suffixes=(".table", ".table", ".table", ".wal", "manifest")):
+        suffix = self.random.choice(suffixes)
+        keys = [key for key in sorted(self.world.storage.objects) if key.endswith(suffix)]
+        key = self.random.choice([key for key in keys if not self.properties.is_damaged(key)] or [""])
+        self.world.note("file chosen", key)
+        return key
+
+    async def flipped_bit(self):
+        storage = self.world.storage
+        if key := self._intact_key():
+            original = storage.objects[key]
+            storage.corrupt(key, self.random.randrange(len(original)))
+            self.properties.damage.append(Damage(storage.objects[key], original))
+
+    async def bad_sector(self):
+        storage = self.world.storage
+        if not self.world.capabilities.directories:  # a bucket has no sectors
+            await self.flipped_bit()
+        elif key := self._intact_key():
+            stored = storage.objects[key]
+            storage.bad_sectors.append((stored, self.random.randrange(len(stored))))
+            self.properties.damage.append(Damage(stored, bytes(bytearray(stored))))
+
+    async def wrong_reads(self):
+        """They last through a check and the next backup."""
+        if key := self._intact_key([".table"]):
+            self.world.storage.garbled.update(self.world.storage.links(key))
+
+    async def lost_end(self):
+        """As after an interrupted rsync, the newest log is missing, and perhaps part of the last backup."""
+        objects = self.world.storage.objects
+        await self._write(3)
+        await self._stop()
+        self._check(is_full=True)
+        log = sorted(key for key in objects if key.endswith((".wal", ".part")))
+        lost = log[-self.random.randint(1, 4) :]
+        if self.random.random() < 0.5:
+            newest, *older = self._operator()[1].backups()
+            own = tuple(newest.tables.difference(*(backup.tables for backup in older)))
+            lost += [key for key in objects if key.endswith(own)]
+        for key in lost:
+            self.world.note("object deleted", key)
+            del objects[key]
+        self.properties.check_latest()
+        await self._boot()
+
+    async def full_disk(self):
+        self.world.storage.capacity_bytes = self.world.storage.used_bytes()
+
+    async def pause(self):
+        """The next run begins days later, without a volume. If `latest` is refused, the volume is used."""
+        world, disk = self.world, SimDisk()
+        await self._stop()
+        self.suspend(self.random.choice((1, 3)))
+        try:
+            restore_latest(world.file_env(disk), world.hosts[0].config)
+        except NeumannError:
+            assert self.properties.damage
+        else:
+            for host in world.hosts:
+                host.replace_disk()
+            world.hosts[0].disk = disk
+        await self._boot()
+        await self.until_safe()
