@@ -42,6 +42,7 @@ def open(
     wait_s: float = 30.0,
     timeout_s: float = TIMEOUT_S,
     row_cache_bytes: int = ROW_CACHE_BYTES,
+    writer: str | None = None,
     **settings: object,
 ) -> EmbeddedStore | SharedStore:
     """Open the store in a directory. Use the result with `async with`, or await it.
@@ -63,6 +64,7 @@ def open(
         wait_s: Seconds to wait for the cluster, renewed while a restore advances. With 0, call `ready` later.
         timeout_s: The time limit of each call. For an in-process store, the default applies to writes only.
         row_cache_bytes: The memory for the rows of a shared store in this process. 0 turns the cache off.
+        writer: The name of this program in the history of a shared store. Default: its file or module name.
         **settings: Any other keys of the configuration, such as `tls="require"`.
 
     Returns:
@@ -102,6 +104,7 @@ def open(
         wait_s=wait_s,
         timeout_s=timeout_s,
         row_cache_bytes=row_cache_bytes,
+        writer=writer,
     )
     data_dir = options.config.node.data_dir
     if owner.path_text(path) == ":memory:" and not sharing.file_ids(data_dir):
@@ -136,6 +139,7 @@ def connect(
     ca_file: str = "",
     cert_file: str = "",
     key_file: str = "",
+    writer: str | None = None,
 ) -> Client:
     """Create a client of a cluster. It connects on first use.
 
@@ -146,6 +150,7 @@ def connect(
         ca_file: The certificate of the cluster's authority. With it, the client uses TLS.
         cert_file: A client certificate, to present instead of a token.
         key_file: The key of that certificate, if it is in a separate file.
+        writer: The name of this program in the history. Default: its file or module name.
 
     Returns:
         The client.
@@ -163,4 +168,4 @@ def connect(
     from neumann.env.tls import Credentials, client_context
 
     context = client_context(ca_file, cert_file, key_file) if ca_file or cert_file else None
-    return Client(arguments.addresses(addresses), timeout_s, Credentials(token, context))
+    return Client(arguments.addresses(addresses), timeout_s, Credentials(token, context), writer)

@@ -25,14 +25,15 @@ connect_option = click.option(
 
 def connect(call: Call, addresses: str | None = None) -> Store:
     """Return a client of the node's cluster. Unlike HTTP, it follows the leader and applies writes once."""
+    writer = click.get_current_context().command.name
     if call.is_local:
         assert call.node_dir is not None
-        return Store(Client([local.SCHEME + settings.absolute(call.node_dir)], call.timeout_s))
+        return Store(Client([local.SCHEME + settings.absolute(call.node_dir)], call.timeout_s, writer=writer))
     contact = arguments.addresses(addresses or _members(call.node.get("/admin/status").body))
     context = None
     if call.node.url.startswith("https:"):
         context = call.tls.now.client or ssl.create_default_context()
-    return Store(Client(contact, call.timeout_s, Credentials(call.token, context)))
+    return Store(Client(contact, call.timeout_s, Credentials(call.token, context), writer))
 
 
 def is_stopped_store(call: Call) -> bool:

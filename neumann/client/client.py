@@ -18,9 +18,13 @@ class Client(Store):
     transport: RpcTransport
 
     def __init__(
-        self, addresses: Sequence[str], timeout_s: float = 10.0, credentials: Credentials | None = None
+        self,
+        addresses: Sequence[str],
+        timeout_s: float = 10.0,
+        credentials: Credentials | None = None,
+        writer: str | None = None,
     ) -> None:
-        super().__init__(RpcTransport(addresses, timeout_s, credentials))
+        super().__init__(RpcTransport(addresses, timeout_s, credentials, writer))
 
     async def __aenter__(self) -> Self:
         await self.transport.open()

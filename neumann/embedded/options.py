@@ -18,6 +18,7 @@ from neumann.env.files import read_file
 from neumann.env.owner import absolute_path, path_text, refusal_of_root
 from neumann.errors import BadInput, ConfigError, NeumannError, Unavailable
 from neumann.format.names import Paths
+from neumann.format.naming import checked_name
 from neumann.format.node_files import decode_identity
 from neumann.remedy import install_extra
 
@@ -37,6 +38,7 @@ class Options(NamedTuple):
     wait_s: float
     timeout_s: float
     row_cache_bytes: int
+    writer: str | None = None
 
 
 def options_of(
@@ -49,6 +51,7 @@ def options_of(
     wait_s: float,
     timeout_s: float,
     row_cache_bytes: int,
+    writer: str | None = None,
 ) -> Options:
     """Raises ConfigError for an invalid setting, or one that could have no effect."""
     data_dir = absolute_path(path)
@@ -84,6 +87,7 @@ def options_of(
         arguments.seconds("wait_s", wait_s, may_be_zero=True),
         arguments.seconds("timeout_s", timeout_s),
         row_cache_bytes,
+        None if writer is None else checked_name(writer),
     )
 
 

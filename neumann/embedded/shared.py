@@ -71,7 +71,7 @@ class SharedTransport(RpcTransport):
 
     def __init__(self, options: Options) -> None:
         self._data_dir = options.config.node.data_dir
-        super().__init__([local.SCHEME + self._data_dir], options.timeout_s)
+        super().__init__([local.SCHEME + self._data_dir], options.timeout_s, writer=options.writer)
         self.cluster.wants_stamps = options.row_cache_bytes > 0
         self.options = options
         self.config = options.config
@@ -92,6 +92,7 @@ class SharedTransport(RpcTransport):
         if self._lifetime.has_ended:
             self._lifetime = Lifetime()
         self.cluster.cluster_id = self.cluster.timeline = None  # it may have been restored while closed
+        self._runs.clear()
         self.claim = _claim(self.options)
         self._was_ready = False
         self._cache = self._new_cache()

@@ -50,6 +50,7 @@ def open(
     wait_s: float = 30.0,
     timeout_s: float = TIMEOUT_S,
     row_cache_bytes: int = ROW_CACHE_BYTES,
+    writer: str | None = None,
     **settings: object,
 ) -> Store:
     """Open the store in a directory.
@@ -74,6 +75,7 @@ def open(
         wait_s: Seconds to wait for the cluster, renewed while a restore advances. With 0, call `ready` later.
         timeout_s: The time limit of each call. For an in-process store, the default applies to writes only.
         row_cache_bytes: The memory for the rows of a shared store in this process. 0 turns the cache off.
+        writer: The name of this program in the history of a shared store. Default: its file or module name.
         **settings: Any other keys of the configuration, such as `tls="require"`.
 
     Returns:
@@ -104,6 +106,7 @@ def open(
         wait_s=wait_s,
         timeout_s=timeout_s,
         row_cache_bytes=row_cache_bytes,
+        writer=writer,
         **settings,
     )
     return _new_handle(opened)
@@ -137,6 +140,7 @@ def connect(
     ca_file: str = "",
     cert_file: str = "",
     key_file: str = "",
+    writer: str | None = None,
 ) -> Store:
     """Create a client of a cluster. It connects on first use.
 
@@ -147,6 +151,7 @@ def connect(
         ca_file: The certificate of the cluster's authority. With it, the client uses TLS.
         cert_file: A client certificate, to present instead of a token.
         key_file: The key of that certificate, if it is in a separate file.
+        writer: The name of this program in the history. Default: its file or module name.
 
     Returns:
         The client.
@@ -161,6 +166,12 @@ def connect(
         ```
     """
     client = opening.connect(
-        addresses, timeout_s=timeout_s, token=token, ca_file=ca_file, cert_file=cert_file, key_file=key_file
+        addresses,
+        timeout_s=timeout_s,
+        token=token,
+        ca_file=ca_file,
+        cert_file=cert_file,
+        key_file=key_file,
+        writer=writer,
     )
     return Store(client)

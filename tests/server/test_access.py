@@ -63,7 +63,7 @@ ROUTE_ROLES = by_name(
             GET /admin/members, GET /admin/backups""",
         "read": """GET /kv, GET /kv/{table}, GET /kv/{table}/{key}, POST /query, GET /admin/stats,
             POST /find/{table}, POST /count/{table}, GET /admin/jobs""",
-        "write": "POST /kv, PUT /kv/{table}/{key}, DELETE /kv/{table}/{key}",
+        "write": "POST /sessions, POST /kv, PUT /kv/{table}/{key}, DELETE /kv/{table}/{key}",
         "backup": """POST /admin/snapshot, GET /admin/snapshots/{id}, GET /admin/snapshots/{id}/content,
             GET /admin/snapshots/{id}/files/{name}, POST /admin/writes/pause, POST /admin/writes/resume,
             POST /admin/restore-points, POST /admin/archive/flush, POST /admin/archive/check,

@@ -10,6 +10,7 @@ from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
 from neumann.format.command import BATCH, DELETE, OPEN, PUT, decode_body
 from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
+from neumann.format.naming import read_naming
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 
 _OPERATIONS = {PUT: "put", DELETE: "delete"}
@@ -36,6 +37,8 @@ def entries_around(catalog: Catalog, cut: CutPoint) -> tuple[EntrySummary | None
 
 def describe_command(command: object) -> str:
     """What a decoded command does."""
+    if naming := read_naming(command):
+        return f"a client session is named {naming[1]}"
     match command:
         case (op, str() as table, str() as key, _, _, _, _) if op in (PUT, DELETE):
             return f"{_OPERATIONS[op]} {table}/{key}"

@@ -172,7 +172,7 @@ def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
     Rows are deleted in batches. Rows written concurrently may remain.
     """
     what = f"{output.one_line(table)}" + (f" with the prefix {output.one_line(prefix)}" if prefix else "")
-    rows = NodeRows(call)
+    rows = NodeRows(call, "delete-all")
     total = sum(map(len, rows.pages(table, prefix)))
     if total:
         call.confirm(f"Delete {count(total)} of {what}?", yes)

@@ -58,7 +58,9 @@ def import_(
         else:
             output.remark(f"{path}, line {line}: {'warning: ' if level == 'warning' else ''}{message}")
 
-    work = Import(None if dry_run else NodeRows(call), notify, overwrite=overwrite, batch_rows=batch)
+    work = Import(
+        None if dry_run else NodeRows(call, "import"), notify, overwrite=overwrite, batch_rows=batch
+    )
     with (
         nullcontext(sys.stdin.buffer) if path == "-" else open(settings.absolute(path), "rb") as file,
         output.progress("importing", quiet=call.quiet, in_bytes=True) as advance,

@@ -28,6 +28,7 @@ from neumann.errors import (
 )
 from neumann.format import command, rpc
 from neumann.format.limits import SESSION_SERIALS_MAX
+from neumann.format.naming import read_naming
 from neumann.storage.machine.outcome import Outcome
 
 Responder = Callable[[str], Any]
@@ -45,6 +46,8 @@ HELLO = {
     "members": {"n1": "127.0.0.1:1"},
     "limits": {"query_timeout_s": 1.0},
 }
+_FIXED = {"hello": HELLO, "name": (6, Outcome.PAUSED)}
+"""The outcome of a naming entry must not matter."""
 
 
 @pytest.fixture(autouse=True)
@@ -97,12 +100,14 @@ class Peer(asyncio.Protocol):
                 fields = command.decode(params[0])
                 if fields[0] == command.OPEN:
                     method = "open"
+                elif read_naming(fields):
+                    method = "name"
                 else:
                     self._sent.append((fields[4], fields[5]))
             self._tasks.add(asyncio.create_task(self._respond(call_id, method)))
 
     async def _respond(self, call_id: int, method: str) -> None:
-        response = HELLO if method == "hello" else self._responder(method)
+        response = _FIXED.get(method) or self._responder(method)
         if isinstance(response, asyncio.Future):
             response = await response
         if response is HANG_UP:

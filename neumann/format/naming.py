@@ -1,0 +1,70 @@
+"""The naming entry, which tells the readers of the log whose session a client has opened.
+
+It is an ordinary batch with one check, so it writes no row, and nodes of every release accept it.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from neumann.errors import BadInput
+from neumann.format.command import ABSENT, BATCH, CHECK, encode_batch
+
+WRITER_TABLE = "neumann_writer"
+UNNAMED = "unnamed"
+NAME_CHARACTERS_MAX = 100
+
+_KEY = re.compile(r"([0-9]{1,20}) ([0-9]{1,20}) (.+)")
+
+
+class Writer(NamedTuple):
+    """One run of a program. `run` is the id of its first session, or 0 for the writes without a session."""
+
+    name: str
+    run: int
+
+    def __str__(self) -> str:
+        return f"{self.name}:{self.run}" if self.run else self.name
+
+    @property
+    def program(self) -> str:
+        """The text that selects all runs of this program. Sessions without a name are unrelated."""
+        return str(self) if self.name == UNNAMED else self.name
+
+
+def checked_name(name: object) -> str:
+    """Return a name that a user chose, or raise BadInput."""
+    if not isinstance(name, str) or not _is_name(name):
+        raise BadInput(
+            f"invalid writer {name!r:.120}",
+            remedy=f"use 1 to {NAME_CHARACTERS_MAX} printable characters without a colon; "
+            f"{UNNAMED!r} is reserved",
+        )
+    return name
+
+
+def name_like(text: str) -> str:
+    """Return a valid name that resembles any text, such as the name of a file."""
+    name = "".join(one if _is_name(one) else "_" for one in text[:NAME_CHARACTERS_MAX])
+    return name if _is_name(name) else f"{name}_"
+
+
+def _is_name(text: str) -> bool:
+    return 0 < len(text) <= NAME_CHARACTERS_MAX and text.isprintable() and ":" not in text and text != UNNAMED
+
+
+def encode_naming(session: int, writer: Writer) -> bytes:
+    """Return the command that names a session."""
+    return encode_batch([(CHECK, WRITER_TABLE, f"{session} {writer.run} {writer.name}", (ABSENT,), None)])
+
+
+def read_naming(command: object) -> tuple[int, Writer] | None:
+    """Return the session that a decoded command names, and its writer. None for any other command."""
+    match command:
+        case (op, _, _, _, 0, _, ((row_op, table, str() as key, _, _),)):
+            if (op, row_op, table) == (BATCH, CHECK, WRITER_TABLE) and (parts := _KEY.fullmatch(key)):
+                session, run, name = parts.groups()
+                if int(run) and _is_name(name):
+                    return int(session), Writer(name, int(run))
+    return None
