@@ -21,7 +21,7 @@ class LogFrames:
     def __init__(self, catalog: Catalog, parts: Sequence[LogPart]) -> None:
         catalog.prefetch(part.segment for part in parts)
         self.ahead: deque[LogFrame] = deque()
-        self._unread = (frame for part in parts for frame in _frames_in(catalog.read(part.segment), part))
+        self._unread = (frame for part in parts for frame in frames_in(catalog.read(part.segment), part))
 
     def __iter__(self) -> Iterator[LogFrame]:
         for frame in self._unread:
@@ -36,7 +36,8 @@ class LogFrames:
             yield frame
 
 
-def _frames_in(data: bytes, part: LogPart) -> Iterator[LogFrame]:
+def frames_in(data: bytes, part: LogPart) -> Iterator[LogFrame]:
+    """Yield the frames of one part, from the bytes of its file."""
     offset, index = SEGMENT_HEADER_BYTES, part.after_index
     while index < part.through_index:
         try:

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from neumann.backup.archive.timelines import Stretch
 from neumann.backup.restore.adjacent import Wanted, lookup_for
 from neumann.backup.restore.replay import Replay
 from neumann.env.interfaces import Disk
-from neumann.format.command import session_in
+from neumann.format.command import BATCH, CHECK, PUT, session_in
 from neumann.format.frame import FrameHeader
 from neumann.format.history import History
 from neumann.format.manifest import Manifest
 from neumann.format.table import Version
-from neumann.storage.machine.apply import Lookup, Rows, apply_data, derive_rows
+from neumann.storage.machine.apply import Lookup, Rows, apply_data, derive_rows, steps_of, unusual
 from neumann.storage.store.cache import BlockCache
 from neumann.storage.store.view import SortedRows, View
 
@@ -48,7 +48,11 @@ class Observer(NamedTuple):
 
 
 class TracedReplay(Replay):
-    """Shows an observer the entries after `start_index` that have an effect."""
+    """Shows an observer the entries after `start_index` that have an effect.
+
+    With `needed`, only the entries with these indexes have their conditions evaluated. A row is then exact if
+    no other entry with a condition writes it. Other rows may be wrong, but none that exists is missing.
+    """
 
     def __init__(
         self,
@@ -60,10 +64,13 @@ class TracedReplay(Replay):
         base: Sequence[SortedRows],
         start_index: int,
         observer: Observer,
+        needed: set[int] | None,
     ) -> None:
         super().__init__(disk, directory, snapshot, stretches, cache, base)
         self._start_index = start_index
         self._observer = observer
+        self._needed = needed
+        self._looks_ahead = needed is None
         self._start: View | None = None
 
     def views(self) -> tuple[View, View]:
@@ -72,6 +79,12 @@ class TracedReplay(Replay):
         return self._start or end, end
 
     def _apply(self, header: FrameHeader, commands: Sequence[object] | None, frame: bytes) -> None:
+        if self._needed is not None and commands and unusual(commands):
+            self._make_rows()  # A helper would derive them from the original frame.
+            commands = [
+                command if index in self._needed else _without_conditions(command)
+                for index, command in enumerate(commands, header.first_index)
+            ]
         if header.last_index <= self._start_index:
             super()._apply(header, commands, frame)
             return
@@ -101,6 +114,19 @@ class TracedReplay(Replay):
                     self._observer.observe(entry)
                 rows.update(own)
         self._unflushed_rows = len(rows)
+
+
+def _without_conditions(command: Any) -> object:
+    """Return a command that uses the same serial, and looks up no row. It keeps the puts of a command with
+    conditions, and not its deletes, so that no table or key is taken for a typing error."""
+    if not any(condition for _, _, condition, _ in steps_of(command)):
+        return command
+    code, _, _, _, session, serial, operations = command
+    relaxed = tuple(
+        (PUT if op == PUT else CHECK, table, key, None, value)
+        for op, table, key, *_, value in (operations if code == BATCH else (command,))
+    )
+    return BATCH, "", "", None, session, serial, relaxed
 
 
 def _entries_of(

@@ -3,6 +3,7 @@
 bounds.py         finds the state that a bound means
 spans.py          replays the log between two states
 skipping.py       leaves out the log in which a row did not change
+dependencies.py   finds the conditions that a small question depends on
 states.py         reads a row with its expiry
 selection.py      selects rows by table and key
 filters.py        selects changes by kind and value

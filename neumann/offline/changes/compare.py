@@ -85,11 +85,13 @@ class Comparison:
         observer = Observer(selection.is_concerned, self._observe)
         self._is_one_lineage = leads_to(start, end)
         if self._is_one_lineage:
-            [(self._old, self.new)] = replay_spans(reader, [Span.between(first, last)], observer, progress)
+            spans = [Span.between(first, last)]
+            [(self._old, self.new)] = replay_spans(reader, spans, observer, progress, selection)
         else:
             fork = planner.at(end.history, min(end.index, start.history.shared_index(end.history)))
             spans = [Span.between(fork, first), Span.between(fork, last)]
-            (_, self._old), (_, self.new) = replay_spans(reader, spans, observer, progress)
+            # A row that one side wrote is also read on the other, so both need all their rows.
+            (_, self._old), (_, self.new) = replay_spans(reader, spans, observer, progress, None)
 
     def __iter__(self) -> Iterator[tuple[Change, int]]:
         """Yield each selected row that was written, even if it ended as it began. With it comes the index at

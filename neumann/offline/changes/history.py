@@ -109,7 +109,9 @@ def read_history(
                 notes = [f"the history starts at index {resumed}, after a gap in the log: {gap.message}"]
         else:
             spans = spans_of_row(reader, planner.backups, first, last, *selection.row)
-        replays = replay_spans(reader, spans, Observer(selection.is_concerned, tracer.observe), progress)
+        replays = replay_spans(
+            reader, spans, Observer(selection.is_concerned, tracer.observe), progress, selection
+        )
         [(_, last_rows)] = islice(replays, len(spans) - 1, None)
         notes += selection.notes(last_rows)
     if tracer.rejected and not tracer.accepted:
@@ -203,7 +205,9 @@ def _undone_rows(
             yield (change.table, change.key), change.before, change.after
         return
     states = [Span.between(first, first), Span.between(restored, restored)]
-    (old, _), (new, _) = replay_spans(reader, states, Observer(lambda _: False, lambda _: None), None)
+    (old, _), (new, _) = replay_spans(
+        reader, states, Observer(lambda _: False, lambda _: None), None, selection
+    )
     before = read_state(old.get, first.path.cut.history, *selection.row)
     after = read_state(new.get, restored.path.cut.history, *selection.row)
     if _differ(before, after):

@@ -95,14 +95,14 @@ class Selection:
             return any(address in written for address in self._addresses)
         return any(address.startswith(self._addresses) for address in written)
 
+    def has(self, table: str, key: str) -> bool:
+        """Whether this row is selected."""
+        has_table = not is_internal_table(table) if self.tables is None else table in self.tables
+        return has_table and (key.startswith(self._prefix) if self.key is None else key == self.key)
+
     def among(self, written: Iterable[RowName]) -> list[RowName]:
         """Return the selected ones of these written rows, and remember that their tables exist."""
-        rows = [
-            row
-            for row in written
-            if (self.tables is None or row[0] in self.tables)
-            and (row[1].startswith(self._prefix) if self.key is None else row[1] == self.key)
-        ]
+        rows = [row for row in written if self.has(*row)]
         self._seen.update([table for table, _ in rows])
         return rows
 

@@ -14,6 +14,8 @@ from neumann.backup.restore.plan import Plan
 from neumann.backup.restore.trace import Observer, TracedReplay
 from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap
+from neumann.offline.changes.dependencies import needed_entries
+from neumann.offline.changes.selection import Selection
 from neumann.progress import Progress
 from neumann.storage.store.view import View
 
@@ -49,9 +51,14 @@ class Span:
         """The log from the state of one plan to that of another, which continues it."""
         return cls(last, first.path.snapshot, first.path.cut.index, position_of(last))
 
-    def replay(self, reader: InPlaceReader, observer: Observer, progress: Progress) -> tuple[View, View]:
+    def replay(
+        self, reader: InPlaceReader, observer: Observer, progress: Progress, selection: Selection | None
+    ) -> tuple[View, View]:
         """Return the rows at both ends. They read the repository."""
         base = [BackupRows(reader, self._base)]
+        needed = None
+        if selection is not None and self._base.manifest.tables:
+            needed = needed_entries(self._catalog, self._parts, self._start_index, selection)
         with scratch_directory() as directory:
             replay = TracedReplay(
                 reader.env.disk,
@@ -62,6 +69,7 @@ class Span:
                 base,
                 self._start_index,
                 observer,
+                needed,
             )
             replay.run(self._catalog, self._parts, self._history, progress)
             return replay.views()
@@ -89,9 +97,16 @@ def index_after_gaps(backups: Sequence[Snapshot], first: Plan, last: Plan) -> in
 
 
 def replay_spans(
-    reader: InPlaceReader, spans: Sequence[Span], observer: Observer, progress: Progress | None
+    reader: InPlaceReader,
+    spans: Sequence[Span],
+    observer: Observer,
+    progress: Progress | None,
+    selection: Selection | None,
 ) -> Iterator[tuple[View, View]]:
-    """Replay one span at each step, and yield the rows at its ends. `progress` counts the entries of all."""
+    """Replay one span at each step, and yield the rows at its ends. `progress` counts the entries of all.
+
+    With a `selection`, the result is exact only for the selected rows that the span writes, and for the row
+    of a selection with a key. That needs far fewer reads of the backup."""
     total = sum(span.entries for span in spans)
     finished = 0
 
@@ -101,5 +116,5 @@ def replay_spans(
 
     report(0, total)
     for span in spans:
-        yield span.replay(reader, observer, report)
+        yield span.replay(reader, observer, report, selection)
         finished += span.entries
