@@ -10,15 +10,18 @@ import contextlib
 import logging
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 
 from neumann.backup.archive import backups_only
 from neumann.backup.archive.catalog import Catalog, restore_points
 from neumann.backup.archive.targets import Target, TargetKind
+from neumann.backup.files.evidence import recorded_evidence
 from neumann.backup.files.header_cache import known_files, open_log, remember_read
 from neumann.backup.files.repository import BACKUP, Backup, RepositoryFiles
 from neumann.backup.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
 from neumann.backup.restore.destination import Destination, RestorePlan, with_destination
+from neumann.backup.restore.lost_end import LOST_END
 from neumann.backup.restore.plan import (
     BaseCheck,
     PathFinder,
@@ -28,8 +31,9 @@ from neumann.backup.restore.plan import (
     verify_base,
 )
 from neumann.env.interfaces import Env
-from neumann.errors import BadInput, Corrupt, NeumannError
+from neumann.errors import ArchiveGap, BadInput, Corrupt, NeumannError
 from neumann.format import names
+from neumann.remedy import admin_command, repository_options
 
 _log = logging.getLogger("neumann.restore")
 _END_FILES = 2
@@ -53,7 +57,8 @@ def planned(
     if repository is not None:
         request = replace(request, repo=repository.location)
     known = known_files(repository) if repository is not None and catalog is None else {}
-    with contextlib.closing(PathFinder(env, request, check, known)) as finder:
+    recorded = partial(recorded_evidence, repository) if repository is not None else None
+    with contextlib.closing(PathFinder(env, request, check, known, recorded)) as finder:
         plan = finder.plan(request, catalog)
         if request.target != requested and plan.path.rejected:
             raise plan.path.rejected[0]  # the log has other rows at that backup's index
@@ -78,7 +83,10 @@ def planned_restore(
     repository. A restore of `latest` next to a running `cluster` must reach all that it has archived.
     """
     request = replace(request, running=request.running or cluster.timeline)
-    with planned(env, request, repository, check=verify_base if dry_run else destination.check_base) as way:
+    with (
+        _offering_the_rest(request, destination, repository, dry_run=dry_run),
+        planned(env, request, repository, check=verify_base if dry_run else destination.check_base) as way,
+    ):
         plan = with_destination(env, way, destination)
         plan.require_space()
         if dry_run:
@@ -90,6 +98,42 @@ def planned_restore(
             if cluster.archived is not None and cluster.is_running:
                 _compare(plan, cluster.archived)
         yield plan
+
+
+@contextlib.contextmanager
+def _offering_the_rest(
+    request: Request, destination: Destination, repository: RepositoryFiles | None, *, dry_run: bool
+) -> Iterator[None]:
+    """If the end of the log is lost, add the command that restores what is left to the refusal."""
+    try:
+        yield
+    except ArchiveGap as error:
+        if error.detail.get("reason") != LOST_END:
+            raise
+        options = {
+            "--wal-dir": request.wal_dir,
+            "--snapshot-dir": request.snapshot_dir,
+            "--include-tail": request.include_tail,
+            "--timeline": request.timeline or request.running,
+            "--data-dir": destination.data_dir,
+            "--node-id": destination.node_id,
+            "--advertise": destination.address if destination.peers else "",
+            "--to": "" if request.is_automatic else destination.to,  # a node stages its restore there
+            "--until-index": str(error.detail["last_index"]),
+        }
+        flags = {
+            "--as-new-cluster": destination.as_new_cluster,
+            "--start-paused": destination.start_paused,
+            "--dry-run": dry_run,
+        }
+        words = repository_options(repository.location, repository.key_file) if repository else []
+        words += [word for option, value in options.items() if value for word in (option, value)]
+        words += [flag for flag, is_set in flags.items() if is_set]
+        error.remedy += (
+            "; to restore that state and lose the later writes, run this with the node stopped, and then "
+            f"start it on that directory: {admin_command('restore', *words)}"
+        )
+        raise
 
 
 def _renew_cache(repository: RepositoryFiles, plan: Plan) -> None:

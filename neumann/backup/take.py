@@ -106,6 +106,7 @@ def take_backup(
     record = {
         "name": name,
         "cluster_id": manifest.history.cluster_id.hex(),
+        "timeline": str(manifest.history.timeline),
         "rows": count.rows,
         "content_digest": count.content_digest,
         "counted_by": count.node_id,

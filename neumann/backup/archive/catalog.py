@@ -377,6 +377,10 @@ class Catalog:
                 known[name] = KnownSegment(self._size(path), scan)
         return known
 
+    def known_scans(self, timeline: Timeline) -> list[SegmentScan]:
+        """What `known` has of this timeline, including files that are no longer there."""
+        return [one.scan for one in self._known.values() if one.scan.header.timeline == timeline]
+
     def prefetch(self, segments: Iterable[SegmentFile]) -> None:
         """These segments are probably read next."""
         wanted = (one for one in segments if one.path not in self._parts and one.path not in self._spool)

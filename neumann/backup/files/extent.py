@@ -37,6 +37,12 @@ def had_log(repository: RepositoryFiles, timeline: Timeline) -> bool:
     return str(timeline) in repository.read_unless_corrupt(LOG, EXTENT)
 
 
+def last_segment(repository: RepositoryFiles, timeline: Timeline) -> str:
+    """The name of the last segment that this timeline is known to have had, or ""."""
+    recorded: _Extents = repository.read_record(LOG, EXTENT)
+    return recorded.get(str(timeline), [""])[-1]
+
+
 def forget_log(repository: RepositoryFiles, listed: Sequence[str], going: Collection[str]) -> None:
     """These segments are about to be deleted on purpose, and a check must not miss them. One that was gone
     before is still missing."""

@@ -5,6 +5,7 @@ One engine serves point-in-time recovery, full restore and disaster recovery. It
 path.py           finds the snapshot and the log that lead to a target, and the restorable windows
 bases.py          preselects backups by their names
 newest_backup.py  `latest` in a backups-only copy
+lost_end.py       refuses `latest` if the end of the log is known to be missing
 clock_errors.py   unreliable timestamps
 entries.py        describes the entries around a target
 plan.py           the request, and the way to its target

@@ -18,7 +18,7 @@ from neumann.backup.archive import backups_only, claim, sources, timelines
 from neumann.backup.archive.catalog import Catalog, KnownSegment, describe_lost_log
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.archive.writes import Span, Writes, writes_in
-from neumann.backup.restore import newest_backup
+from neumann.backup.restore import lost_end, newest_backup
 from neumann.backup.restore.bases import has_nearer_base, unlikely_backups
 from neumann.backup.restore.clock_errors import refuse_unreliable_time
 from neumann.backup.restore.path import RecoveryPath, Snapshot, empty_snapshots, find_path, snapshots_in
@@ -95,7 +95,7 @@ class Plan:
 
 class PathFinder:
     """Makes plans from the locations of `request`. `known` is cached metadata of the archive's segments.
-    Without a `check`, no table file is looked at."""
+    Without a `check`, no table file is looked at. `recorded` reads the evidence of a lost end of the log."""
 
     def __init__(
         self,
@@ -103,9 +103,11 @@ class PathFinder:
         request: Request,
         check: BaseCheck | None = None,
         known: Mapping[str, KnownSegment] | None = None,
+        recorded: lost_end.RecordedEvidence | None = None,
     ) -> None:
         self._env = env
         self._check = check
+        self._recorded = recorded
         self._known = known or {}
         jobs = request.jobs or parallel_reads(env.backends, request.repo or request.wal_dir)
         self._prefetcher = Prefetcher(env.backends, jobs)
@@ -115,7 +117,23 @@ class PathFinder:
     ) -> Plan:
         """Raises what `find_path` raises, and NotFound for a missing location. The `catalog` of an earlier
         plan has the log that it has downloaded. `corrupt` is as in `Plan`."""
-        files, corrupt = self._env.backends, corrupt or {}
+        plan, backups = self._plan(request, catalog, corrupt or {})
+        if request.target.kind is not TargetKind.LATEST:
+            return plan
+        evidence = lost_end.evidence_beyond(plan.catalog, plan.path, backups, self._recorded)
+        if evidence is None:
+            return plan
+        # A running cluster may have written the evidence after the log was listed.
+        again, _ = self._plan(request, None, plan.corrupt)
+        if again.path.cut.index < evidence.reached_index:
+            raise lost_end.refusal(plan.path, evidence)
+        return again
+
+    def _plan(
+        self, request: Request, catalog: Catalog | None, corrupt: Mapping[str, str]
+    ) -> tuple[Plan, str]:
+        """The plan, and the directory of the backups."""
+        files = self._env.backends
         first_start = claim.unused_history(files, request.repo) if request.is_automatic else None
         source = _source(files, request, may_be_empty=first_start is not None)
         tail = sources.tail(files, request.include_tail)
@@ -139,7 +157,7 @@ class PathFinder:
         if request.running and not request.timeline:
             notes += _notes_on_running(catalog, path)
         notes += [str(problem.error) for problem in catalog.problems]
-        return Plan(request, catalog, path, tuple(notes), self, corrupt)
+        return Plan(request, catalog, path, tuple(notes), self, corrupt), backups
 
     def close(self) -> None:
         """Stop the threads that fetch files."""

@@ -6,7 +6,7 @@
     report.py       the status, and whether a restore of `latest` reaches an index
     stream.py       uploads committed frames and sealed segments
     monitor.py      schedules probes, and compares their findings with the leader's log
-    probe.py        reads what a restore of `latest` needs, in a few requests; probe_cache.py is its cache
+    probe.py        reads what a restore of `latest` needs, in a few requests
     rivals.py       looks whether `latest` means this timeline; seen_rivals.py records its competitors
     log_files.py    blocking operations on the log in the repository; archive/writer.py has the rules
     hedging.py      runs those in threads, and repeats one that hangs

@@ -24,6 +24,7 @@ from neumann.backup.archive.catalog import NO_END
 from neumann.backup.archive.log_keys import first_index_of
 from neumann.backup.files.check_records import Check, check_names, read_check
 from neumann.backup.files.losses import Losses, read_losses
+from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import manifest as manifest_format
@@ -31,7 +32,6 @@ from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import LogPoint
 from neumann.node.protection import log_files
-from neumann.node.protection.probe_cache import FileEnd, ProbeCache, Stamp
 
 _CANDIDATES_MAX = 4
 _NEW_CHECKS_MAX = 3

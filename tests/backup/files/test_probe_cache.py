@@ -1,10 +1,10 @@
 """The probe's cache keeps the stored form that other releases read and write."""
 
 from neumann.backup.files.access import opened
+from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.files.repository import LOG
 from neumann.format import names
 from neumann.format.ids import LogPoint
-from neumann.node.protection.probe_cache import FileEnd, ProbeCache, Stamp
 from tests.node.protection.simulated import new_history
 
 

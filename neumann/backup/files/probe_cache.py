@@ -1,4 +1,4 @@
-"""What the probe has read, as the record `log/seals-<timeline>` keeps it for the next leader.
+"""What the leader's probe has read, as the record `log/seals-<timeline>` keeps it for the next leader.
 
 The record's "files" is one map with three kinds of keys:
 

@@ -1,0 +1,101 @@
+"""How far a timeline went, according to the records of a repository. See restore/lost_end.py.
+
+No restore needs a record, so one that cannot be read is skipped with a warning. A transient error is raised.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Container, Iterator
+
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.files.check_records import check_names, read_check
+from neumann.backup.files.extent import last_segment
+from neumann.backup.files.probe_cache import ProbeCache
+from neumann.backup.files.repository import BACKUP, RepositoryFiles
+from neumann.backup.restore.lost_end import Evidence
+from neumann.backup.restore.path import RecoveryPath
+from neumann.errors import AccessDenied, Corrupt, RefusedByState
+from neumann.format import names
+from neumann.format.ids import Timeline
+
+_CHECKS_MAX = 8
+"""Frequent checks of one backup must not slow its restore down, and the newest ones reach furthest."""
+_log = logging.getLogger("neumann.restore")
+
+
+def recorded_evidence(
+    repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath, foreign: Container[str]
+) -> Iterator[Evidence]:
+    """See `RecordedEvidence`."""
+    timeline = path.cut.history.timeline
+    for scan in catalog.known_scans(timeline):
+        yield Evidence(scan.last.index, "the cache of log headers", scan.last_time_ns)
+    for source in (
+        _from_extent(repository, catalog, timeline),
+        _from_probe(repository, timeline),
+        _from_backups(repository, path, foreign),
+        _from_checks(repository, catalog, path, foreign),
+    ):
+        try:
+            yield from source
+        except (AccessDenied, Corrupt, OSError, RefusedByState) as error:
+            _log.warning("a record that could show a lost end of the log was skipped: %s", error)
+
+
+def _from_extent(repository: RepositoryFiles, catalog: Catalog, timeline: Timeline) -> Iterator[Evidence]:
+    """The record has only the segment's first index. If parts of it are left, its seal came after them."""
+    name = last_segment(repository, timeline)
+    if name in catalog.names or (key := names.parse_segment(name)) is None:
+        return
+    _, index = key
+    for segment in catalog.walk(timeline, index):
+        if segment.first_index == index:
+            scan = catalog.scan(segment, bodies=False)
+            if scan.seal is not None:
+                return
+            index = scan.last.index + 1
+    yield Evidence(index, f"the record of {catalog.directory}/{name}")
+
+
+def _from_probe(repository: RepositoryFiles, timeline: Timeline) -> Iterator[Evidence]:
+    for name, end in ProbeCache.read(repository, timeline).ends.items():
+        key = names.parse_segment(name) or names.parse_part(name)
+        if end.point is not None and key is not None and key[0] == timeline:
+            yield Evidence(end.point.index, f"the leader's record of {name}", end.time_ns)
+
+
+def _from_backups(
+    repository: RepositoryFiles, path: RecoveryPath, foreign: Container[str]
+) -> Iterator[Evidence]:
+    """The records of releases before 0.7 name no timeline."""
+    timeline = str(path.cut.history.timeline)
+    for backup in repository.record_names(BACKUP):
+        is_later = _index_of(backup) > path.cut.index and backup not in foreign
+        if is_later and repository.read_cache(BACKUP, backup).get("timeline") == timeline:
+            yield Evidence(_index_of(backup), f"the record of backup {backup}")
+
+
+def _from_checks(
+    repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath, foreign: Container[str]
+) -> Iterator[Evidence]:
+    history, base_index = path.cut.history, path.snapshot.manifest.point.index
+    # A drill records the timeline of its backup and the index of `latest`, which may be on a later timeline.
+    is_newest = all(
+        one == history.timeline or one.counter < history.timeline.counter for one in catalog.histories
+    )
+    recent = [
+        name
+        for name, backup in check_names(repository)
+        if _index_of(backup) >= base_index and backup not in foreign
+    ]
+    for name in recent[:_CHECKS_MAX]:
+        check = read_check(repository, name)
+        if check is not None and not check.error and check.timeline == str(history.timeline):
+            index = check.index if is_newest else _index_of(check.backup)
+            yield Evidence(index, f"the check {name}", check.time_ns)
+
+
+def _index_of(backup_id: str) -> int:
+    point = names.parse_snapshot(backup_id)
+    return point[0] if point is not None else 0

@@ -1,0 +1,74 @@
+"""Refuses `latest` when its timeline is known to have gone further than the restore reaches.
+
+A log that has lost its last files, as after an interrupted rsync, looks complete. Only a later backup or a
+record (files/evidence.py) can show the loss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable
+from typing import NamedTuple
+
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.contradiction import contradiction
+from neumann.backup.restore.path import RecoveryPath
+from neumann.errors import ArchiveGap
+from neumann.format import names
+from neumann.format.times import time_text
+from neumann.storage.snapshot.publish import list_published
+
+LOST_END = "lost_end"
+"""The `reason` in the detail of the refusal."""
+
+
+class Evidence(NamedTuple):
+    """`source` shows that a timeline reached this index. `time_ns` is the log time there, or 0 if unknown."""
+
+    reached_index: int
+    source: str
+    time_ns: int = 0
+
+
+RecordedEvidence = Callable[[Catalog, RecoveryPath, Container[str]], Iterable[Evidence]]
+"""Reads what records show about the timeline of a path's cut, except those of the backups with these ids."""
+
+
+def evidence_beyond(
+    catalog: Catalog, path: RecoveryPath, directory: str, recorded: RecordedEvidence | None
+) -> Evidence | None:
+    """The evidence that reaches furthest beyond the cut, from the backups in `directory` and the records."""
+    cut = path.cut
+    listed = catalog.disk.list(directory) if directory else []
+    later = [name for name in listed if (point := names.parse_snapshot(name)) and point[0] > cut.index]
+    evidence: list[Evidence] = []
+    foreign: set[str] = set()
+    for backup in list_published(catalog.disk, directory, later) if later else ():
+        if backup.manifest is None:
+            continue
+        if backup.manifest.history == cut.history and contradiction(catalog, backup.manifest) is None:
+            evidence.append(Evidence(backup.index, f"the damaged backup {backup.path}"))
+        else:
+            foreign.add(backup.id)
+    if recorded is not None:
+        evidence += recorded(catalog, path, foreign)
+    # Time never decreases along a log, so a later entry with an earlier time is from a copy of the cluster.
+    beyond = [one for one in evidence if one.reached_index > cut.index and not 0 < one.time_ns < cut.time_ns]
+    return max(beyond, key=lambda one: one.reached_index, default=None)
+
+
+def refusal(path: RecoveryPath, evidence: Evidence) -> ArchiveGap:
+    """The error for a path that ends before the evidence."""
+    cut = path.cut
+    when = time_text(cut.time_ns) if cut.time_ns else "the empty initial state"
+    return ArchiveGap(
+        f"the end of timeline {cut.history.timeline} is missing: it can be restored up to index {cut.index} "
+        f"({when}), but {evidence.source} shows that it reached index {evidence.reached_index}",
+        remedy=f"copy the missing files there, or choose index {cut.index} instead of `latest`",
+        detail={
+            "reason": LOST_END,
+            "timeline": str(cut.history.timeline),
+            "last_index": cut.index,
+            "last_time_ns": cut.time_ns,
+            "known_index": evidence.reached_index,
+        },
+    )

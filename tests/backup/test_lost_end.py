@@ -1,0 +1,155 @@
+"""`latest` is refused if a record or a backup shows that its timeline went further than the log."""
+
+import shlex
+import shutil
+
+import pytest
+
+import neumann.sync
+from neumann import Repository
+from neumann.backup.archive.targets import LATEST
+from neumann.backup.files.check_records import DRILL, Check, write_check
+from neumann.backup.files.extent import note_log
+from neumann.backup.files.header_cache import open_log, remember_log
+from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
+from neumann.backup.planning import planned
+from neumann.backup.restore.plan import Request
+from neumann.errors import ArchiveGap
+from neumann.runtime import file_env
+from neumann.storage.wal.segment_file import intact_frames
+from tests.backup.months import Months
+from tests.support.cli import run_admin
+from tests.support.histories import segment_files
+
+
+@pytest.fixture
+def months(tmp_path):
+    """Two backups, and one more segment."""
+    made = Months(tmp_path)
+    made.pass_days(2)
+    made.cluster.put("late", 1)
+    made.cluster.seal()
+    return made
+
+
+def segments(months):
+    return segment_files(f"{months.path}/wal")
+
+
+def restore(months, **options):
+    return Repository(months.path).restore(months.root / "restored", **({"until": "latest"} | options))
+
+
+def refused_after(months, **options):
+    """The index that the refusal offers, which must restore."""
+    with pytest.raises(ArchiveGap) as refused:
+        restore(months, **options)
+    index = refused.value.detail["last_index"]
+    assert restore(months, until=index).rows == len(months.cluster.rows_at(index))
+    return index
+
+
+def last_scan(repository):
+    catalog = open_log(repository)
+    return catalog.files[-1], catalog.scan(catalog.files[-1], bodies=False)
+
+
+def record_probe(repository):
+    segment, scan = last_scan(repository)
+    end = FileEnd(Stamp(segment.bytes, ""), scan.last, scan.last_time_ns)
+    ProbeCache({segment.path.rpartition("/")[2]: end}).write(repository, segment.timeline)
+
+
+def record_drill(repository):
+    segment, scan = last_scan(repository)
+    backup, time_ns = repository.find("latest").id, scan.last_time_ns
+    write_check(
+        repository, Check(backup, DRILL, time_ns, "", str(segment.timeline), scan.last.index, time_ns)
+    )
+
+
+RECORDERS = [note_log, remember_log, record_probe, record_drill]
+
+
+@pytest.mark.parametrize("record", RECORDERS)
+@pytest.mark.parametrize("has_part", [False, True])
+def test_each_record_shows_a_lost_segment(months, record, has_part):
+    record(months.repository())
+    assert restore(months, dry_run=True).index == months.cluster.archived_end.last
+    last = segments(months)[-1]
+    if has_part:
+        data = last.read_bytes()
+        last.with_suffix(".wal.part").write_bytes(data[: intact_frames(data[:-1], "").bytes])
+    last.unlink()
+    assert refused_after(months) == last_scan(months.repository())[1].last.index
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_a_fallback_must_reach_the_corrupt_backup(months, dry_run):
+    newest, older = months.repository().backups()
+    shutil.rmtree(months.path / "records")
+    for segment in segments(months)[-2:]:
+        segment.unlink()
+    assert restore(months, dry_run=True).index == newest.published.index
+    table = months.path / "snapshots" / newest.id / min(newest.tables - older.tables)
+    data = bytearray(table.read_bytes())
+    data[20] ^= 1
+    table.write_bytes(data)
+    assert refused_after(months, dry_run=dry_run) < newest.published.index
+
+
+def test_corrupt_records_refuse_nothing(months):
+    for record in RECORDERS:
+        record(months.repository())
+    segments(months)[-1].unlink()
+    for path in months.path.glob("records/*/*"):
+        path.write_bytes(b"corrupt")
+    assert restore(months).index == months.cluster.manifest.point.index
+
+
+def test_a_later_backup_replaces_the_lost_log(months):
+    for record in RECORDERS:
+        record(months.repository())
+    kept = segments(months)[:-1]
+    months.pass_days(1)
+    for segment in set(segments(months)) - set(kept):
+        segment.unlink()
+    assert restore(months).index == months.cluster.manifest.point.index
+
+
+def test_a_record_that_is_newer_than_the_listing_is_not_a_loss(months):
+    repository = months.repository()
+    catalog = open_log(repository)
+    months.cluster.put("later", 1)
+    months.cluster.seal()
+    note_log(repository)
+    with planned(file_env(), Request(LATEST), repository, catalog=catalog) as plan:
+        assert plan.path.cut.index == months.cluster.archived_end.last
+
+
+def test_the_record_of_a_lost_backup_counts_without_any_log(tmp_path):
+    (tmp_path / "repo").mkdir()
+    with neumann.sync.open(tmp_path / "data") as db:
+        for key in ("first", "second"):
+            db.put("t", key, 1)
+            backup = db.backup(tmp_path / "repo")
+    shutil.rmtree(tmp_path / "repo/snapshots" / backup.id)
+    with pytest.raises(ArchiveGap):
+        Repository(tmp_path / "repo").open_at("latest")
+
+
+def test_starts_work_again_after_the_printed_command(months, monkeypatch):
+    def start(name):
+        return neumann.sync.open(months.root / name, protect=months.path, restore_if_missing=True)
+
+    for record in RECORDERS:
+        record(months.repository())
+    segments(months)[-1].unlink()
+    with pytest.raises(ArchiveGap) as refused:
+        start("the first")
+    words = shlex.split(refused.value.remedy.partition("neumann-admin")[2])
+    assert run_admin(words, {}, monkeypatch).code == 0
+    with start("the first") as db:
+        db.put("t", "after", 1)
+    with start("the next") as db:
+        assert [row.key for row in db.scan("t")] == ["after", "k1", "k2", "last"]
