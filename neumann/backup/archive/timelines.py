@@ -10,6 +10,7 @@ Every restore numbers its timeline above all that it can see, so the highest tim
 - `latest`, an index and a name mean the highest timeline that has neither ended nor been retired.
 - A time T means the highest timeline that existed at T and had not ended: the one that the cluster was on.
   This reaches what a later restore has undone. A retired timeline counts only as the ancestor of another.
+  If its log ends before T, and the next run restored `latest`, T means the state at that fork (`next_run`).
 
 A target is refused if another timeline conflicts with the one that it means. The operator then has to choose
 one or retire the other. A running cluster always means its own timeline or an ancestor. A timeline that is
@@ -38,7 +39,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.conflict import Conflict
 from neumann.backup.archive.search import Query, search
 from neumann.backup.archive.targets import Target, TargetKind
-from neumann.backup.archive.writes import FOREVER_NS, Span, Writes, writes_in
+from neumann.backup.archive.writes import FOREVER_NS, Span, Writes, last_time_ns, writes_in
 from neumann.errors import BadInput, WrongHistory
 from neumann.format import names
 from neumann.format.history import History, HistoryRecord
@@ -193,6 +194,24 @@ def meanings(catalog: Catalog, target: Target, running: str = "") -> list[Timeli
     if (branch := _yields_to(catalog, history, candidates, until_ns)) is not None:
         return [branch]
     return [*others, highest]
+
+
+def next_run(catalog: Catalog, timeline: Timeline, target: Target) -> History | None:
+    """If the target is a time after the log of this timeline: the child that was created after that time by a
+    restore of `latest`, and that has all of the timeline's writes. The store did not change in between."""
+    if target.kind is not TargetKind.TIME:
+        return None
+    time_ns = _until_ns(target)
+    for history in catalog.histories.values():
+        fork = history.records[-1]
+        if (
+            fork.parent == timeline
+            and fork.is_marked
+            and max(fork.fork_time_ns, last_time_ns(catalog, timeline)) < time_ns < fork.time_ns
+            and writes_in(catalog, Span(timeline, fork.fork_index)) is Writes.NONE
+        ):
+            return history
+    return None
 
 
 def _until_ns(target: Target) -> int:

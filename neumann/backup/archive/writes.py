@@ -62,6 +62,14 @@ def last_index(catalog: Catalog, timeline: Timeline) -> int:
     return catalog.scan(segment, bodies=False).last.index if segment is not None else 0
 
 
+def last_time_ns(catalog: Catalog, timeline: Timeline) -> int:
+    """The time of the newest frame that the archive has of this timeline, or 0."""
+    for segment in catalog.newest_first(timeline):
+        if last_ns := catalog.scan(segment, bodies=False).last_time_ns:
+            return last_ns
+    return 0
+
+
 def _newest_first(catalog: Catalog, span: Span) -> Iterator[SegmentFile]:
     """The usable segments that begin before the end of the range."""
     last = span.until_index

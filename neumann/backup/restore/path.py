@@ -16,6 +16,7 @@ accepts (R14).
 
 from __future__ import annotations
 
+import contextlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -193,6 +194,8 @@ def find_path(
         catalog.add_history(snapshot.manifest.history)
     _check_one_cluster(catalog)
     stretches = timelines.stretches(_history(catalog, target, timeline, running))
+    if (path := _path_into_pause(catalog, snapshots, target, stretches)) is not None:
+        return path
     try:
         return _path_on(catalog, snapshots, target, stretches)
     except (BadInput, BeyondArchive) as refusal:
@@ -243,11 +246,31 @@ def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> H
     return timelines.lineage_of(catalog, target, running).history
 
 
-def _path_on(
+def _path_into_pause(
     catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, stretches: list[Stretch]
+) -> RecoveryPath | None:
+    """The path to the fork, if the target is a time between two runs and the archive reaches that fork."""
+    child = timelines.next_run(catalog, stretches[-1].timeline, target)
+    if child is None:
+        return None
+    at_fork = Stop((len(stretches) - 1, child.records[-1].fork_index))
+    # A backup at the base of the next run has the same rows, and may have outlived the log before it.
+    at_base = Stop((len(stretches), child.base.index))
+    for lineage, stop in ((stretches, at_fork), (timelines.stretches(child), at_base)):
+        with contextlib.suppress(ArchiveGap, BeyondArchive):  # the caller reports where the log ends
+            return _path_on(catalog, snapshots, target, lineage, stop)
+    return None
+
+
+def _path_on(
+    catalog: Catalog,
+    snapshots: Sequence[Snapshot],
+    target: Target,
+    stretches: list[Stretch],
+    stop: Stop | None = None,
 ) -> RecoveryPath:
     own = on_lineage(snapshots, stretches)
-    stop = _stop(catalog, stretches, target)
+    stop = stop or _stop(catalog, stretches, target)
     usable = [snapshot for snapshot in own if _is_usable(snapshot, stop)]
     snapshot, rejected = _newest_uncontradicted(catalog, usable)
     if snapshot is None:

@@ -14,6 +14,7 @@ from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import NO_END, Catalog
 from neumann.backup.archive.contradiction import contradiction
 from neumann.backup.archive.targets import LATEST, parse_time
+from neumann.backup.archive.writes import last_time_ns
 from neumann.backup.files.check_records import Check, read_checks, verified
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.losses import Losses, read_losses
@@ -166,7 +167,7 @@ def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timelin
             newest.base_index,
             lineage.made_ns,
             lineage.ended_ns is not None or timeline in catalog.retired,
-            max([_last_ns(catalog, timeline), *times[timeline]]),
+            max([last_time_ns(catalog, timeline), *times[timeline]]),
             not _has_fork(catalog, newest),
         )
     return items
@@ -190,14 +191,6 @@ def _has_fork(catalog: Catalog, record: HistoryRecord) -> bool:
         frame.first_index <= record.fork_index <= frame.last_index and frame.time_ns == record.fork_time_ns
         for frame in frames
     )
-
-
-def _last_ns(catalog: Catalog, timeline: Timeline) -> int:
-    """The time of the newest frame that the archive has of this timeline."""
-    for segment in catalog.newest_first(timeline):
-        if last_ns := catalog.scan(segment, bodies=False).last_time_ns:
-            return last_ns
-    return 0
 
 
 def _backup_items(

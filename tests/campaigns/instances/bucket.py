@@ -13,6 +13,7 @@ from neumann.backup.planning import planned_restore
 from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.plan import Request
+from neumann.backup.verify import QUICK, verify
 from neumann.embedded.options import NODE_ID, config_of
 from neumann.errors import NeumannError
 from neumann.format import command
@@ -131,6 +132,11 @@ class Bucket:
     def end_of(self, timeline):
         """What a restore with `--timeline` would give now."""
         return self.copy().restore(SimDisk(), LATEST, timeline)
+
+    def windows(self):
+        """What `backup-list` shows as restorable on the lineage of `latest`."""
+        env, repository = self.copy()._open(SimDisk())
+        return verify(repository, QUICK, env=env).log.recoverable[self.latest().timeline]
 
     def restore(self, disk, target, timeline=""):
         env, repository = self._open(disk)

@@ -84,6 +84,9 @@ FAULTS = {
             )
         ],
     ),
+    "time-in-a-pause-is-refused": Fault(
+        2, ("window",), [_patch("backup.archive.timelines:next_run", "and fork.is_marked", "and False")]
+    ),
     "token-outlives-its-time-without-a-volume": Fault(
         0, ("expiry",), [_patch("format.history:History.undone_ns", " and not record.is_automatic", "")]
     ),

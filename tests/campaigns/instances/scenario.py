@@ -23,7 +23,7 @@ class Scenario:
     def __init__(self, loop, seed):
         self.random = Random(seed)
         self.operator = Random(f"operator {seed}")
-        self.world = World(loop, self.random)
+        self.world = World(loop, self.random, seed)
         self.skews_s = self.random.choice(((0,), (0,), (0, 20, -20), (0, 0, 0, DAY_S, -3600)))
         self.loss_rate = self.random.choice((0.1, 0.3, 0.8))
 
@@ -50,6 +50,8 @@ class Scenario:
             episode = self.random.choice(episodes)
             world.note(f"episode {episode.__name__}", f"after {gap_s} s")
             await episode()
+            if self.skews_s == (0,):
+                world.counts["restore to a time"] += world.times.check(world.bucket)
         self.follow_remedy()
         world.checker.excuse = ""
         world.lose_volume(world.machines[0])
@@ -244,6 +246,7 @@ class Scenario:
         if self.chance(0.7):
             world.lose_volume(machine)
             world.checker.restored(machine.name, world.bucket.restore(machine.disk, LATEST).rows)
+        world.times.disturbed()
         world.checker.moved(Bucket(f"{world.bucket.location}-new", OBJECT_STORE, world.clock))
         instance = world.start(machine)
         instance.link.slow_uploads = ".table"

@@ -12,6 +12,7 @@ from neumann.errors import RefusedByState
 from tests.campaigns.instances.bucket import DATA_DIR, ROWS, TOKENS, Bucket, printed_in
 from tests.campaigns.instances.checker import Checker, require
 from tests.campaigns.instances.instance import Instance
+from tests.campaigns.instances.times import Times
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.interfaces import SimClock
 from tests.campaigns.sim.machine import Machine
@@ -29,7 +30,7 @@ PROBE_S = 25.0
 
 
 class World:
-    def __init__(self, loop, random):
+    def __init__(self, loop, random, seed=0):
         self.loop = loop
         self.random = random
         self.counts = Counter()
@@ -37,6 +38,7 @@ class World:
         self.printed = []
         """The commands in the statuses that the operator has read, and not yet acted on."""
         self.clock = SimClock(loop)
+        self.times = Times(self.clock, Random(f"times {seed}"))
         self.checker = Checker(
             Bucket("s3://memory/repo", random.choice((OBJECT_STORE, FILE_SYSTEM)), self.clock)
         )
@@ -72,6 +74,8 @@ class World:
 
     def step(self, kind, *details):
         self.note(kind, *details)
+        if self.checker.excuse or kind in ("restore", "retirement"):
+            self.times.disturbed()
         self.checker.check()
 
     def start(self, machine, skew_s=0, *, is_down=False):
@@ -107,7 +111,9 @@ class World:
             self._serial += 1
             key = f"{instance.name}{self._serial}"
             expires_in = self.random.choice((5, 600, 2 * DAY_S)) if self.random.random() < 0.2 else 0
+            begun_ns = self.clock.wall_ns()
             await instance.put(key, expires_in)
+            self.times.wrote(key, begun_ns)
             self.checker.wrote(instance, key, expires_in)
             self.step("write", key, f"expires in {expires_in} s" if expires_in else "")
 
@@ -134,7 +140,10 @@ class World:
         self.checker.saw_tokens(instance, await instance.keys(TOKENS))
 
     async def close(self, instance):
-        self._answered("close", instance, await instance.close())
+        error = await instance.close()
+        self._answered("close", instance, error)
+        if error is None:
+            self.times.closed_cleanly()
         self.end(instance)
 
     def end(self, instance, kind="exit"):
