@@ -9,7 +9,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.expire import delete_backup, fits, mark
 from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import PIN, Backup, RepositoryFiles
-from neumann.backup.restore.path import Snapshot, Window, empty_snapshots, windows
+from neumann.backup.restore.path import Snapshot, Window, all_windows, empty_snapshots
 from neumann.backup.retention import inventory, policy
 from neumann.backup.retention.inventory import FOREVER_NS, Inventory
 from neumann.errors import NotFound, RefusedByState
@@ -109,12 +109,12 @@ def _lost_window(
     if (own := bases.pop(name, None)) is None:
         return None
     others = [*bases.values(), *empty_snapshots(catalog, [own], 1)]
-    for history in catalog.histories.values():
-        left = windows(catalog, others, history)
-        for window in windows(catalog, [own], history):
+    left = all_windows(catalog, others)
+    for timeline, windows in all_windows(catalog, [own]).items():
+        for window in windows:
             if window.first_index < window.last_index and not any(
                 other.first_index <= window.first_index and window.last_index <= other.last_index
-                for other in left
+                for other in left[timeline]
             ):
                 return window
     return None

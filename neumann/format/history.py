@@ -7,8 +7,10 @@ the archive holds the complete chain, and so does each manifest.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from typing import Any, NamedTuple
+from itertools import islice
+from typing import Any, NamedTuple, overload
 
 import msgpack
 
@@ -62,11 +64,49 @@ class HistoryRecord(NamedTuple):
         return self.reason == LATEST_IF_MISSING
 
 
+class _Prefix(Sequence[HistoryRecord]):
+    """A view of the first records of a chain, which equals the tuple of them. With a copy for each ancestor,
+    memory would grow with the square of the number of timelines."""
+
+    __slots__ = ("_chain", "_count")
+    _chain: tuple[HistoryRecord, ...]
+
+    def __init__(self, records: Sequence[HistoryRecord], count: int) -> None:
+        self._chain = records._chain if isinstance(records, _Prefix) else tuple(records)
+        self._count = count
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[HistoryRecord]:
+        return islice(self._chain, self._count)
+
+    @overload
+    def __getitem__(self, position: int) -> HistoryRecord: ...
+
+    @overload
+    def __getitem__(self, position: slice) -> tuple[HistoryRecord, ...]: ...
+
+    def __getitem__(self, position: int | slice) -> HistoryRecord | tuple[HistoryRecord, ...]:
+        if isinstance(position, slice):
+            return self._chain[: self._count][position]
+        return self._chain[range(self._count)[position]]
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, tuple | _Prefix) and len(other) == self._count and self[:] == other[:]
+
+    def __hash__(self) -> int:
+        return hash(self[:])
+
+    def __repr__(self) -> str:
+        return repr(self[:])
+
+
 class History(NamedTuple):
     """A timeline with all its ancestors, oldest first. Never empty."""
 
     cluster_id: bytes
-    records: tuple[HistoryRecord, ...]
+    records: Sequence[HistoryRecord]
 
     @property
     def timeline(self) -> Timeline:
@@ -103,6 +143,11 @@ class History(NamedTuple):
             for record in self.records
             if record.parent is not None and not record.is_automatic and record.fork_time_ns >= written_ns
         )
+
+    def prefix(self, count: int) -> History:
+        """The history of the first `count` timelines. It shares their records with this one."""
+        assert 0 < count <= len(self.records)
+        return History(self.cluster_id, _Prefix(self.records, count))
 
     def child(self, new: HistoryRecord) -> History:
         """This history with one more timeline."""

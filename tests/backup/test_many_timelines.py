@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import cProfile
 import shutil
 import time
+import tracemalloc
 from pathlib import Path
 
 import pytest
 
-from neumann.backup import expire, verify
+from neumann.backup import expire, manage, verify
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.files.access import open_repository
 from neumann.backup.files.header_cache import known_files, open_log, remember_log
@@ -19,7 +21,7 @@ from neumann.backup.restore.plan import Request
 from neumann.backup.retention.policy import DAY_NS, Keep
 from neumann.config import Config
 from neumann.config.by_name import encode_config
-from neumann.errors import Corrupt, WrongHistory
+from neumann.errors import BeyondArchive, Corrupt, WrongHistory
 from neumann.format import names
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.node.protection import expiry_schedule, helper_jobs
@@ -114,6 +116,39 @@ def test_a_restore_falls_back_to_skipped_backups_and_checks_cached_parts(tmp_pat
     part.write_bytes(data[:-1] + bytes([data[-1] ^ 0x55]))
     with pytest.raises(Corrupt):
         path_to(tmp_path)
+
+
+def test_the_memory_of_a_plan_is_linear_in_the_number_of_timelines(tmp_path):
+    peaks = []
+    for expired in (500, 2000):
+        write_starts(tmp_path / str(expired), 2, expired=expired)
+        tracemalloc.start()
+        try:
+            path_to(tmp_path / str(expired))
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+    assert peaks[1] < 6 * peaks[0]
+
+
+def mistype_a_name(root: Path) -> None:
+    with pytest.raises(BeyondArchive):
+        path_to(root, Target(TargetKind.NAME, "mistyped", name="mistyped"))
+
+
+def delete_a_backup(root: Path) -> None:
+    manage.delete(opened(root), "latest", time.time_ns())
+
+
+@pytest.mark.parametrize("command", [mistype_a_name, delete_a_backup])
+def test_the_work_of_a_command_is_linear_in_the_number_of_timelines(tmp_path, command):
+    calls = []
+    for expired in (100, 400):
+        write_starts(tmp_path / str(expired), 2, expired=expired)
+        with cProfile.Profile() as profile:
+            command(tmp_path / str(expired))
+        calls.append(sum(entry.callcount for entry in profile.getstats()))
+    assert calls[1] < 5 * calls[0]
 
 
 def test_the_windows_of_all_timelines_are_those_of_each(tmp_path):

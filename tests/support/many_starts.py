@@ -46,16 +46,21 @@ def run_job(directory: Path, location: str, environ: Mapping[str, str]) -> int:
     return int(ended.stdout)
 
 
-def write_starts(root: Path, runs: int, interval_ns: int = _MINUTE_NS) -> list[Manifest]:
+def write_starts(root: Path, runs: int, interval_ns: int = _MINUTE_NS, *, expired: int = 0) -> list[Manifest]:
     """Write what each run leaves: a history file, two segments, a part, and a verified backup. Returns the
-    state at the end of each run."""
+    state at the end of each run. Of the `expired` runs before those, nothing is written: a start finds their
+    records in the later histories, and their own history files would take gigabytes."""
     for name in (names.WAL, names.TABLES):
         (root / name).mkdir(parents=True)
     repository = RepositoryFiles(Backends(RealDisk()), str(root), b"starts")
-    start_ns = time.time_ns() - (runs + 1) * interval_ns
+    start_ns = time.time_ns() - (expired + runs + 1) * interval_ns
     state = empty_base("embedded", "h1:7878", b"s" * 16, start_ns, b"c" * 16, 7, _BLOCK_BYTES)
     state = state._replace(time_ns=start_ns)
     seal = special.encode(special.Marker(seal=True))
+    for _ in range(expired):
+        state = _restored(
+            state._replace(point=state.point._replace(index=state.point.index + 1)), interval_ns
+        )
     ends = []
     for run in range(1, runs + 1):
         history_file = root / names.WAL / names.history_name(state.history.timeline)

@@ -176,7 +176,7 @@ class Catalog:
         """Add the timeline of a manifest's history, and all its ancestors."""
         new: list[History] = []
         for count in range(len(history.records), 0, -1):
-            part = History(history.cluster_id, history.records[:count])
+            part = history.prefix(count)
             known = self.histories.get(part.timeline)
             if known == part:  # so are its ancestors
                 break

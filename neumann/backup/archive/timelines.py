@@ -68,7 +68,7 @@ class Stretch(NamedTuple):
 
 def stretches(history: History) -> list[Stretch]:
     """The lineage that ends with this history, oldest stretch first."""
-    parts = [History(history.cluster_id, history.records[: n + 1]) for n in range(len(history.records))]
+    parts = [history.prefix(count) for count in range(1, len(history.records) + 1)]
     forks = [*(record.fork_index for record in history.records[1:]), NO_FORK]
     return [Stretch(part, part.base, fork) for part, fork in zip(parts, forks, strict=True)]
 

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple
 
-from neumann.backup.archive import backups_only, timelines
+from neumann.backup.archive import backups_only, timelines, writes
 from neumann.backup.archive.catalog import (
     Catalog,
     LogPart,
@@ -392,7 +392,10 @@ def _name_other_timeline(
 ) -> None:
     """If another timeline has the entry or the name, add that to the remedy. A restore uses it only if the
     operator names it."""
+    continued = _continued_timelines(catalog, snapshots)
     for lineage in reversed(timelines.lineages_in(catalog)):
+        if lineage.timeline in continued:
+            continue
         try:
             _path_on(catalog, snapshots, target, timelines.stretches(lineage.history))
         except NeumannError:
@@ -403,6 +406,16 @@ def _name_other_timeline(
         refusal.remedy = f"{there}; {refusal.remedy}" if refusal.remedy else there
         refusal.detail = {**refusal.detail, "timeline": str(lineage.timeline)}
         return
+
+
+def _continued_timelines(catalog: Catalog, snapshots: Sequence[Snapshot]) -> set[Timeline]:
+    """The timelines whose log and snapshots all lie on the lineage of a child."""
+    ends = {timeline: writes.last_index(catalog, timeline) for timeline in catalog.histories}
+    for snapshot in snapshots:
+        timeline = snapshot.manifest.history.timeline
+        ends[timeline] = max(ends[timeline], snapshot.manifest.point.index)
+    forks = (history.records[-1] for history in catalog.histories.values())
+    return {fork.parent for fork in forks if fork.parent and ends.get(fork.parent, 0) <= fork.fork_index}
 
 
 def _refusal(
