@@ -8,6 +8,20 @@ def admin_command(*words: object) -> str:
     return shlex.join(["neumann-admin", *map(str, words)])
 
 
+def shell_word(word: str) -> str:
+    """Quote stored text for bash or zsh. Control characters become escapes, which no terminal acts on."""
+    if word.isprintable():
+        quoted = shlex.quote(word)
+        return f"'{word}'" if quoted.startswith("=") else quoted  # zsh expands a leading =
+    return "$'" + "".join(map(_escaped, word)) + "'"
+
+
+def _escaped(character: str) -> str:
+    if character.isprintable() and character not in "'\\!":
+        return character
+    return "".join(f"\\{byte:03o}" for byte in character.encode(errors="surrogateescape"))
+
+
 def repository_options(location: str, key_file: str = "") -> list[str]:
     """The options with which a command opens this repository."""
     return ["--repo", location, *(["--encryption-key-file", key_file] if key_file else [])]

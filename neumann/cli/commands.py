@@ -58,7 +58,7 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "resume-writes": ("neumann.cli.rows.data", "$0"),
     },
     "Undo": {
-        "history": ("neumann.cli.changes.history", '$0 orders --from "1 day ago"'),
+        "history": ("neumann.cli.changes.history", "$0 --writer offboard.py:8312"),
         "diff": ("neumann.cli.changes.diff", '$0 --from "15 minutes ago" --table orders'),
         "revert": ("neumann.cli.changes.revert", '$0 --from "15 minutes ago" --to "5 minutes ago"'),
     },
@@ -139,7 +139,7 @@ COMMON = {
     "backup": "Take a backup now.",
     "backup-list": "List the backups, and the times that can be restored.",
     "verify": "Check the backups and the log in a repository.",
-    "history": "Show the changes of a table or a row, and their times.",
+    "history": "Show who changed which rows, and when.",
     "revert": "Undo those changes, and keep later writes.",
     "restore": "Restore a backup or a point in time.",
     "get": "Read a row.",

@@ -144,14 +144,18 @@ def progress(what: str, *, quiet: bool, in_bytes: bool = False) -> Iterator[Adva
         now_s = time.monotonic()
         if now_s - drawn_s >= _INTERVAL_S:
             drawn_s = now_s
-            sys.stderr.write(_CLEAR + bar(what, done, of, now_s - started_s, in_bytes))
-            sys.stderr.flush()
+            draw(bar(what, done, of, now_s - started_s, in_bytes))
 
     try:
         yield advance
     finally:
-        sys.stderr.write(_CLEAR)
-        sys.stderr.flush()
+        draw("")
+
+
+def draw(line: str) -> None:
+    """Replace the last line of the terminal."""
+    sys.stderr.write(_CLEAR + line)
+    sys.stderr.flush()
 
 
 def remark(text: str) -> None:

@@ -27,10 +27,11 @@ class Writer(NamedTuple):
     def __str__(self) -> str:
         return f"{self.name}:{self.run}" if self.run else self.name
 
-    @property
-    def program(self) -> str:
-        """The text that selects all runs of this program. Sessions without a name are unrelated."""
-        return str(self) if self.name == UNNAMED else self.name
+
+def program_of(writer: str) -> str:
+    """Return the text that selects all runs of a run's program. Sessions without a name are unrelated."""
+    name, _, _ = writer.partition(":")
+    return writer if name == UNNAMED else name
 
 
 def checked_name(name: object) -> str:

@@ -262,7 +262,7 @@ class Repository:
 
     def history(
         self,
-        table: str,
+        table: str | Iterable[str] | None = None,
         key: str | None = None,
         since: datetime | int | str | Bound | None = None,
         until: datetime | int | str | Bound = "latest",
@@ -270,52 +270,65 @@ class Repository:
         *,
         where: Mapping[str, Any] | None = None,
         only: Literal["inserted", "updated", "deleted", "expired", "restored"] | None = None,
+        changed: Iterable[str] | None = None,
+        writer: str | Iterable[str] | None = None,
         progress: Progress | None = None,
     ) -> RowChanges:
-        """List each write, delete and change of expiry of a table, or of one row. `Store.revert` undoes them.
+        """List each change of a table, of one row, or by a writer. `Store.revert` undoes them.
 
         Writes whose condition failed and resent writes do not appear. Writes that a restore undid appear only
         on their own `timeline`. If `since` lies among them, the first changes are those of the restore.
         The changes are kept in TMPDIR, so memory does not limit them.
 
         Args:
-            table: The name of the table.
+            table: The name of a table, or a list. With `writer`, the default is all user tables.
             key: The key of one row. By default, the changes of all rows are listed.
             since: List the changes after this state, a bound as in `diff`. For a row, the default is the
-                oldest restorable state whose log is kept. For a table, it is a day ago, or a day before an
-                `until` that is older. A relative time before the oldest state means that state, with a note.
+                oldest restorable state whose log is kept. For a table or a writer, it is a day ago, or a day
+                before an older `until`. A relative time before the oldest state means that state.
             until: List the changes up to this state.
             timeline: Find both bounds on this timeline or its ancestors.
             where: Select the updates that changed all these top-level fields to these values. A number also
-                matches decimal text, so 0 matches "0.00".
+                matches decimal text, so 0 matches "0.00". If `only` is "deleted" or "inserted", it tests
+                the deleted or inserted row.
             only: Select the changes of this `kind`. A row that expired or that a restore removed does not
                 count as "deleted".
+            changed: Select the updates that changed exactly these top-level fields, which may be none.
+            writer: Select the changes of a program such as "offboard.py", of one run such as
+                "offboard.py:8312", or of a list of them. `neumann-admin history` lists the writers.
             progress: Called with the number of log entries replayed, and their total.
 
         Returns:
-            An iterator of `RowChange`, oldest first. Each has the `index` and `time_ns` of its log entry.
+            An iterator of `RowChange`, oldest first. Each has its `index`, `time_ns` and `writer`.
 
         Raises:
             BeyondArchive: A bound is outside the restorable windows.
             ArchiveGap: Log between the bounds is missing.
             Corrupt: Log between the bounds, or a backup that is needed, is corrupt.
             WrongHistory: Two timelines conflict, and `timeline` names neither.
-            BadInput: A bound or a filter is invalid, `since` is after `until`, or the table is internal.
+            BadInput: A bound or a filter is invalid, `since` is after `until`, the table is internal, or a
+                writer wrote nothing in the window.
 
         Example:
             ```python
+            db.revert(repo.history(writer="offboard.py:8312"), merge=True)
             zeroed = repo.history("orders", since="1 day ago", where={"total": 0})
             for change in repo.history("orders", "1042", since="1 day ago"):
                 print(change.index, change.after)
             ```
         """
         from neumann.offline.changes.filters import Filter
-        from neumann.offline.changes.history import Query, history
+        from neumann.offline.changes.history import history
+        from neumann.offline.changes.log_window import Query
         from neumann.offline.changes.selection import Selection
+        from neumann.offline.changes.steps import Steps
 
-        query = Query(Selection([table], key=key), Filter(where, only), since, until, timeline)
+        if table is None and writer is None:  # Its revert would undo a whole day of the store.
+            raise BadInput("history needs a table or a writer", remedy="neumann-admin history lists both")
+        selection = Selection([table] if isinstance(table, str) else table, key=key)
+        query = Query(selection, Filter(where, only, changed, writer), since, until, timeline)
         with opened(self.location, self._key_file) as (env, files):
-            return _noted(history(env, files, query, progress))
+            return _noted(history(env, files, query, Steps(replaying=progress)))
 
     def expire(
         self,

@@ -1,4 +1,4 @@
-"""GET /admin/changes: the summary of `neumann-admin history TABLE`, for the web console.
+"""GET /admin/changes: what `neumann-admin history` shows, for the web console.
 
 A helper process replays the repository's log (offline/changes/helper_jobs.py). Requests take turns, and the
 helper is killed when its caller disconnects. Nothing is written, so unlike the command, the route does not
@@ -12,8 +12,9 @@ from contextlib import ExitStack
 from typing import Any
 
 from neumann.env.child import is_frozen
+from neumann.env.files import read_file
 from neumann.env.scratch import scratch_directory
-from neumann.errors import BadInput, RefusedByState, StorageFailed
+from neumann.errors import RefusedByState, StorageFailed
 from neumann.node.admin.inputs import Inputs, Text
 from neumann.node.node import Node
 from neumann.server.http import Response
@@ -29,6 +30,7 @@ class ChangeRoutes:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._turn = asyncio.Lock()
+        self._progress_file = ""
         self._tasks: set[asyncio.Task[Any]] = set()
         self._io_thread = node.env.io_thread("changes")
 
@@ -44,13 +46,11 @@ class ChangeRoutes:
         "GET",
         "/admin/changes",
         "backup",
-        query=[Text("table", needed=True), Text("since", filled=True), Text("until", filled=True)],
+        query=[Text(name, filled=True) for name in ("table", "writer", "since", "until")],
     )
     async def get_changes(self, request: Request, inputs: Inputs) -> Response:
-        """The summary of neumann-admin history TABLE, with counts over time and sample rows. `since` and
-        `until` are bounds, like --from and --to. It reads only the repository, for one request at a time."""
-        if not inputs["table"]:
-            raise BadInput("the parameter table is missing", remedy="add ?table=NAME")
+        """The list of writers, or the summary of a `table` or a `writer`, as history shows it. `since`
+        and `until` are like --from and --to. It reads only the repository, for one request at a time."""
         if not self._node.config.backup.repo:
             raise RefusedByState(
                 "this store has no repository, which is where its history is kept",
@@ -60,10 +60,21 @@ class ChangeRoutes:
         if is_frozen():  # Its jobs run in threads of the node, which cannot be killed.
             raise RefusedByState(
                 "this node is a frozen program, which cannot start a helper process",
-                remedy="run neumann-admin history TABLE",
+                remedy="run neumann-admin history",
             )
         summary = await while_connected(request, self._summarize(inputs))
         return Response(summary)
+
+    @route("GET", "/admin/changes/progress", "backup")
+    async def get_changes_progress(self, request: Request, inputs: Inputs) -> Response:
+        """The `step` of the running GET /admin/changes, with its `done`, `total` and `elapsed_s`; or {}."""
+        return Response(await self._io_thread.run(self._read_progress))
+
+    def _read_progress(self) -> bytes:
+        try:
+            return read_file(self._node.env.disk, self._progress_file)
+        except FileNotFoundError:  # No helper runs, or it has only just begun.
+            return b"{}\n"
 
     async def _summarize(self, inputs: Inputs) -> bytes:
         """The scratch directory belongs to the node, because a helper that is killed removes nothing."""
@@ -75,7 +86,8 @@ class ChangeRoutes:
             files = ExitStack()
             try:
                 scratch = await self._io_thread.run(lambda: files.enter_context(scratch_directory()))
-                params = {**inputs, **self._repository(), "scratch": scratch}
+                self._progress_file = f"{scratch}/progress"
+                params = {**inputs, **self._repository(), "scratch": scratch, "progress": self._progress_file}
                 result = await self._node.env.jobs.run(SUMMARIZE_CHANGES, params, is_idle=True)
             except OSError as error:
                 raise StorageFailed(f"cannot summarize the changes: {error}") from error

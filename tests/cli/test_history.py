@@ -140,7 +140,7 @@ def test_json_has_the_selected_changes(run, shop):
 
 
 @pytest.mark.parametrize(
-    "words", [["total"], ["total>=0"], ["total==0"], ["a=1", "--where", "a=2"], ["a=1", "--only=deleted"]]
+    "words", [["total"], ["total>=0"], ["total==0"], ["a=1", "--where", "a=2"], ["a=1", "--only=expired"]]
 )
 def test_an_invalid_filter_is_refused(run, words):
     assert run("history", "orders", "--where", *words).code == BadInput.exit_code

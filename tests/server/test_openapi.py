@@ -175,6 +175,7 @@ EXAMPLES: tuple[tuple[str, str, Any, int], ...] = (
     ),
     ("DELETE", "/kv/t/k", None, 200),
     ("POST", "/sessions", {"writer": "import"}, 200),
+    ("GET", "/admin/changes/progress", None, 200),
     ("POST", "/find/cities", {"order_by": "population", "cursor": None}, 200),
     ("POST", "/count/cities", {"where": {"population": 1}}, 200),
     ("POST", "/query", {"sql": "SELECT key FROM cities", "rows_max": None, "params": []}, 200),

@@ -1,27 +1,46 @@
-"""Repeats the running command with other options, for the user to paste."""
+"""Builds commands from the options of the running one, for the user to paste."""
+
+from collections.abc import Collection, Iterable, Mapping
 
 import click
 from click.core import ParameterSource
 
-from neumann.remedy import admin_command
+from neumann.remedy import shell_word
+
+
+def command_text(words: Iterable[str]) -> str:
+    """Return a call of neumann-admin whose words may come from rows."""
+    return " ".join(map(shell_word, ["neumann-admin", *words]))
 
 
 def this_command(**replaced: object) -> str:
     """Return this command line with some parameters replaced. None removes one."""
-    context = click.get_current_context()
-    words: list[object] = []
+    command = click.get_current_context().command
+    words: list[str] = []
     arguments: list[str] = []
-    for param in context.command.params:
-        name = param.name or ""
-        is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-        value = replaced.get(name, context.params[name] if is_given else None)
-        if isinstance(param, click.Argument) and value is not None:
-            arguments.append(str(value))
-        elif value is True:
-            words.append(param.opts[0])
-        elif value is not None:
-            for one in value if isinstance(value, tuple) else (value,):
-                words += [param.opts[0], one]
+    for param in command.params:
+        (arguments if isinstance(param, click.Argument) else words).extend(_words_of(param, replaced))
     if any(argument.startswith("-") for argument in arguments):
         words.append("--")
-    return admin_command(context.command.name, *words, *arguments)
+    return command_text([command.name or "", *words, *arguments])
+
+
+def given_options(options: Collection[str]) -> list[str]:
+    """Return those of these options that are on this command line, with their values."""
+    params = click.get_current_context().command.params
+    return [word for param in params if param.opts[0] in options for word in _words_of(param, {})]
+
+
+def _words_of(param: click.Parameter, replaced: Mapping[str, object]) -> list[str]:
+    context = click.get_current_context()
+    name = param.name or ""
+    is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+    value = replaced.get(name, context.params[name] if is_given else None)
+    if value is None:
+        return []
+    if isinstance(param, click.Argument):
+        return [str(value)]
+    if value is True:
+        return [param.opts[0]]
+    values = value if isinstance(value, tuple) else (value,)
+    return [word for one in values for word in (param.opts[0], str(one))]

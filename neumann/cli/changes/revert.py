@@ -88,9 +88,14 @@ def revert(
     if path is not None and (window.since is not None or window.until is not None or window.timeline):
         raise BadInput("--input excludes --from, --to and --timeline", remedy="give the file or the bounds")
     if path is not None and window.is_filtered:
-        raise BadInput("--input excludes --where and --only", remedy="delete the other lines from the file")
-    if path is None and window.since is None:
-        raise BadInput("no changes are selected", remedy='give --from "15 minutes ago", or --input FILE')
+        raise BadInput(
+            "--input excludes --writer, --changed, --where and --only",
+            remedy="delete the other lines from the file",
+        )
+    if path is None and window.since is None and not window.writers:
+        raise BadInput(
+            "no changes are selected", remedy='give --writer NAME, --from "15 minutes ago", or --input FILE'
+        )
     if call.admin is None and call.config is None and call.node_dir is None:
         call = replace(call, admin=call.node.url)  # The node on the default port must upload its log too.
     with ExitStack() as stack:
@@ -102,7 +107,7 @@ def revert(
             skip_conflicts,
             fields or None,
             by_value,
-            merge,
+            merge or window.implies_merge,
             listed_max=0 if confirm else limit,
         )
         run = RevertRun(call, work, limit, is_stopped=is_stopped)
@@ -144,5 +149,8 @@ def _selected(changes: Iterable[RowChange], tables: tuple[str, ...], prefix: str
 def _open_stopped(call: Call) -> Iterator[neumann.sync.Store]:
     """Open it as a script does. Without settings it uploads nothing, and an application can still start."""
     data_dir = call.data_dir(call.node_dir)
-    with protection_note.without_warning(), neumann.sync.open(data_dir, timeout_s=call.timeout_s) as store:
+    with (
+        protection_note.without_warning(),
+        neumann.sync.open(data_dir, timeout_s=call.timeout_s, writer="revert") as store,
+    ):
         yield store

@@ -15,7 +15,8 @@ from neumann.client.undo.row_change import RowChange
 from neumann.client.undo.updates import pattern_of
 from neumann.format.times import time_text
 from neumann.offline.changes.result import RowChanges
-from neumann.offline.changes.summary import TableSummary
+from neumann.offline.changes.summary import Summary
+from neumann.offline.changes.writer_list import WriterList
 
 
 def listed_row(change: RowChange, kind: str, remark: str = "") -> tuple[str, str, str]:
@@ -36,7 +37,7 @@ def rows_text(
     return f"{rows}\n\n{output.table(('table', *kinds), totals)}"
 
 
-def bounds_text(changes: RowChanges | TableSummary) -> str:
+def bounds_text(changes: RowChanges | Summary | WriterList) -> str:
     """Return one line with the states that the bounds meant."""
     since, until = (
         f"{bound} ({time_text(bound.time_ns, 3) if bound.time_ns else 'the beginning'})"

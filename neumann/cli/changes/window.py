@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
@@ -17,19 +18,25 @@ from neumann.cli.connecting import connect
 from neumann.cli.http_client import is_unanswered
 from neumann.cli.options import open_repository, query_cluster, repo_option
 from neumann.cli.row_keys import tuple_key
+from neumann.client.undo.conditions import parse_conditions
+from neumann.env.interfaces import Env
 from neumann.errors import BadInput, BeyondArchive, Forbidden, NeumannError, RefusedByState
 from neumann.offline.changes.bounds import BoundLike, parse_bound
 from neumann.offline.changes.compare import diff
-from neumann.offline.changes.filters import KINDS, Filter, parse_conditions
-from neumann.offline.changes.history import Query, history
+from neumann.offline.changes.filters import KINDS, Filter
+from neumann.offline.changes.history import history
+from neumann.offline.changes.log_window import Query
 from neumann.offline.changes.result import RowChanges
 from neumann.offline.changes.selection import Selection
-from neumann.offline.changes.summary import TableSummary, summarize
-from neumann.progress import Progress
+from neumann.offline.changes.steps import NO_STEPS, Steps, timed_steps
+from neumann.offline.changes.summary import Summary
+from neumann.offline.changes.writer_list import WriterList
 from neumann.runtime import file_env
 
-_Result = TypeVar("_Result", RowChanges, TableSummary)
+_Result = TypeVar("_Result", RowChanges, Summary, WriterList)
 
+_BAR_S = 0.1
+_PROGRESS_LINE_S = 30.0
 _WINDOW_OPTIONS = (
     click.option(
         "--from",
@@ -57,10 +64,24 @@ _SELECTION_OPTIONS = (
 )
 _FILTER_OPTIONS = (
     click.option(
+        "--writer",
+        "writers",
+        multiple=True,
+        metavar="NAME[:N]",
+        help="Only the changes of this program or run, by default in the last day; may be repeated.",
+    ),
+    click.option(
+        "--changed",
+        multiple=True,
+        metavar="FIELD",
+        help="Only updates that changed exactly these top-level fields. Repeat it for each; '' means none.",
+    ),
+    click.option(
         "--where",
         multiple=True,
         metavar="FIELD=VALUE",
-        help="Only updates that changed the top-level FIELD to VALUE (JSON or plain text); may be repeated.",
+        help="Only updates that changed the top-level FIELD to VALUE (JSON or plain text); may be repeated. "
+        "With --only deleted or inserted, it tests that row.",
     ),
     click.option("--only", type=click.Choice(KINDS), help="Only changes of this kind."),
 )
@@ -81,7 +102,7 @@ def selection_options(function: Any) -> Any:
 
 
 def filter_options(function: Any) -> Any:
-    """Add --where and --only."""
+    """Add --writer, --changed, --where and --only."""
     for option in reversed(_FILTER_OPTIONS):
         function = option(function)
     return function
@@ -99,11 +120,17 @@ class Window(NamedTuple):
     prefix_json: str | None = None
     where: tuple[str, ...] = ()
     only: str | None = None
+    writers: tuple[str, ...] = ()
+    changed: tuple[str, ...] = ()
     is_stopped: bool = False
 
     @property
     def is_filtered(self) -> bool:
-        return bool(self.where or self.only)
+        return bool(self.where or self.only or self.writers or self.changed)
+
+    @property
+    def implies_merge(self) -> bool:
+        return bool(self.writers or self.changed)
 
     def key_prefix(self, prefix: str) -> str:
         """Return the stored prefix, from --prefix or --prefix-json."""
@@ -120,7 +147,7 @@ class Window(NamedTuple):
         if not self.is_filtered and not fields:
             return self.diff(call, tables, prefix)
         selection = Selection(tables or None, self.key_prefix(prefix))
-        return self._read_history(call, selection)
+        return self.read(call, selection, history)
 
     def diff(self, call: Call, tables: Sequence[str], prefix: str) -> RowChanges:
         prefix = self.key_prefix(prefix)
@@ -129,32 +156,30 @@ class Window(NamedTuple):
             raise BadInput(
                 "--from is missing", remedy='name the earlier state, as in --from "15 minutes ago"'
             )
-        with self._reading(call) as (files, running, progress):
+        with self._reading(call) as (files, running, steps):
             env = file_env(files.files)
-            changes = diff(env, files, since, until, tables or None, prefix, self.timeline, running, progress)
-        return _noted(changes)
-
-    def history(self, call: Call, table: str, key: str | None) -> RowChanges:
-        return self._read_history(call, Selection([table], key=key))
-
-    def summary(self, call: Call, table: str, limit: int) -> TableSummary:
-        where = parse_conditions(self.where)
-        since, until = self._bounds()
-        with self._reading(call) as (files, running, progress):
-            window = since, until, self.timeline, running
-            env = file_env(files.files)
-            summary = summarize(
-                env, files, table, *window, progress, where=where, only=self.only, limit=limit
+            changes = diff(
+                env, files, since, until, tables or None, prefix, self.timeline, running, steps.replaying
             )
-        return _noted(summary)
-
-    def _read_history(self, call: Call, selection: Selection) -> RowChanges:
-        query = Query(
-            selection, Filter(parse_conditions(self.where), self.only), *self._bounds(), self.timeline
-        )
-        with self._reading(call) as (files, running, progress):
-            changes = history(file_env(files.files), files, query._replace(running=running), progress)
         return _noted(changes)
+
+    def read(
+        self, call: Call, selection: Selection, read: Callable[[Env, RepositoryFiles, Query, Steps], _Result]
+    ) -> _Result:
+        """Read a history, a summary or the list of writers. The caller prints its warnings."""
+        query = Query(selection, self._filter(), *self._bounds(), self.timeline)
+        with self._reading(call) as (files, running, steps):
+            result = read(file_env(files.files), files, query._replace(running=running), steps)
+        return _noted(result)
+
+    def _filter(self) -> Filter:
+        fields = [field for field in self.changed if field]
+        if fields and "" in self.changed:
+            raise BadInput(
+                "--changed '' means that no field changed", remedy="give it or the fields, not both"
+            )
+        changed = fields if self.changed else None
+        return Filter(parse_conditions(self.where), self.only, changed, self.writers or None)
 
     def _bounds(self) -> tuple[BoundLike | None, BoundLike]:
         """Call this before the upload, so that the log covers every relative time."""
@@ -163,15 +188,15 @@ class Window(NamedTuple):
         return since, "latest" if self.until is None else parse_bound(self.until, now_ns)
 
     @contextmanager
-    def _reading(self, call: Call) -> Iterator[tuple[RepositoryFiles, str, Progress | None]]:
+    def _reading(self, call: Call) -> Iterator[tuple[RepositoryFiles, str, Steps]]:
         """Yield the repository, the timeline of a running store, and the progress bar."""
         running = self._upload_log(call)
         with (
             open_repository(call, self.repo) as files,
-            output.progress("reading the repository", quiet=call.quiet) as progress,
+            _showing_progress(call) as steps,
             _offering_oldest(),
         ):
-            yield files, running, progress
+            yield files, running, steps
 
     def _upload_log(self, call: Call) -> str:
         """Have a running store upload its log. Return its timeline, or "" if none runs."""
@@ -206,6 +231,20 @@ class Window(NamedTuple):
 
 
 @contextmanager
+def _showing_progress(call: Call) -> Iterator[Steps]:
+    """A busy day takes minutes, so even without a terminal, as under ssh, there is an occasional line."""
+    if call.quiet:
+        yield NO_STEPS
+    elif not sys.stderr.isatty():
+        yield timed_steps(lambda *state: output.remark(output.bar(*state)), _PROGRESS_LINE_S)
+    else:
+        try:
+            yield timed_steps(lambda *state: output.draw(output.bar(*state)), _BAR_S)
+        finally:
+            output.draw("")
+
+
+@contextmanager
 def _offering_oldest() -> Iterator[None]:
     """If --from is too early, give the command that starts at the oldest state, but never one that writes."""
     try:
@@ -218,7 +257,8 @@ def _offering_oldest() -> Iterator[None]:
 
 def _noted(result: _Result) -> _Result:
     for note in result.notes:
-        output.remark(f"note: {note}")
+        if note not in result.warnings:
+            output.remark(f"note: {note}")
     return result
 
 

@@ -1,20 +1,25 @@
 """What changed between two states in a repository: `Repository.diff` and `Repository.history`.
 
 bounds.py         finds the state that a bound means
+log_window.py     finds and checks the log that a history reads
+steps.py          the progress of its passes over that log
+names.py          finds the writer of a session
+runs.py           counts what each run tried to write, and selects runs
+writer_list.py    folds those counts to one screen
 spans.py          replays the log between two states
 skipping.py       leaves out the log in which a row did not change
 dependencies.py   finds the conditions that a small question depends on
 states.py         reads a row with its expiry
 selection.py      selects rows by table and key
-filters.py        selects changes by kind and value
+filters.py        selects changes by kind, fields and value
 compare.py        the diff of two states
 history.py        every change of a row or a table
 result.py         the iterator that both return
 transactions.py   finds the transactions that a revert would split
-summary.py        a table's history as a few groups, and as counts over time
+summary.py        a history as a few groups with their revert options, and as counts over time
 tally.py          counts the changes of each entry for it
 rates.py          splits a group where its rate changes
 lines.py          writes and reads them as JSON Lines
 exact_numbers.py  protects their numbers from tools that round
-helper_jobs.py    the summary for the web console, made in a helper process
+helper_jobs.py    the list and the summary for the web console, made in a helper process
 """

@@ -1,4 +1,4 @@
-"""The summary of a table as the JSON document of GET /admin/changes. It runs in a helper process of a node.
+"""The JSON documents of GET /admin/changes. They are made in a helper process of a node.
 
 Values are shortened JSON text, so that the document stays small, and JavaScript rounds no number.
 """
@@ -6,9 +6,10 @@ Values are shortened JSON text, so that the document stays small, and JavaScript
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from pathlib import Path
+from typing import Any, TypeVar
 
 from neumann.backup.archive.targets import Target
 from neumann.backup.files.access import opened
@@ -20,8 +21,16 @@ from neumann.errors import BeyondArchive
 from neumann.format import values
 from neumann.format.times import time_text
 from neumann.offline.changes.bounds import Bound, parse_bound
-from neumann.offline.changes.summary import Bucket, Group, TableSummary, revert_options, summarize
+from neumann.offline.changes.filters import Filter
+from neumann.offline.changes.log_window import Query
+from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.steps import NO_STEPS, timed_steps
+from neumann.offline.changes.summary import Bucket, Group, Summary, revert_options, summarize, writer_options
+from neumann.offline.changes.writer_list import WriterList, folded, list_writers, run_json
 
+_Result = TypeVar("_Result", Summary, WriterList)
+
+_PROGRESS_S = 0.5
 _VALUE_CHARS = 160
 _CONTEXT_CHARS = 20
 """How much of their common start two long values keep."""
@@ -29,35 +38,70 @@ _FIELDS_MAX = 8
 
 
 def summarize_changes(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
-    """params: location, key_file, running (a timeline), scratch (a directory), table, since and until
-    ("" for the default). Result: summary, as JSON in UTF-8."""
+    """params: location, key_file, running (a timeline), scratch (a directory), table, since and until ("" for
+    the default), and optionally writer and progress (a file to keep current). Result: summary, as JSON in
+    UTF-8. Without a table and a writer, that is the list of writers."""
     use_for_scratch(params["scratch"])
+    table, writer = params["table"], params.get("writer")
+    steps = NO_STEPS
+    if "progress" in params:
+        steps = timed_steps(partial(_save_progress, Path(params["progress"])), _PROGRESS_S)
     with opened(params["location"], params["key_file"]) as (env, files):
         now_ns = env.clock.wall_ns()
-        since = parse_bound(params["since"], now_ns) if params["since"] else None
-        until = parse_bound(params["until"] or "latest", now_ns)
-        between = partial(summarize, env, files, params["table"], running=params["running"])
-        try:
-            summary = between(since, until)
-        except BeyondArchive:
-            # The log of an idle store ends before "1 hour ago", and only a write would extend it.
-            if until != "latest" or not isinstance(since, Target):
-                raise
-            summary = between("latest", "latest")
-            if summary.until.time_ns >= since.time_ns:
-                raise
-            summary = summary._replace(notes=("the log in the repository ends before this range starts",))
-    return {"summary": f"{json.dumps(_summary_json(summary))}\n".encode()}
+        query = Query(
+            Selection([table] if table else None),
+            Filter(writer=writer or None),
+            since=parse_bound(params["since"], now_ns) if params["since"] else None,
+            until=parse_bound(params["until"] or "latest", now_ns),
+            running=params["running"],
+        )
+        if table or writer:
+            document = _summary_json(_read(partial(summarize, env, files, steps=steps), query))
+        else:
+            document = _list_json(_read(partial(list_writers, env, files, steps=steps), query))
+    return {"summary": f"{json.dumps(document)}\n".encode()}
 
 
-def _summary_json(summary: TableSummary) -> dict[str, Any]:
+def _read(read: Callable[[Query], _Result], query: Query) -> _Result:
+    try:
+        return read(query)
+    except BeyondArchive:
+        # The log of an idle store ends before "1 hour ago", and only a write would extend it.
+        if query.until != "latest" or not isinstance(query.since, Target):
+            raise
+        result = read(query._replace(since="latest", filter=Filter()))
+        if result.until.time_ns >= query.since.time_ns:
+            raise
+        return result._replace(notes=("the log in the repository ends before this range starts",))
+
+
+def _save_progress(path: Path, step: str, done: int, total: int, elapsed_s: float) -> None:
+    new = path.with_suffix(".new")
+    new.write_text(json.dumps({"step": step, "done": done, "total": total, "elapsed_s": elapsed_s}))
+    new.replace(path)
+
+
+def _window_json(result: Summary | WriterList) -> dict[str, Any]:
+    return {"since": _bound_json(result.since), "until": _bound_json(result.until), "notes": result.notes}
+
+
+def _list_json(listing: WriterList) -> dict[str, Any]:
+    writers = [
+        run_json(one.selector, one.attempts)
+        | {"title": one.title, "lines": [line._asdict() for line in one.lines]}
+        for one in folded(listing.runs)
+    ]
+    return {**_window_json(listing), "writers": writers}
+
+
+def _summary_json(summary: Summary) -> dict[str, Any]:
     return {
-        "table": summary.table,
-        "since": _bound_json(summary.since),
-        "until": _bound_json(summary.until),
-        "notes": summary.notes,
+        "table": next(iter(summary.tables), ""),
+        "writer": next(iter(summary.writers), ""),
+        **_window_json(summary),
         "changes": summary.changes,
-        "groups": [_group_json(summary.table, group) for group in summary.groups],
+        "revert_options": writer_options(summary),
+        "groups": [_group_json(group) for group in summary.groups],
         "omitted_groups": summary.omitted_groups,
         "buckets": [_bucket_json(bucket) for bucket in summary.buckets],
         "samples": [_sample_json(change) for change in summary.samples],
@@ -70,10 +114,9 @@ def _bound_json(bound: Bound) -> dict[str, Any]:
     return {"index": bound.index, "time": time, "timeline": bound.timeline}
 
 
-def _group_json(table: str, group: Group) -> dict[str, Any]:
+def _group_json(group: Group) -> dict[str, Any]:
     return {
-        "kind": group.kind,
-        "fields": group.fields,
+        **group.likeness._asdict(),
         "usual": {name: _shortened(_json_text(value)) for name, value in group.usual.items()},
         "changes": group.changes,
         "entries": group.entries,
@@ -81,8 +124,9 @@ def _group_json(table: str, group: Group) -> dict[str, Any]:
         "until": group.until,
         "first_time": time_text(group.first_ns),
         "last_time": time_text(group.last_ns),
+        "may_be_older": group.may_be_older,
         "other_tables": group.other_tables,
-        "revert_options": revert_options(table, group),
+        "revert_options": revert_options(group),
         "samples": [_sample_json(change) for change in group.samples],
     }
 
@@ -100,6 +144,7 @@ def _bucket_json(bucket: Bucket) -> dict[str, Any]:
 def _sample_json(change: RowChange) -> dict[str, Any]:
     differences = _differences(change)
     return {
+        "table": change.table,
         "key": change.key,
         "kind": change.kind,
         "index": change.index,

@@ -4,31 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import NamedTuple
 
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.adjacent import Wanted
 from neumann.backup.restore.in_place import InPlaceReader
-from neumann.backup.restore.path import CutPoint
 from neumann.backup.restore.plan import Plan
 from neumann.backup.restore.trace import AppliedEntry, Observer
 from neumann.client.arguments import text
 from neumann.client.undo.change import Change, RowState, kind_between
 from neumann.client.undo.spool import SpooledList
 from neumann.env.interfaces import Env
-from neumann.errors import ArchiveGap, BadInput
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
-from neumann.format.history import HistoryRecord
-from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
+from neumann.offline.changes.bounds import Planner, bound_of
 from neumann.offline.changes.compare import Comparison
 from neumann.offline.changes.filters import Filter
+from neumann.offline.changes.log_window import LogWindow, Query, find_window
+from neumann.offline.changes.names import Names
 from neumann.offline.changes.result import Extent, RowChanges
+from neumann.offline.changes.runs import Runs, count_runs, select_runs, warn_of_unreadable_names
 from neumann.offline.changes.selection import RowName, Selection, Write, written_rows
 from neumann.offline.changes.skipping import spans_of_row
-from neumann.offline.changes.spans import Span, index_after_gaps, replay_spans
+from neumann.offline.changes.spans import Span, replay_spans
 from neumann.offline.changes.states import read_state
+from neumann.offline.changes.steps import NO_STEPS, Steps
 from neumann.offline.changes.transactions import Transactions
-from neumann.progress import Progress
+from neumann.storage.store.view import View
 
 Consumer = Callable[[list[Change], list[str]], None]
 """Gets the selected changes of one entry, and the table of each other row that it wrote. A restore has no
@@ -38,18 +38,7 @@ _RECORDS = row_key(EXPIRY_TABLE, "")
 _ROWS_WORTH_A_SCAN = 1000
 
 
-class Query(NamedTuple):
-    """The arguments of `Repository.history`. `running` is the timeline of a running cluster."""
-
-    selection: Selection
-    filter: Filter
-    since: BoundLike | None = None
-    until: BoundLike = "latest"
-    timeline: str = ""
-    running: str = ""
-
-
-def history(env: Env, files: RepositoryFiles, query: Query, progress: Progress | None = None) -> RowChanges:
+def history(env: Env, files: RepositoryFiles, query: Query, steps: Steps = NO_STEPS) -> RowChanges:
     """See `Repository.history`."""
     changes = SpooledList(list[Change])
     transactions = Transactions()
@@ -61,72 +50,112 @@ def history(env: Env, files: RepositoryFiles, query: Query, progress: Progress |
 
     return RowChanges(
         changes,
-        read_history(env, files, query, consume, progress),
+        read_history(env, files, query, consume, steps),
         transactions,
         {},
         query.filter.where_fields,
     )
 
 
-def read_history(
-    env: Env, files: RepositoryFiles, query: Query, consume: Consumer, progress: Progress | None
-) -> Extent:
+def read_history(env: Env, files: RepositoryFiles, query: Query, consume: Consumer, steps: Steps) -> Extent:
     """Pass the selected changes to `consume`, oldest first."""
-    selection = query.selection
-    tracer = _Tracer(query, consume)
     with Planner(env, files, text("timeline", query.timeline), query.running) as planner:
-        last = planner.plan(query.until)
-        notes: list[str] = []
-        if query.since is None and selection.key is not None:
-            first = planner.oldest(last)
+        window = find_window(planner, query, steps.checking)
+        reading = _Reading(planner, InPlaceReader(env, window.last), window, query, consume, steps)
+        if query.filter.writers:
+            reading.read_writers()
         else:
-            first, notes = planner.start_of_history(query.since, last)
-        start = first.path.cut
-        end = last.path.cut
-        reader = InPlaceReader(env, last)
-        if not leads_to(start, end):
-            restore = _restore_between(start, end)
-            restored = planner.at(end.history, restore.base_index)
-            for row, before, after in _undone_rows(planner, reader, first, restored, selection):
+            reading.read_all()
+    start, end = window.start.path.cut, window.last.path.cut
+    notes = *reading.notes, *reading.warnings
+    return Extent(
+        bound_of(start), bound_of(end), end.history.cluster_id.hex(), notes, tuple(reading.warnings)
+    )
+
+
+class _Reading:
+    """Replays the parts of a window that a query needs, and collects what the user should know."""
+
+    def __init__(
+        self,
+        planner: Planner,
+        reader: InPlaceReader,
+        window: LogWindow,
+        query: Query,
+        consume: Consumer,
+        steps: Steps,
+    ) -> None:
+        self.notes = list(window.notes)
+        self.warnings: list[str] = []
+        self._planner = planner
+        self._reader = reader
+        self._window = window
+        self._query = query
+        self._consume = consume
+        self._steps = steps
+        self._names = Names(window.last.catalog)
+
+    def read_all(self) -> None:
+        start, restore, first, last, span, _ = self._window
+        selection = self._query.selection
+        tracer = _Tracer(selection, self._query.filter, self._consume, self._names, runs=None)
+        if restore is not None:
+            for row, before, after in _undone_rows(self._planner, self._reader, start, first, selection):
                 if _differ(before, after):
                     index, time_ns = restore.base_index, restore.time_ns
                     tracer.offer([Change(*row, before, after, "restored", 1, index, time_ns)], [])
-            first = restored
-        if selection.key is None:
-            try:
-                spans = [Span.between(first, last)]
-            except ArchiveGap as gap:
-                # A forced recovery leaves a gap, which must not hide the rest of the day. But a start that
-                # the caller chose is never moved: a revert would miss changes.
-                resumed = index_after_gaps(planner.backups, first, last)
-                if resumed is None:
-                    raise
-                if query.since is not None or not leads_to(start, end):
-                    gap.remedy = f"restore the missing files, or start after them, at index {resumed}"
-                    raise
-                first = planner.at(end.history, resumed)
-                start, spans = first.path.cut, [Span.between(first, last)]
-                notes = [f"the history starts at index {resumed}, after a gap in the log: {gap.message}"]
-        else:
-            spans = spans_of_row(reader, planner.backups, first, last, *selection.row)
-        replays = replay_spans(
-            reader, spans, Observer(selection.is_concerned, tracer.observe), progress, selection
+        spans = (
+            [span] if span else spans_of_row(self._reader, self._planner.backups, first, last, *selection.row)
         )
+        last_rows = self._replay(spans, selection, tracer)
+        self.notes += selection.notes(last_rows)
+
+    def read_writers(self) -> None:
+        """The log alone shows when and where the writers wrote, so only that part is replayed."""
+        window, query = self._window, self._query
+        runs, self.warnings = select_runs(
+            count_runs(window, self._names, self._steps.counting),
+            query.filter.writers,
+            query.selection.tables,
+            window.start.path.cut.index,
+        )
+        self.warnings += warn_of_unreadable_names(self._names)
+        tables = {table for attempts in runs.values() for table in attempts.tables}
+        for table in sorted(set(query.selection.tables or ()) - tables):
+            self.notes.append(f"the selected writers did not write the table {table!r} in this window")
+        if not runs:
+            return
+        lineage = window.last.path.cut.history
+        first = self._planner.at(lineage, min(attempts.since for attempts in runs.values()))
+        last = self._planner.at(lineage, max(attempts.until for attempts in runs.values()))
+        selection = query.selection.within(tables)
+        tracer = _Tracer(selection, query.filter, self._consume, self._names, runs)
+        self._replay([Span.between(first, last)], selection, tracer)
+        if not tracer.accepted and not tracer.rejected:
+            self.notes.append("the selected writers changed none of the selected rows in this window")
+
+    def _replay(self, spans: list[Span], selection: Selection, tracer: _Tracer) -> View:
+        """Return the rows at the end."""
+        observer = Observer(selection.is_concerned, tracer.observe)
+        replays = replay_spans(self._reader, spans, observer, self._steps.replaying, selection)
         [(_, last_rows)] = islice(replays, len(spans) - 1, None)
-        notes += selection.notes(last_rows)
-    if tracer.rejected and not tracer.accepted:
-        notes.append(f"the filter matches none of the changes in this window ({tracer.rejected:,})")
-    return Extent(bound_of(start), bound_of(end), end.history.cluster_id.hex(), tuple(notes))
+        if tracer.rejected and not tracer.accepted:
+            self.notes.append(f"the filter matches none of the changes in this window ({tracer.rejected:,})")
+        return last_rows
 
 
 class _Tracer:
-    """Turns entries into changes, and passes on those that the filter accepts."""
+    """Turns entries into changes, and passes on those that the filter accepts. `runs` limits the writers."""
 
-    def __init__(self, query: Query, consume: Consumer) -> None:
+    def __init__(
+        self, selection: Selection, wanted: Filter, consume: Consumer, names: Names, runs: Runs | None
+    ) -> None:
         self.accepted = 0
         self.rejected = 0
-        self._selection = query.selection
-        self._filter = query.filter
+        self._selection = selection
+        self._filter = wanted
+        self._names = names
+        self._runs = runs
         self._consume = consume
         self._records = _ExpiryRecords()
 
@@ -137,6 +166,11 @@ class _Tracer:
         rows = sorted(self._selection.among(written))
         if not rows:
             return
+        is_expiry = not entry.session and Write.EXPIRE in written.values()
+        writer = None if is_expiry else self._names.writer_of(entry.session, entry.history.timeline)
+        if self._runs is not None and writer not in self._runs:
+            return
+        name = None if writer is None else str(writer)
         earlier = entry.before_many(Wanted(row_key(*rows[0]), row_key(*rows[-1]), len(rows)))
         changes = []
         for row in rows:
@@ -149,12 +183,13 @@ class _Tracer:
                 after = RowState(*entry.written[row_key(table, key)]) if write is Write.PUT else RowState()
             if _differ(before, after):
                 kind = "expired" if write is Write.EXPIRE else kind_between(before, after)
-                changes.append(Change(table, key, before, after, kind, 1, entry.index, entry.time_ns))
+                changes.append(Change(table, key, before, after, kind, 1, entry.index, entry.time_ns, name))
         if changes:
             self.offer(changes, [table for table, _ in written])
 
     def offer(self, changes: list[Change], others: list[str]) -> None:
         if self._filter.accepts_all:
+            self.accepted += len(changes)
             self._consume(changes, others)
             return
         selected = []
@@ -213,14 +248,3 @@ def _undone_rows(
     if _differ(before, after):
         selection.among([selection.row])  # The row existed, so its key is not mistyped.
     yield selection.row, before, after
-
-
-def _restore_between(start: CutPoint, end: CutPoint) -> HistoryRecord:
-    """Return the restore that undid the state at `start` on the way to `end`."""
-    for record in end.history.records:
-        if record.base_index >= start.index and record not in start.history.records:
-            return record
-    raise BadInput(
-        f"neither the log nor a restore leads from {bound_of(start)} to {bound_of(end)}",
-        remedy="choose an earlier start, or compare the two states with diff",
-    )

@@ -142,10 +142,6 @@ class _Series:
             ordinary = max([1, *sizes[position:last], *sizes[last + 1 : last + 1 + _SLOW_ENTRIES_MIN]])
             if self._are_strays(position, last) and sizes[last] >= 2 * ordinary:
                 return last + 1
-        if position < len(sizes) and sizes[position - 1] % 100 == 0:  # One row may remain after a full batch.
-            next_gap = self._gaps[position] if position < len(self._gaps) else _PAUSE_NS
-            if 20 * self._gaps[position - 1] < min(next_gap, _PAUSE_NS):
-                return position + 1
         return position
 
     def _cuts_by_gap(self, start: int, stop: int) -> list[_Cut]:

@@ -73,6 +73,8 @@ class Selection:
             )
         self.tables = None if tables is None else sorted(set(map(_user_table, tables)))
         self.key = None if key is None else text("key", key)
+        if key is not None and len(self.tables or ()) != 1:
+            raise BadInput("a key needs exactly one table", remedy="name the table of that row")
         self._prefix = text("prefix", prefix)
         self._seen: set[str] = set()
         if self.tables is None:
@@ -88,6 +90,11 @@ class Selection:
         assert self.tables is not None
         assert self.key is not None
         return self.tables[0], self.key
+
+    def within(self, tables: Iterable[str]) -> Selection:
+        """Return the part of this selection that is in these tables."""
+        kept = [table for table in tables if self.tables is None or table in self.tables]
+        return Selection(kept, self._prefix, self.key)
 
     def is_concerned(self, written: Rows) -> bool:
         """Whether these writes may include a selected row or its expiry."""

@@ -43,7 +43,7 @@ class Span:
                 error.remedy or "restore the missing files, or choose both bounds on one side of them"
             )
             raise error
-        self._parts = reach.parts
+        self.parts = reach.parts
         self.entries = sum(part.through_index - part.after_index for part in reach.parts)
 
     @classmethod
@@ -58,7 +58,7 @@ class Span:
         base = [BackupRows(reader, self._base)]
         needed = None
         if selection is not None and self._base.manifest.tables:
-            needed = needed_entries(self._catalog, self._parts, self._start_index, selection)
+            needed = needed_entries(self._catalog, self.parts, self._start_index, selection)
         with scratch_directory() as directory:
             replay = TracedReplay(
                 reader.env.disk,
@@ -71,7 +71,7 @@ class Span:
                 observer,
                 needed,
             )
-            replay.run(self._catalog, self._parts, self._history, progress)
+            replay.run(self._catalog, self.parts, self._history, progress)
             return replay.views()
 
 

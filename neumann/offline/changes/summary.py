@@ -1,4 +1,4 @@
-"""What happened to a table, and when: its history as a few groups of changes, and as counts over time."""
+"""What happened, and when: a history as a few groups of changes, and as counts over time."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ import heapq
 import json
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.client.undo.conditions import is_field_name
 from neumann.client.undo.row_change import RowChange
 from neumann.env.interfaces import Env
-from neumann.offline.changes.bounds import Bound, BoundLike
-from neumann.offline.changes.filters import Filter, condition_text
-from neumann.offline.changes.history import Query, read_history
+from neumann.offline.changes.bounds import Bound
+from neumann.offline.changes.history import read_history
+from neumann.offline.changes.log_window import Query
 from neumann.offline.changes.rates import steady_parts
 from neumann.offline.changes.result import Extent
-from neumann.offline.changes.selection import Selection
-from neumann.offline.changes.tally import Series, Tally, spread
-from neumann.progress import Progress
+from neumann.offline.changes.steps import NO_STEPS, Steps
+from neumann.offline.changes.tally import Likeness, Series, Tally, spread
 
 GROUPS_LISTED = 15
 
@@ -35,17 +35,17 @@ _USUAL_CHARACTERS_MAX = 40
 
 
 class Group(NamedTuple):
-    """All changes of one kind and one set of fields after the index `since`, up to the index `until`."""
+    """All changes that are alike after the index `since`, up to the index `until`."""
 
-    kind: str
-    fields: tuple[str, ...]
-    """The top-level fields that the updates changed."""
+    likeness: Likeness
     changes: int
     entries: int
     since: int
     until: int
     first_ns: int
     last_ns: int
+    may_be_older: bool
+    """Whether it was under way at the start of the window."""
     usual: dict[str, Any]
     """The new value of each field that has the same one in most samples."""
     other_tables: tuple[str, ...]
@@ -63,13 +63,16 @@ class Bucket(NamedTuple):
     until: int
 
 
-class TableSummary(NamedTuple):
+class Summary(NamedTuple):
     """The result of `summarize`."""
 
-    table: str
+    tables: Sequence[str]
+    writers: Sequence[str]
+    """The tables and the writers that the query named."""
     since: Bound
     until: Bound
     notes: tuple[str, ...]
+    warnings: tuple[str, ...]
     changes: int
     groups: list[Group]
     """The largest groups, oldest first."""
@@ -81,29 +84,18 @@ class TableSummary(NamedTuple):
 
 
 def summarize(
-    env: Env,
-    files: RepositoryFiles,
-    table: str,
-    since: BoundLike | None = None,
-    until: BoundLike = "latest",
-    timeline: str = "",
-    running: str = "",
-    progress: Progress | None = None,
-    *,
-    where: Mapping[str, Any] | None = None,
-    only: str | None = None,
-    limit: int = GROUPS_LISTED,
-) -> TableSummary:
-    """Summarize what `Repository.history` yields for a table, in up to `limit` groups.
+    env: Env, files: RepositoryFiles, query: Query, steps: Steps = NO_STEPS, limit: int = GROUPS_LISTED
+) -> Summary:
+    """Summarize what `Repository.history` yields, in up to `limit` groups.
 
-    The changes are grouped by kind and changed fields, and a group is split where its rate changes sharply.
-    With the bounds of a group as `since` and `until`, that group is split further, down to single entries.
+    The changes are grouped by table, program, kind and changed fields, and by run if the query names writers.
+    A group is split where its rate changes sharply. With the bounds of a group as `since` and `until`, that
+    group is split further, down to single entries.
     """
-    query = Query(Selection([table]), Filter(where, only), since, until, timeline, running)
-    tally = Tally()
-    extent = read_history(env, files, query, tally.add, progress)
+    tally = Tally(by_run=bool(query.filter.writers))
+    extent = read_history(env, files, query, tally.add, steps)
     tally.finish()
-    is_chosen = since is not None and until != "latest"
+    is_chosen = query.since is not None and query.until != "latest"
     found = 0
 
     def parts() -> Iterator[_Part]:
@@ -111,20 +103,22 @@ def summarize(
         for series in tally.series():
             for positions in _divide(series, extent, is_chosen):
                 found += 1
-                yield _part_of(series, positions)
+                yield _part_of(series, positions, extent.since)
 
     largest = heapq.nlargest(max(limit, 1), parts(), key=lambda part: part.changes)[:limit]
     largest.sort(key=lambda part: part.sampled[0])
-    groups = [_group_of(part, table, tally, extent) for part in largest]
+    groups = [_group_of(part, tally, extent) for part in largest]
     buckets = _buckets(tally, extent)
     share = max(2, math.ceil(_SAMPLES / max(1, len(groups))))
     samples = [one for group in groups for one in spread(group.samples, share)]
     samples.sort(key=lambda change: change.index)
-    return TableSummary(
-        table,
+    return Summary(
+        query.selection.tables or (),
+        query.filter.writers,
         extent.since,
         extent.until,
         extent.notes,
+        extent.warnings,
         sum(sum(bucket.counts.values()) for bucket in buckets),
         groups,
         found - len(groups),
@@ -133,30 +127,46 @@ def summarize(
     )
 
 
-def revert_options(table: str, group: Group) -> list[str]:
-    """Return the options of `neumann-admin revert` for a group. There are none for expiries, whose rows would
-    expire again, or for a restore, which is undone by reverting a diff."""
-    if group.kind in ("expired", "restored"):
+def revert_options(group: Group) -> list[str]:
+    """Return the options of `neumann-admin revert` that select exactly the changes of a group. If the summary
+    had a `where`, add that.
+
+    There are none for expiries, whose rows would expire again, for a restore, which is undone by reverting a
+    diff, or for a field that --changed cannot name."""
+    table, writer, kind, fields = group.likeness
+    if writer is None or any(not field or "\0" in field for field in fields):
         return []
-    words = ["--from", str(group.since), "--to", str(group.until), "--table", table]
-    if not group.usual:
-        words += ["--only", group.kind]
-    for field, value in group.usual.items():
-        words += ["--where", condition_text(field, value)]
-    for field in group.fields:
-        words += ["--field", field]
-    return words
+    words = _scope(group.since, group.until, [table], [writer])
+    if kind != "updated":
+        return [*words, "--only", kind]
+    return [*words, *_repeated("--changed", fields or [""])]
+
+
+def writer_options(summary: Summary) -> list[str]:
+    """Return the options that select all that the summary's writers did, or none if it has no writers."""
+    if not summary.writers or not summary.changes:
+        return []
+    return _scope(summary.since.index, summary.until.index, summary.tables, summary.writers)
+
+
+def _scope(since: int, until: int, tables: Sequence[str], writers: Sequence[str]) -> list[str]:
+    bounds = ["--from", str(since), "--to", str(until)]
+    return [*bounds, *_repeated("--table", tables), *_repeated("--writer", writers)]
+
+
+def _repeated(option: str, values: Sequence[str]) -> list[str]:
+    return [word for value in values for word in (option, value)]
 
 
 class _Part(NamedTuple):
     """A group without its samples. `sampled` has indexes of its entries, including the first and the last."""
 
-    kind: str
-    fields: tuple[str, ...]
+    likeness: Likeness
     changes: int
     entries: int
     first_ns: int
     last_ns: int
+    may_be_older: bool
     sampled: Sequence[int]
 
 
@@ -173,32 +183,41 @@ def _divide(series: Series, extent: Extent, is_chosen: bool) -> list[range]:
     return [range(start, stop) for start, stop in pairwise(edges)]
 
 
-def _part_of(series: Series, positions: range) -> _Part:
+def _part_of(series: Series, positions: range, start: Bound) -> _Part:
     return _Part(
-        series.kind,
-        series.fields,
+        series.likeness,
         sum(series.sizes[positions.start : positions.stop]),
         len(positions),
         series.times_ns[positions[0]],
         series.times_ns[positions[-1]],
+        _begins_at(start, series, positions),
         [series.indexes[position] for position in spread(positions, _ENTRIES_SAMPLED)],
     )
 
 
-def _group_of(part: _Part, table: str, tally: Tally, extent: Extent) -> Group:
+def _begins_at(start: Bound, series: Series, positions: range) -> bool:
+    """Whether the time before a part is too short, beside its own pauses, to show that it began there."""
+    if positions.start or not start.index or series.likeness.writer is None:
+        return False
+    times_ns = series.times_ns[: positions.stop]
+    longest_ns = max((later - earlier for earlier, later in pairwise(times_ns)), default=0)
+    return series.indexes[0] == start.index + 1 or times_ns[0] - start.time_ns <= 2 * longest_ns
+
+
+def _group_of(part: _Part, tally: Tally, extent: Extent) -> Group:
     first, last = part.sampled[0], part.sampled[-1]
-    samples = tally.samples(part.kind, part.fields, part.sampled, extent.cluster_id)
+    samples = tally.samples(part.likeness, part.sampled, extent.cluster_id)
     return Group(
-        part.kind,
-        part.fields,
+        part.likeness,
         part.changes,
         part.entries,
-        _index_before(part.kind, first, extent),
+        _index_before(part.likeness.kind, first, extent),
         last,
         part.first_ns,
         part.last_ns,
-        _usual_values(part.fields, samples),
-        tuple(sorted(tally.tables(part.kind, part.fields, first, last) - {table})),
+        part.may_be_older,
+        _usual_values(part.likeness.fields, samples),
+        tuple(sorted(tally.tables(part.likeness, first, last) - {part.likeness.table})),
         list(spread(samples, _SAMPLES)),
     )
 
@@ -214,7 +233,7 @@ def _usual_values(fields: Sequence[str], samples: Sequence[RowChange]) -> dict[s
     for field in fields:
         texts = Counter(json.dumps(row[field]) for row in rows if field in row and _is_short(row[field]))
         for text, count in texts.most_common(1):
-            if count >= _USUAL_SHARE * len(samples) and "=" not in field:  # --where ends a field at "="
+            if count >= _USUAL_SHARE * len(samples) and is_field_name(field):
                 usual[field] = json.loads(text)
     return usual
 

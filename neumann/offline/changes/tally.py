@@ -1,4 +1,4 @@
-"""Counts the changes of each entry by kind and changed fields, on disk, and keeps a few as samples.
+"""Counts the changes of each entry by their `Likeness`, on disk, and keeps a few as samples.
 
 A sample has the old value, so it can be far larger than its log entry, as for a delete. To keep the file
 within a small multiple of the log, each series earns its samples with a share of the bytes that it logged.
@@ -18,6 +18,7 @@ from neumann.client.undo.change import Change
 from neumann.client.undo.fields import changed_fields
 from neumann.client.undo.row_change import RowChange
 from neumann.client.undo.spool import Spool, decode, encode, scratch_errors
+from neumann.format.naming import program_of
 
 _Item = TypeVar("_Item")
 
@@ -30,11 +31,21 @@ _ENTRY_BYTES = 16
 _LABELS_CACHED = 10_000
 
 
-class Series(NamedTuple):
-    """The entries with changes of one kind and one set of fields, oldest first."""
+class Likeness(NamedTuple):
+    """What the changes of a series have in common. The options of a revert can select each of these."""
 
+    table: str
+    writer: str | None
+    """A program or a run. Expiries and restores have none."""
     kind: str
     fields: tuple[str, ...]
+    """The top-level fields that the updates changed."""
+
+
+class Series(NamedTuple):
+    """The entries with changes that are alike, oldest first."""
+
+    likeness: Likeness
     indexes: Sequence[int]
     times_ns: Sequence[int]
     sizes: Sequence[int]
@@ -45,13 +56,14 @@ class Series(NamedTuple):
 class Tally(Spool):
     """Call `add` for each entry and then `finish`, before you read it."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, by_run: bool) -> None:
         super().__init__(
             "CREATE TABLE labels (id INTEGER PRIMARY KEY, encoded UNIQUE);"
             "CREATE TABLE counts (series, entry, kind, time_ns, size, mark, others,"
             " PRIMARY KEY (series, entry)) WITHOUT ROWID;"
             "CREATE TABLE samples (series, entry, encoded, UNIQUE (series, entry))"
         )
+        self._by_run = by_run
         self._pending: list[tuple[object, ...]] = []
         self._ids: dict[object, int] = {}
         self._credit_bytes: Counter[int] = Counter()
@@ -59,14 +71,19 @@ class Tally(Spool):
 
     def add(self, changes: list[Change], others: list[str]) -> None:
         """A `history.Consumer`."""
-        tables = self._id_of(tuple(sorted(set(others))))
-        alike: dict[tuple[str, tuple[str, ...]], tuple[object, list[Change]]] = {}
+        tables = self._id_of(tuple(sorted({*others, *(change.table for change in changes)})))
+        writer = changes[0].writer
+        if writer is not None and not self._by_run:
+            writer = program_of(writer)
+        alike: dict[Likeness, tuple[object, list[Change]]] = {}
         for change in changes:
             old, new = (change.before.value, change.after.value) if change.kind == "updated" else (None, None)
-            _, group = alike.setdefault((change.kind, changed_fields(old, new)), (new, []))
+            likeness = Likeness(change.table, writer, change.kind, changed_fields(old, new))
+            _, group = alike.setdefault(likeness, (new, []))
             group.append(change)
-        for (kind, fields), (new, group) in alike.items():
-            series = self._id_of((kind, fields))
+        for likeness, (new, group) in alike.items():
+            _, _, kind, fields = likeness
+            series = self._id_of(likeness)
             self._sample(series, group)
             mark = crc32(repr([new.get(field) for field in fields]).encode()) if isinstance(new, dict) else 0
             index, time_ns = group[0].index, group[0].time_ns
@@ -123,19 +140,17 @@ class Tally(Spool):
         with scratch_errors():
             rows = self._db.execute("SELECT series, entry, time_ns, size, mark FROM counts ORDER BY 1, 2")
             for series, entries in groupby(rows, itemgetter(0)):
-                kind, fields = self._label(series)
+                table, writer, kind, fields = self._label(series)
                 indexes, times_ns, sizes, marks = array("q"), array("q"), array("q"), array("q")
                 for _, index, time_ns, size, mark in entries:
                     indexes.append(index)
                     times_ns.append(time_ns)
                     sizes.append(size)
                     marks.append(mark)
-                yield Series(kind, tuple(fields), indexes, times_ns, sizes, marks)
+                yield Series(Likeness(table, writer, kind, tuple(fields)), indexes, times_ns, sizes, marks)
 
     @scratch_errors()
-    def samples(
-        self, kind: str, fields: tuple[str, ...], indexes: Sequence[int], cluster_id: str
-    ) -> list[RowChange]:
+    def samples(self, likeness: Likeness, indexes: Sequence[int], cluster_id: str) -> list[RowChange]:
         """Return the samples at or next after these entries of a series, up to the last one. A few entries
         of a long series may have none."""
         found: dict[int, bytes] = {}
@@ -144,7 +159,7 @@ class Tally(Spool):
                 self._db.execute(
                     "SELECT entry, encoded FROM samples WHERE series = ? AND entry BETWEEN ? AND ?"
                     " ORDER BY entry LIMIT 1",
-                    (self._id_of((kind, fields)), index, indexes[-1]),
+                    (self._id_of(likeness), index, indexes[-1]),
                 )
             )
         return [
@@ -154,11 +169,11 @@ class Tally(Spool):
         ]
 
     @scratch_errors()
-    def tables(self, kind: str, fields: tuple[str, ...], first: int, last: int) -> set[str]:
-        """Return the tables of the other rows that these entries of a series wrote."""
+    def tables(self, likeness: Likeness, first: int, last: int) -> set[str]:
+        """Return all tables that these entries of a series wrote."""
         rows = self._db.execute(
             "SELECT DISTINCT others FROM counts WHERE series = ? AND entry BETWEEN ? AND ?",
-            (self._id_of((kind, fields)), first, last),
+            (self._id_of(likeness), first, last),
         )
         return {table for (tables,) in rows for table in self._label(tables)}
 

@@ -64,13 +64,19 @@ def test_a_burst_of_different_values(seed):
 
 @pytest.mark.parametrize("around", [1, 3, 40, 2000])
 @pytest.mark.parametrize(
-    "sizes", [[157], [1000], [1000, 1000, 220], [1000, 1000, 2], [1000, 1], [1000, 1, 1000, 1, 7]], ids=str
+    "sizes", [[157], [1000], [1000, 1000, 220], [1000, 1000, 2], [1000, 1, 1000, 1, 7]], ids=str
 )
 def test_the_batches_of_a_job_among_single_writes(around, sizes):
     rng = random.Random(around)
     job = [(0.004, size) for size in sizes]
     parts = parts_of(poisson(rng, around, 0.5), job, paced(rng, around, 0.5))
     assert range(around, around + len(job)) in parts
+
+
+@pytest.mark.parametrize("size", [499, 500, 512])
+def test_a_single_write_after_a_batch_is_not_part_of_it(size):
+    rng = random.Random(1)
+    assert range(40, 41) in parts_of(paced(rng, 40, 5), [(5, size), (0.05, 1)], paced(rng, 40, 5))
 
 
 def test_two_jobs_are_two_parts():

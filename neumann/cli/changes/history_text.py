@@ -1,0 +1,137 @@
+"""The list of writers and the summary, as the history command prints them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from neumann.cli import output
+from neumann.cli.changes.command_line import command_text, given_options
+from neumann.cli.changes.text import bounds_text, describe, typical
+from neumann.cli.row_keys import key_text
+from neumann.client.undo.conditions import condition_text
+from neumann.client.undo.fields import shortened
+from neumann.format.times import time_text
+from neumann.offline.changes.summary import Group, Summary, revert_options, writer_options
+from neumann.offline.changes.writer_list import WriterList, folded
+from neumann.remedy import shell_word
+
+_FIELDS_LISTED = 4
+_BATCH_ROWS_MIN = 5
+_DETAIL_CHARACTERS = 60
+_STORE_OPTIONS = (
+    "--data-dir",
+    "--admin",
+    "--config",
+    "--token-file",
+    "--ca-file",
+    "--repo",
+    "--encryption-key-file",
+)
+
+
+def list_text(listing: WriterList, limit: int) -> str:
+    """Return a line for each writer and table."""
+    if not listing.runs:
+        return f"{bounds_text(listing)}\n\nno write was found"
+    rows = []
+    for one in folded(listing.runs, limit):
+        heading = one.title, *_times(one.attempts.first_ns, one.attempts.last_ns)
+        for tables, puts, deletes in one.lines:
+            more = f" and {len(tables) - 1:,} more" if len(tables) > 1 else ""
+            rows.append((*heading, tables[0] + more, puts, deletes))
+            heading = "", "", ""
+    table = output.table(("writer", "first", "last", "table", "puts", "deletes"), rows)
+    advice = (
+        "These are attempts, including those whose condition failed. --writer NAME shows the exact changes."
+    )
+    return f"{bounds_text(listing)}\n\n{table}\n\n{advice}"
+
+
+def summary_text(summary: Summary, *, names_timeline: bool) -> str:
+    """Return a line for each group, with the command that reverts it below."""
+    if not summary.changes:
+        return f"{bounds_text(summary)}\n\nno change was found"
+    shared = given_options(("--where", *_STORE_OPTIONS))
+    if names_timeline:
+        shared += ["--timeline", summary.until.timeline]
+    heading, *rows = _group_table(summary).split("\n")
+    lines = [bounds_text(summary), "", heading]
+    for row, group in zip(rows, summary.groups, strict=True):
+        lines.append(row)
+        if options := revert_options(group):
+            lines.append(f"    {command_text(['revert', *options, *shared])}")
+    if summary.omitted_groups:
+        changes = summary.changes - sum(group.changes for group in summary.groups)
+        lines.append(
+            f"... and smaller groups ({summary.omitted_groups:,}) with {changes:,} of the changes; "
+            "--limit N lists more"
+        )
+    lines.append("")
+    if any(group.may_be_older for group in summary.groups):
+        lines.append(
+            "< begins at the start of this window, so it may be older; an earlier --from shows that."
+        )
+    used = [bucket for bucket in summary.buckets if bucket.counts]
+    since, until = min(bucket.since for bucket in used), max(bucket.until for bucket in used)
+    lines.append(f"Changes in all: {summary.changes:,}, after index {since} and up to index {until}.")
+    if options := writer_options(summary):
+        lines.append(
+            f"    {command_text(['revert', *options, *given_options(('--only', '--changed')), *shared])}"
+        )
+    return "\n".join(lines)
+
+
+def _group_table(summary: Summary) -> str:
+    rows = []
+    for group in summary.groups:
+        first, last = _times(group.first_ns, group.last_ns)
+        table = "" if summary.tables else f"{group.likeness.table}: "
+        rows.append(
+            (
+                group.likeness.writer or "-",
+                f"<{first}" if group.may_be_older else first,
+                last,
+                group.changes,
+                f"--from {group.since} --to {group.until}",
+                table + _change_text(group),
+            )
+        )
+    return output.table(("writer", "first", "last", "rows", "bounds", "change"), rows)
+
+
+def _times(first_ns: int, last_ns: int) -> tuple[str, str]:
+    """The last time has no date if it is that of the first."""
+    first, last = time_text(first_ns, 0), time_text(last_ns, 0)
+    day, _, clock = last.partition("T")
+    return first, clock if first.startswith(day) else last
+
+
+def _change_text(group: Group) -> str:
+    _, _, kind, fields = group.likeness
+    sample = typical(group.samples) if group.samples else None
+    if sample and group.changes == 1:
+        text = f"{kind} {key_text(sample.key)}: {shortened(describe(sample), _DETAIL_CHARACTERS)}"
+    elif sample and kind == "updated" and not fields:
+        text = (
+            f"updated, such as row {key_text(sample.key)}: {shortened(describe(sample), _DETAIL_CHARACTERS)}"
+        )
+    else:
+        names = [
+            shell_word(condition_text(one, group.usual[one]) if one in group.usual else one) for one in fields
+        ]
+        text = f"{kind} {_listed(names)}".rstrip()
+        if group.changes >= _BATCH_ROWS_MIN * group.entries and kind != "restored":
+            text += f" (in {group.entries:,} batches)" if group.entries > 1 else " (in one batch)"
+        if sample and fields and not group.usual:
+            example = describe(sample)
+            if len(fields) == 1:
+                example = example.removeprefix(f"{fields[0]}: ")
+            text += f", such as {shortened(example, _DETAIL_CHARACTERS)}"
+    if group.other_tables and kind != "expired":
+        text += f"; also wrote {_listed(group.other_tables)}"
+    return text
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = len(names) - _FIELDS_LISTED
+    return ", ".join(names[:_FIELDS_LISTED]) + (f" and {more:,} more" if more > 0 else "")

@@ -1,0 +1,106 @@
+"""The arguments of a history, and the part of the log that their bounds mean."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from neumann.backup.archive import timelines
+from neumann.backup.archive.catalog import LogPart
+from neumann.backup.restore.path import CutPoint
+from neumann.backup.restore.plan import Plan
+from neumann.errors import ArchiveGap, BadInput
+from neumann.format.history import HistoryRecord
+from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
+from neumann.offline.changes.filters import Filter
+from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.spans import Span, index_after_gaps
+from neumann.progress import Progress
+
+
+class Query(NamedTuple):
+    """The arguments of `Repository.history`. `running` is the timeline of a running cluster."""
+
+    selection: Selection
+    filter: Filter
+    since: BoundLike | None = None
+    until: BoundLike = "latest"
+    timeline: str = ""
+    running: str = ""
+
+
+class LogWindow(NamedTuple):
+    """The log leads from `first` to `last`. `first` is `start`, unless a `restore` has undone that state.
+
+    `span` is all of that log. It is None for one row of any writer, which needs only parts of it."""
+
+    start: Plan
+    restore: HistoryRecord | None
+    first: Plan
+    last: Plan
+    span: Span | None
+    notes: list[str]
+
+    def parts(self) -> list[LogPart]:
+        """The entries of `span`, without those between its backup and `first`."""
+        assert self.span is not None
+        index = self.first.path.cut.index
+        return [
+            part._replace(after_index=max(part.after_index, index))
+            for part in self.span.parts
+            if part.through_index > index
+        ]
+
+
+def find_window(planner: Planner, query: Query, progress: Progress | None) -> LogWindow:
+    """Plan the bounds of a query, and check the log between them."""
+    is_one_row = query.selection.key is not None and not query.filter.writers
+    last = planner.plan(query.until)
+    end = last.path.cut
+    notes: list[str] = []
+    if query.since is None and is_one_row:
+        start = planner.oldest(last)
+    else:
+        start, notes = planner.start_of_history(query.since, last)
+    restore = None if leads_to(start.path.cut, end) else _restore_between(start.path.cut, end)
+    first = start if restore is None else planner.at(end.history, restore.base_index)
+    if is_one_row:
+        return LogWindow(start, restore, first, last, None, notes)
+    if progress is not None:
+        _scan_segments(first, last, progress)
+    try:
+        return LogWindow(start, restore, first, last, Span.between(first, last), notes)
+    except ArchiveGap as gap:
+        # A forced recovery leaves a gap, which must not hide the rest of the day. But a start that the caller
+        # chose is never moved: a revert would miss changes.
+        resumed = index_after_gaps(planner.backups, first, last)
+        if resumed is None:
+            raise
+        if query.since is not None or restore is not None:
+            gap.remedy = f"restore the missing files, or start after them, at index {resumed}"
+            raise
+        first = planner.at(end.history, resumed)
+        notes = [f"the history starts at index {resumed}, after a gap in the log: {gap.message}"]
+        return LogWindow(first, None, first, last, Span.between(first, last), notes)
+
+
+def _scan_segments(first: Plan, last: Plan, progress: Progress) -> None:
+    """Do the slow part of making a `Span`, with progress. The catalog keeps the downloads and the results."""
+    catalog, start, end = last.catalog, first.path.cut, last.path.cut
+    stretches = timelines.stretches(end.history)[len(start.history.records) - 1 :]
+    ranges = [(one.timeline, start.index + 1, min(one.fork_index, end.index)) for one in stretches]
+    total = sum(len(catalog.keys(*one)) for one in ranges)
+    segments = (segment for one in ranges for segment in catalog.walk(*one, bodies=True))
+    for done, segment in enumerate(segments, 1):
+        catalog.scan(segment, bodies=True)
+        progress(done, total)
+
+
+def _restore_between(start: CutPoint, end: CutPoint) -> HistoryRecord:
+    """Return the restore that undid the state at `start` on the way to `end`."""
+    for record in end.history.records:
+        if record.base_index >= start.index and record not in start.history.records:
+            return record
+    raise BadInput(
+        f"neither the log nor a restore leads from {bound_of(start)} to {bound_of(end)}",
+        remedy="choose an earlier start, or compare the two states with diff",
+    )

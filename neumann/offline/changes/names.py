@@ -1,0 +1,94 @@
+"""Finds out whose session wrote an entry, from the naming entries in the log (format/naming.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from neumann.backup.archive.catalog import NO_END, Catalog, SegmentFile
+from neumann.errors import ColdObject, Corrupt
+from neumann.format import frame as frame_format
+from neumann.format.command import decode_body, session_in
+from neumann.format.frame import CorruptFrame, Kind
+from neumann.format.ids import Timeline
+from neumann.format.naming import UNNAMED, Writer, read_naming
+from neumann.format.segment import SEGMENT_HEADER_BYTES
+
+
+def commands_in(
+    catalog: Catalog, segment: SegmentFile, after_index: int, through_index: int
+) -> Iterator[tuple[int, int, Any]]:
+    """Yield the index, the time and the decoded command of these entries, even if they had no effect."""
+    data = catalog.read(segment)
+    offset = SEGMENT_HEADER_BYTES
+    reached = segment.previous.index
+    while reached < through_index:
+        try:
+            frame = frame_format.decode(data, offset)
+        except CorruptFrame as error:
+            raise Corrupt(f"{segment.path}: {error.message}") from error
+        header = frame.header
+        offset += len(frame.data)
+        reached = header.last_index
+        if header.kind is Kind.DATA and reached > after_index:
+            for index, command in enumerate(decode_body(frame.body) or (), header.first_index):
+                if after_index < index <= through_index:
+                    yield index, header.time_ns, command
+
+
+class Names:
+    """The writers of the sessions on one lineage. `unreadable` has the sessions that may have a name in log
+    that has expired, is corrupt, or is in cold storage."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self.unreadable: set[int] = set()
+        self._catalog = catalog
+        self._writers = {0: Writer(UNNAMED, 0)}
+        self._used: dict[str, set[int]] = {}
+
+    def add(self, session: int, writer: Writer) -> None:
+        """Keep a name that the caller has read. The first one of a session counts."""
+        self._writers.setdefault(session, writer)
+
+    def writer_of(self, session: int, timeline: Timeline) -> Writer:
+        """Return the writer of a session that was used on this timeline."""
+        if session not in self._writers:
+            try:
+                is_certain = self._search(session, timeline)
+            except (ColdObject, Corrupt, FileNotFoundError):  # Log before the window must not stop a repair.
+                is_certain = False
+            if not is_certain:
+                self.unreadable.add(session)
+            self.add(session, Writer(UNNAMED, session))
+        return self._writers[session]
+
+    def _search(self, session: int, timeline: Timeline) -> bool:
+        """Read from the opening of a session to its name or its first use, which follow within moments.
+        Return False if a part of that log is missing."""
+        reached = session
+        for _, first_index in self._catalog.keys(timeline, session + 1, NO_END):
+            segment = self._catalog.last_to_begin(timeline, first_index, bodies=True)
+            if segment is None:
+                continue
+            last_index = self._catalog.scan(segment, bodies=True).last.index
+            used = self._read(segment, last_index)
+            if session in self._writers:
+                return True
+            if first_index > reached + 1:
+                return False
+            if session in used:
+                return True
+            reached = max(reached, last_index)
+        return False
+
+    def _read(self, segment: SegmentFile, last_index: int) -> set[int]:
+        """Keep the names in a segment, and return the sessions that it uses."""
+        if segment.path not in self._used:
+            used = set()
+            for _, _, command in commands_in(self._catalog, segment, 0, last_index):
+                if session := session_in(command):
+                    used.add(session)
+                elif naming := read_naming(command):
+                    self.add(*naming)
+            self._used[segment.path] = used
+        return self._used[segment.path]

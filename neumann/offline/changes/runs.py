@@ -1,0 +1,182 @@
+"""Counts what each run tried to write in a window, and selects runs by name.
+
+This reads only the log and evaluates no condition, which makes it many times as fast as a replay. So a write
+counts even if its condition failed, and a resent write counts twice.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from neumann.errors import BadInput
+from neumann.format.command import (
+    BATCH,
+    DELETE,
+    EXPIRY_TABLE,
+    PUT,
+    is_expiry,
+    is_internal_table,
+    read_expiry_record,
+)
+from neumann.format.ids import Timeline
+from neumann.format.naming import UNNAMED, Writer, program_of, read_naming
+from neumann.offline.changes.log_window import LogWindow
+from neumann.offline.changes.names import Names, commands_in
+from neumann.progress import Progress
+
+_NAMES_LISTED = 20
+
+
+@dataclass(slots=True)
+class Attempts:
+    """The writes to user tables after the index `since`, up to the index `until`, counted by table."""
+
+    since: int
+    until: int
+    first_ns: int
+    last_ns: int
+    puts: Counter[str] = field(default_factory=Counter)
+    deletes: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def tables(self) -> set[str]:
+        return {*self.puts, *self.deletes}
+
+    def __add__(self, other: Attempts) -> Attempts:
+        return Attempts(
+            min(self.since, other.since),
+            max(self.until, other.until),
+            min(self.first_ns, other.first_ns),
+            max(self.last_ns, other.last_ns),
+            self.puts + other.puts,
+            self.deletes + other.deletes,
+        )
+
+
+Runs = dict[Writer, Attempts]
+
+
+def count_runs(window: LogWindow, names: Names, progress: Progress | None) -> Runs:
+    """Return the runs that wrote to user tables, in the order of their first writes."""
+    runs: Runs = {}
+    for session, (timeline, attempts) in _count_sessions(window, names, progress).items():
+        if session >= window.first.path.cut.index:  # If it has a name, that was just read.
+            names.add(session, Writer(UNNAMED, session))
+        writer = names.writer_of(session, timeline)
+        runs[writer] = runs[writer] + attempts if writer in runs else attempts
+    return runs
+
+
+def _count_sessions(
+    window: LogWindow, names: Names, progress: Progress | None
+) -> dict[int, tuple[Timeline, Attempts]]:
+    sessions: dict[int, tuple[Timeline, Attempts]] = {}
+    parts = window.parts()
+    total = sum(part.through_index - part.after_index for part in parts)
+    done = 0
+    window.last.catalog.prefetch(part.segment for part in parts)
+    for segment, _, after_index, through_index in parts:
+        for index, time_ns, command in commands_in(window.last.catalog, segment, after_index, through_index):
+            session, writes = _writes_of(command)
+            if not writes:
+                if not session and (naming := read_naming(command)):
+                    names.add(*naming)
+                continue
+            if session not in sessions:
+                sessions[session] = segment.timeline, Attempts(index - 1, index, time_ns, time_ns)
+            _, attempts = sessions[session]
+            attempts.until, attempts.last_ns = index, time_ns
+            for op, table in writes:
+                (attempts.puts if op == PUT else attempts.deletes)[table] += 1
+        done += through_index - after_index
+        if progress is not None:
+            progress(done, total)
+    return sessions
+
+
+def _writes_of(command: Any) -> tuple[int, list[tuple[int, str]]]:
+    """Return the session of a command, and the operation and the table of each user's row that it writes."""
+    writes = []
+    try:
+        op, table, key, condition, session, _, value = command
+        if not session and is_expiry(command):
+            return 0, []
+        rows = value if op == BATCH else [(op, table, key, condition, value)]
+        for op, table, _, _, value in rows:
+            if op not in (PUT, DELETE):
+                continue
+            if not is_internal_table(table):
+                writes.append((op, table))
+            elif table == EXPIRY_TABLE and (extended := _extended_table(value)):
+                writes.append((PUT, extended))
+        return int(session), writes
+    except (AttributeError, TypeError, ValueError):  # It cannot be decoded, so it changed nothing (R3).
+        return 0, []
+
+
+def _extended_table(packed: bytes | None) -> str | None:
+    """`Extend` changes a user's row by writing only its expiry record, which then has the row's revision."""
+    record = read_expiry_record(packed)
+    return record.table if record and record.revision and not is_internal_table(record.table) else None
+
+
+def select_runs(
+    runs: Runs, wanted: Iterable[str], tables: Collection[str] | None, start_index: int
+) -> tuple[Runs, list[str]]:
+    """Return the runs with these names that wrote any of `tables`, and warnings about that selection.
+
+    Raises BadInput for a name without any write, because "no change" would hide a typing error."""
+    selected: Runs = {}
+    warnings = []
+    for name in wanted:
+        matches = [writer for writer in runs if name in (str(writer), program_of(str(writer)))]
+        if not matches:
+            raise _unknown(name, runs, start_index)
+        matches = [one for one in matches if tables is None or not runs[one].tables.isdisjoint(tables)]
+        if len(matches) > 1:
+            warnings.append(f"{name} matches {len(matches):,} runs, and all are selected: {_listed(matches)}")
+        selected |= {writer: runs[writer] for writer in matches}
+    return selected, warnings + warn_of_earlier_runs(selected, start_index)
+
+
+def warn_of_earlier_runs(writers: Iterable[Writer], start_index: int) -> list[str]:
+    """Return a warning if any run may have written before the window. Its first two entries write nothing."""
+    earlier = [writer for writer in writers if 0 < writer.run < start_index - 1]
+    if not earlier:
+        return []
+    since = min(writer.run for writer in earlier)
+    return [f"{_listed(earlier)} began before this window; --from {since} includes any earlier writes"]
+
+
+def warn_of_unreadable_names(names: Names) -> list[str]:
+    """Return a warning if a program may have more sessions than those that bear its name."""
+    if not names.unreadable:
+        return []
+    unnamed = [Writer(UNNAMED, session) for session in sorted(names.unreadable)]
+    return [
+        f"the names of {_listed(unnamed)} could not be read, because their log has expired, is corrupt or is "
+        "in cold storage; the name of a program does not select them"
+    ]
+
+
+def _unknown(name: str, runs: Runs, start_index: int) -> BadInput:
+    program, _, run = name.partition(":")
+    known = [str(writer) for writer in runs]
+    if len(known) > _NAMES_LISTED:
+        known = list({program_of(str(writer)): None for writer in runs})
+    known = difflib.get_close_matches(program, known, n=len(known) or 1, cutoff=0)
+    since = run if run.isdecimal() and len(run) <= 20 and int(run) < start_index else "BOUND"
+    return BadInput(
+        f"{name!r:.140} wrote nothing in this window, whose writers are: {_listed(known) or 'none'}",
+        remedy=f"choose one that neumann-admin history lists, or start earlier with --from {since}",
+        detail={"writers": known},
+    )
+
+
+def _listed(names: Sequence[object]) -> str:
+    more = len(names) - _NAMES_LISTED
+    return ", ".join(map(str, names[:_NAMES_LISTED])) + (f" and {more:,} more" if more > 0 else "")

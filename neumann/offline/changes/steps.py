@@ -1,0 +1,43 @@
+"""The progress of a history. Its passes over the log differ too much in speed to share one estimate."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from neumann.progress import Progress
+
+
+class Steps(NamedTuple):
+    """A callback for each pass."""
+
+    checking: Progress | None = None
+    counting: Progress | None = None
+    replaying: Progress | None = None
+
+
+NO_STEPS = Steps()
+Show = Callable[[str, int, int, float], None]
+"""Gets the title of a pass, its work done, its total work, and the seconds since it began."""
+
+
+def timed_steps(show: Show, interval_s: float) -> Steps:
+    """Return callbacks that call `show` at most once in each interval."""
+    began_s: dict[str, float] = {}
+    called_s = shown_s = time.monotonic()
+
+    def advance(title: str, done: int, total: int) -> None:
+        nonlocal called_s, shown_s
+        began_s.setdefault(title, called_s)
+        called_s = time.monotonic()
+        if called_s - shown_s >= interval_s:
+            shown_s = called_s
+            show(title, done, total, called_s - began_s[title])
+
+    return Steps(
+        checking=partial(advance, "checking the log"),
+        counting=partial(advance, "finding the writers"),
+        replaying=partial(advance, "replaying the log"),
+    )

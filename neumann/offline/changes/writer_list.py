@@ -1,0 +1,140 @@
+"""Who wrote to which tables: the runs of a window, folded to fit one screen."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import reduce
+from operator import add
+from typing import Any, NamedTuple
+
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.env.interfaces import Env
+from neumann.format.naming import UNNAMED, Writer
+from neumann.format.times import time_text
+from neumann.offline.changes.bounds import Bound, Planner, bound_of
+from neumann.offline.changes.log_window import Query, find_window
+from neumann.offline.changes.names import Names
+from neumann.offline.changes.runs import (
+    Attempts,
+    Runs,
+    count_runs,
+    warn_of_earlier_runs,
+    warn_of_unreadable_names,
+)
+from neumann.offline.changes.steps import NO_STEPS, Steps
+
+LINES_LISTED = 18
+_LINES_PER_RUN = 6
+"""A program's runs are listed separately if it has at most one for this many lines of the list."""
+
+
+class TableCounts(NamedTuple):
+    """The attempts on one table, or the sum of those on several."""
+
+    tables: list[str]
+    puts: int
+    deletes: int
+
+
+class Listed(NamedTuple):
+    """One run, or several that are folded."""
+
+    writers: list[Writer]
+    attempts: Attempts
+    lines: list[TableCounts]
+
+    @property
+    def selector(self) -> str | None:
+        """The text that selects these runs. Several sessions without a name have none."""
+        first, *others = self.writers
+        if not others:
+            return str(first)
+        return None if first.name == UNNAMED else first.name
+
+    @property
+    def title(self) -> str:
+        first, *others = self.writers
+        if not others:
+            return str(first)
+        if first.name == UNNAMED:
+            return f"{first} and {len(others):,} more"
+        return f"{first.name}, {len(self.writers):,} runs"
+
+
+class WriterList(NamedTuple):
+    """The result of `list_writers`. Its `notes` include the `warnings`."""
+
+    since: Bound
+    until: Bound
+    notes: tuple[str, ...]
+    warnings: tuple[str, ...]
+    runs: Runs
+
+
+def list_writers(env: Env, files: RepositoryFiles, query: Query, steps: Steps = NO_STEPS) -> WriterList:
+    """Count the attempted writes of each run between the bounds of a query."""
+    with Planner(env, files, query.timeline, query.running) as planner:
+        window = find_window(planner, query, steps.checking)
+        names = Names(window.last.catalog)
+        runs = count_runs(window, names, steps.counting)
+    since, until = bound_of(window.start.path.cut), bound_of(window.last.path.cut)
+    warnings = tuple(warn_of_unreadable_names(names))
+    notes = *window.notes, *warn_of_earlier_runs(runs, since.index), *warnings
+    return WriterList(since, until, notes, warnings, runs)
+
+
+def folded(runs: Runs, limit: int = LINES_LISTED) -> list[Listed]:
+    """Fold runs, and then tables, until the list has `limit` lines. The latest to begin comes first.
+
+    Each program keeps a line, even beyond the limit: the one that wrote least may be the culprit."""
+    families: defaultdict[object, list[Writer]] = defaultdict(list)
+    for writer, attempts in runs.items():
+        families[_family(writer, attempts)].append(writer)
+    lines = sum(len(attempts.tables) for attempts in runs.values())
+    groups: list[tuple[list[Writer], Attempts]] = []
+    for family in sorted(families.values(), key=len, reverse=True):
+        if lines > limit or len(family) * _LINES_PER_RUN > limit:
+            total = reduce(add, (runs[writer] for writer in family))
+            lines -= sum(len(runs[writer].tables) for writer in family) - len(total.tables)
+            groups.append((family, total))
+        else:
+            groups += [([writer], runs[writer]) for writer in family]
+    sizes = [len(attempts.tables) for _, attempts in groups]
+    lines_each = max(sizes, default=1)
+    while lines_each > 1 and sum(min(size, lines_each) for size in sizes) > limit:
+        lines_each -= 1
+    listed = [Listed(writers, attempts, _lines_of(attempts, lines_each)) for writers, attempts in groups]
+    return sorted(listed, key=lambda one: one.attempts.since, reverse=True)
+
+
+def _family(writer: Writer, attempts: Attempts) -> object:
+    """Sessions without a name are folded only with those that did the same to the same tables."""
+    if writer.name == UNNAMED and writer.run:
+        return frozenset(attempts.puts), frozenset(attempts.deletes)
+    return writer.name
+
+
+def _lines_of(attempts: Attempts, limit: int) -> list[TableCounts]:
+    """The tables with the fewest deletes and puts share the last line."""
+    puts, deletes = attempts.puts, attempts.deletes
+    tables = sorted(attempts.tables, key=lambda table: (-deletes[table], -puts[table], table))
+    separate = len(tables) if len(tables) <= limit else limit - 1
+    lines = [*([table] for table in sorted(tables[:separate])), tables[separate:]]
+    return [
+        TableCounts(line, sum(puts[table] for table in line), sum(deletes[table] for table in line))
+        for line in lines
+        if line
+    ]
+
+
+def run_json(writer: str | None, attempts: Attempts) -> dict[str, Any]:
+    """Return a run as the command and the route show it."""
+    return {
+        "writer": writer,
+        "since": attempts.since,
+        "until": attempts.until,
+        "first_time": time_text(attempts.first_ns),
+        "last_time": time_text(attempts.last_ns),
+        "attempted_puts": dict(attempts.puts),
+        "attempted_deletes": dict(attempts.deletes),
+    }

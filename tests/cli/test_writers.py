@@ -1,0 +1,179 @@
+"""The list of writers, the selection by writer, and the commands of a summary."""
+
+import json
+import re
+import shlex
+import time
+
+import pytest
+
+import neumann
+from neumann import Delete, Extend, Put
+from neumann.client.rows import batch_of
+from neumann.env.disk import RealDisk
+from neumann.errors import BadInput
+from neumann.format import command
+from neumann.format.frame import Kind
+from neumann.format.naming import Writer, encode_naming
+from tests.support.histories import SECOND, Cluster
+
+
+class Log:
+    def __init__(self, root):
+        self.location = root / "repo"
+        self.cluster = Cluster.fresh(RealDisk(), str(root), 1, f"{self.location}/wal")
+        self.cluster.now_ns = time.time_ns() - 7200 * SECOND
+        self.serial = 0
+
+    def append(self, raw):
+        return self.cluster.write(Kind.DATA, [raw]).last
+
+    def open(self, name=None, run=None):
+        session = self.append(command.encode_open())
+        if name:
+            self.append(encode_naming(session, Writer(name, run or session)))
+        return session
+
+    def write(self, session, *operations):
+        self.serial += 1
+        raw = command.encode(batch_of(operations))
+        return self.append(command.with_session(raw, session, self.serial) if session else raw)
+
+    def repo(self):
+        self.cluster.seal()
+        return neumann.Repository(self.location)
+
+
+@pytest.fixture
+def log(tmp_path):
+    return Log(tmp_path)
+
+
+@pytest.fixture
+def history(admin, log):
+    def run(*words):
+        log.cluster.seal()
+        ended = admin("history", *words, "--repo", log.location)
+        assert ended.code == 0, ended.err
+        return ended
+
+    return run
+
+
+def keys(changes):
+    return "".join(change.key for change in changes)
+
+
+def test_programs_runs_and_sessions_without_a_name(log):
+    first, second, old = log.open("job.py"), log.open("job.py"), log.open()
+    thread = log.open("job.py", run=first)
+    for session, table, key in zip((first, second, old, 0, thread), "ttttu", "abcde", strict=True):
+        log.write(session, Put(table, key, 1))
+    repo = log.repo()
+    names = [f"job.py:{first}", f"job.py:{second}", f"unnamed:{old}", "unnamed"]
+    assert [change.writer for change in repo.history("t")] == names
+    assert [keys(repo.history(writer=name)) for name in names] == ["ae", "b", "c", "d"]
+    assert keys(repo.history(writer=names[1:3])) == "bc"
+    assert keys(repo.history("u", writer="job.py")) == keys(repo.history("u", "e", writer="job.py")) == "e"
+    assert repo.history("mistyped", writer="job.py").notes
+    assert {change.writer for change in repo.diff(0)} == {None}
+    [several] = repo.history(writer="job.py").warnings
+    assert names[0] in several and names[1] in several
+    assert not repo.history(writer=names[0]).warnings
+    with pytest.raises(BadInput) as refusal:
+        repo.history(writer="job")
+    assert set(refusal.value.detail["writers"]) == set(names)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {},
+        {"writer": []},
+        {"writer": 7},
+        {"writer": "unnamed", "key": "a"},
+        {"table": "t", "changed": "total"},
+        {"table": "t", "changed": [], "only": "deleted"},
+    ],
+    ids=str,
+)
+def test_an_invalid_selection_is_refused(log, arguments):
+    log.write(0, Put("t", "a", 1))
+    with pytest.raises(BadInput):
+        log.repo().history(**arguments)
+
+
+def test_the_list_counts_attempts_and_the_summary_counts_changes(log, history):
+    job, renewal = log.open("job.py"), log.open("renew.py")
+    revision = log.write(job, Put("t", "a", 1, expires_in=9000), Delete("u", "absent"))
+    log.write(job, Put("t", "a", 2, if_absent=True))
+    log.write(renewal, Extend("t", "a", revision, 90_000))
+    log.append(command.encode(("not", "a", "command")))
+    runs = map(json.loads, history("--format=json").out.splitlines())
+    assert [(run["writer"], run["attempted_puts"], run["attempted_deletes"]) for run in runs] == [
+        (f"job.py:{job}", {"t": 2}, {"u": 1}),
+        (f"renew.py:{renewal}", {"t": 1}, {}),
+    ]
+    assert history("--writer=job.py", "--format=json").json["kind"] == "inserted"
+    assert history("--writer=renew.py", "--changed=", "--format=json").json["kind"] == "updated"
+
+
+def test_the_list_fits_a_screen_and_hides_no_rare_writer(log, history):
+    def traffic():
+        for _ in range(15):
+            log.write(log.open("gunicorn"), *(Put(f"table{number}", "a", 1) for number in range(40)))
+            log.write(log.open(), Put("table1", "a", 2))
+
+    traffic()
+    rare = {name: log.open(name) for name in ("offboard.py", None)}
+    for session in rare.values():
+        log.write(session, Delete("table1", "a"))
+    traffic()
+    text = history().out
+    assert len(text.splitlines()) <= 24
+    assert all(f"{name or 'unnamed'}:{session} " in text for name, session in rare.items())
+    assert history("--limit=2000").out.count("gunicorn:") == 30
+
+
+def test_a_run_that_began_before_the_window(log, history):
+    session = log.open()
+    log.cluster.seal()
+    log.append(encode_naming(session, Writer("job.py", session)))
+    log.cluster.seal()
+    since, *_ = [log.write(session, Put("t", key, 1)) for key in "abc"]
+    changes = log.repo().history(writer="job.py", since=since)
+    assert keys(changes) == "bc"
+    [earlier] = re.findall(r"--from (\d+)", *changes.warnings)
+    assert keys(log.repo().history(writer="job.py", since=int(earlier))) == "abc"
+    assert re.search(r"<\d", history("t", "--from", since).out)
+    assert not re.search(r"<\d", history("t").out)
+
+
+def test_the_filters_for_changed_fields_and_deleted_rows(log):
+    log.write(0, *(Put("t", key, {"x": 1, "active": key == "a"}) for key in "abc"))
+    log.write(0, Put("t", "a", {"x": 2, "active": True}), Put("t", "b", {"x": 2}))
+    log.write(0, Put("t", "c", {"x": 1, "active": False}))
+    log.write(0, *(Delete("t", key) for key in "abc"))
+    repo = log.repo()
+    selected = [
+        keys(repo.history("t", changed=fields)) for fields in (["x"], ["x", "active"], [], ["active"])
+    ]
+    assert selected == ["a", "b", "c", ""]
+    assert keys(repo.history("t", only="deleted", where={"active": False})) == "c"
+    assert keys(repo.history("t", only="inserted", where={"active": False})) == "bc"
+
+
+@pytest.mark.parametrize("words", [["t"], ["--writer=a b"], ["t", "--where", "x=0"]], ids=str)
+def test_the_command_of_a_line_selects_what_the_line_counts(log, history, words):
+    sessions = [log.open("a b"), log.open("a b"), log.open(), 0]
+    log.write(0, *(Put("t", str(number), {"x": 1, "y": 1}) for number in range(36)))
+    for number in range(36):
+        value = {"x": 0 if number < 30 else 5, "y": 1 if number % 3 else 2}
+        log.write(sessions[number % 4], Put("t", str(number), value), Put("u", "a", number))
+    lines = re.findall(r"Z +(\d+) +--from .*\n +neumann-admin revert (.*)", history(*words, "--limit=99").out)
+    selected = []
+    for count, options in lines:
+        changes = history(*shlex.split(options.replace("--table ", "")), "--format=json").out.splitlines()
+        assert len(changes) == int(count)
+        selected += changes
+    assert sorted(selected) == sorted(history(*words, "--format=json").out.splitlines())
