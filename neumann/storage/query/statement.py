@@ -11,6 +11,9 @@ Only a scan of a whole table finds all of its columns. To avoid that scan, a sta
 SQLite gets only the tables that the statement spells, because each one costs time. If it misses one, the
 table may have its name in another case.
 
+The caller's *models* give an empty table its columns. A table with rows gets them only if SQLite misses a
+column, because a further column could change the meaning of a statement that works without it.
+
 A result is complete, or there is none: a result above a limit is an error.
 """
 
@@ -26,14 +29,17 @@ from neumann.format.command import prefix_end, row_key, table_end
 from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
 from neumann.remedy import install_extra
 from neumann.storage.query import spelling, syntax
+from neumann.storage.query.affinity import Affinity, Redeclare
 from neumann.storage.query.columns import (
     COLUMNS_MAX,
     FIXED,
     Interrupt,
     SqlValue,
     all_fields,
+    fields_of,
     find_fields,
     fold,
+    fold_of,
 )
 from neumann.storage.query.virtual import COMPARISONS, EQUALITIES, VirtualTable
 from neumann.storage.store.view import View
@@ -52,9 +58,12 @@ _CHECK_STEPS = 2_000
 _OUT_OF_MEMORY = "the running queries need more memory than SQL may use"
 _NAMES_SHOWN = 20
 _STAR = "*"
+_MISSING_COLUMN = ("no such column", "cannot join using column")
 
 Params = Sequence[object] | Mapping[str, object]
 """The values for `?` in order, or for `:name`."""
+Models = Mapping[str, Sequence[str]]
+"""The fields of the tables that exist even without a row."""
 
 
 class QueryResult(NamedTuple):
@@ -79,7 +88,16 @@ def warnings_of(result: QueryResult) -> list[str]:
     return result.warnings if isinstance(result, _WarnedResult) else []
 
 
-def run(view: View, index: int, sql: str, params: Params, *, rows_max: int, check: Interrupt) -> QueryResult:
+def run(
+    view: View,
+    index: int,
+    sql: str,
+    params: Params,
+    *,
+    rows_max: int,
+    check: Interrupt,
+    models: Models | None = None,
+) -> QueryResult:
     """Run one statement over `view`, the state at `index`.
 
     Raises BadInput if the statement is not a query of these tables, TooLarge for a result above a limit, and
@@ -89,23 +107,38 @@ def run(view: View, index: int, sql: str, params: Params, *, rows_max: int, chec
     bindings = _bindings(sql, params)
     engine = _engine()
     try:
-        return _run(engine, view, index, sql, bindings, rows_max, check)
+        return _run(engine, view, index, sql, bindings, rows_max, check, models or {})
     except MemoryError as error:  # apsw raises it, or NoMemError, at the heap limit
         raise TooLarge(_OUT_OF_MEMORY) from error
 
 
 def _run(
-    engine: Any, view: View, index: int, sql: str, bindings: Any, rows_max: int, check: Interrupt
+    engine: Any,
+    view: View,
+    index: int,
+    sql: str,
+    bindings: Any,
+    rows_max: int,
+    check: Interrupt,
+    models: Models,
 ) -> QueryResult:
-    tables = _tables_spelled(view, sql, check)
+    tables = _tables_spelled(view, sql, check, models)
+    schema = _Schema({table: fields for table, fields in models.items() if not _first_row(view, table)}, {})
     marked: set[str] = set()
     is_collected, operators, may_index = False, COMPARISONS, True
     shielded = syntax.shield(sql)
+    known: dict[str, list[str]] | None = None
     while True:
         check()
         text = spelling.mark(shielded, [*spelling.tables_of(tables), *marked], engine.keywords)
-        known = {} if is_collected else _fields_named(engine, view, tables, text, bindings, check)
-        database = _Database(view, tables, text, check, known, marked, operators, may_index)
+        if known is None:
+            known = (
+                {}
+                if is_collected
+                else _fields_named(engine, view, tables, text, bindings, check, schema.models)
+            )
+        database = _Database(view, tables, text, check, known, marked, operators, may_index, schema)
+        known = None
         try:
             with database.connect(engine) as connection:
                 _prepare(engine, connection, text, bindings)  # see VirtualTable.BestIndexObject
@@ -123,6 +156,8 @@ def _run(
                 what = f"the statement produces text that is not UTF-8: {error.object!r:.40}"
                 raise BadInput(what, remedy="select it with CAST(... AS BLOB)") from error
             operators = EQUALITIES if operators is COMPARISONS else {}
+        except Redeclare:
+            known = database.fields  # Finding them may have taken a scan.
         except spelling.SameName as clash:
             is_collected = True
             marked.update(clash.columns)
@@ -130,7 +165,10 @@ def _run(
             if database.scratch is not None and _is_of_temporary_file(engine, error):
                 may_index = False  # scans need no file, and are fast enough for a small join
                 continue
-            table = _in_another_case(view, _message(error))
+            if _message(error).startswith(_MISSING_COLUMN) and schema.models != models:
+                schema = schema._replace(models=models)
+                continue
+            table = _in_another_case(view, _message(error), models)
             if not table or table in tables:
                 raise _refusal(engine, error, database) from error
             tables.append(table)
@@ -203,32 +241,39 @@ def _words(sql: str) -> list[str]:
     return list(by_fold.values())
 
 
-def _tables_spelled(view: View, sql: str, check: Interrupt) -> list[str]:
+def _first_row(view: View, table: str) -> list[bytes | None]:
+    """The value of the table's first row, in a list that is empty if it has none."""
+    return [version[0] for _, version in view.scan(row_key(table, ""), table_end(table), limit=1)]
+
+
+def _tables_spelled(view: View, sql: str, check: Interrupt, models: Models) -> list[str]:
     tables: list[str] = []
     for word in dict.fromkeys(spelling.names_in(sql)):
         check()
-        if view.scan(row_key(word, ""), table_end(word), limit=1):
+        if word in models or _first_row(view, word):
             tables.append(word)
     return tables
 
 
-def _in_another_case(view: View, error: str) -> str:
+def _in_another_case(view: View, error: str, models: Models) -> str:
     """The table that SQLite misses, if one has this name in another case; "" if not."""
     if not error.startswith("no such table: "):
         return ""
     tables = [""]
-    for letter in fold(error.partition(": ")[2].removeprefix("main.")):
+    name = fold(error.partition(": ")[2].removeprefix("main."))
+    for letter in name:
         letters = {letter, letter.upper() if letter.isascii() else letter}
         longer = [start + one for start in tables for one in sorted(letters)]
         tables = [start for start in longer if view.scan(start, prefix_end(start), limit=1)]
-    tables = [table for table in tables if view.scan(row_key(table, ""), table_end(table), limit=1)]
+    tables = [table for table in tables if _first_row(view, table)]
+    tables = tables or [table for table in models if fold(table) == name]
     if len(tables) > 1:
         raise BadInput(f"the tables {_listed(tables)} differ only in case", remedy="write it as it is there")
     return tables[0] if tables else ""
 
 
 def _fields_named(
-    engine: Any, view: View, tables: Sequence[str], sql: str, bindings: Any, check: Interrupt
+    engine: Any, view: View, tables: Sequence[str], sql: str, bindings: Any, check: Interrupt, models: Models
 ) -> dict[str, list[str]]:
     """Table -> the fields that the statement reads of it. A table is missing if its fields have to be
     collected."""
@@ -236,7 +281,7 @@ def _fields_named(
     joined = syntax.join_columns(sql)
     if len(words) > COLUMNS_MAX or joined is None:
         return {}
-    database = _Database(view, tables, sql, check, dict.fromkeys(tables, words), (), {}, False)
+    database = _Database(view, tables, sql, check, dict.fromkeys(tables, words), (), {}, False, None)
     try:
         with database.connect(engine) as connection:
             _prepare(engine, connection, sql, bindings)
@@ -248,7 +293,8 @@ def _fields_named(
     for table in database.declared:
         read = database.reads.get(table, set())
         if _STAR not in read:
-            fields = find_fields(view, table, {*map(fold, read), *joined} - {*FIXED, ""}, check)
+            folds = {*map(fold, read), *joined} - {*FIXED, "", *map(fold_of, models.get(table, ()))}
+            fields = find_fields(view, table, folds, check)
             if fields is None:
                 return {}
             known[table] = fields
@@ -258,12 +304,20 @@ def _fields_named(
 # --- SQLite ---------------------------------------------------------------------------------------
 
 
+class _Schema(NamedTuple):
+    """What declares a table besides its stored fields. `affinities` is by table and field, and grows."""
+
+    models: Models
+    affinities: dict[tuple[str, str], Affinity]
+
+
 class _Database:
     """The tables of a view as one SQLite database; SQLite calls this a module.
 
     `fields` has the known fields of each table. If a statement names another table, all rows of that table
     are read for its fields. `marked` are the columns that have a mark in the statement. `declared` has the
     columns of the tables that the statement names, `reads` the columns that it would read.
+    Without a `schema`, the database serves only to find those.
     """
 
     def __init__(
@@ -272,10 +326,11 @@ class _Database:
         tables: Sequence[str],
         sql: str,
         check: Interrupt,
-        fields: Mapping[str, Sequence[str]],
+        fields: Mapping[str, list[str]],
         marked: Collection[str],
         operators: Mapping[int, str],
         may_index: bool,
+        schema: _Schema | None,
     ) -> None:
         self.tables = dict(zip(spelling.tables_of(tables), tables, strict=True))
         self.declared: dict[str, list[str]] = {}
@@ -283,11 +338,12 @@ class _Database:
         self.view = view
         self.sql = sql
         self._check = check
-        self._fields = fields
+        self.fields = dict(fields)
         self._marked = marked
         self._spelled = frozenset(spelling.names_in(sql))
         self._operators = operators
         self._may_index = may_index
+        self._schema = schema
         self._virtual: list[VirtualTable] = []
         self._connections = ExitStack()
         self.scratch: apsw.Connection | None = None
@@ -332,8 +388,7 @@ class _Database:
             used = spelled & {*FIXED} & {*self.reads.get(table.name, ()), *joined}
             table.watched = {column for column in used if f"_{column}" not in spelled}
             if table.watched:
-                first = self.view.scan(row_key(table.name, ""), table_end(table.name), limit=1)
-                table.watch([version[0] for _, version in first])
+                table.watch(_first_row(self.view, table.name))
 
     def warnings(self) -> list[str]:
         """One line for each field that was found."""
@@ -351,9 +406,15 @@ class _Database:
     def Connect(self, _: object, module: str, *__: object) -> tuple[str, VirtualTable]:
         """SQLite calls this when a statement first names the table."""
         name = self.tables[module]
-        fields = self._fields.get(name)
+        fields = self.fields.get(name)
         if fields is None:
-            fields = all_fields(self.view, name, self._check)
+            fields = self.fields[name] = all_fields(self.view, name, self._check)
+        if self._schema is not None:
+            stored = {*map(fold_of, fields)}
+            fields = [
+                *fields,
+                *(one for one in self._schema.models.get(name, ()) if fold_of(one) not in stored),
+            ]
         columns = spelling.columns_of(fields)
         twins = {
             one for one in columns if one != spelling.plain(one) and spelling.plain(one) in self._spelled
@@ -363,11 +424,28 @@ class _Database:
         self.declared[name] = [*FIXED, *columns]
         scratch = self._scratch_database if self._may_index else None
         version = _engine().SQLITE_VERSION_NUMBER
+        affinities = self._affinities(name, fields)
         table = VirtualTable(
-            self.view, name, fields, self.sql, self._check, self._operators, scratch, version
+            self.view, name, fields, affinities, self.sql, self._check, self._operators, scratch, version
         )
+        if not all(affinity.is_untyped for affinity in affinities):
+            for packed in _first_row(self.view, name):
+                table.learn_types(fields_of(packed))
         self._virtual.append(table)
         return table.declaration, table
+
+    def _affinities(self, table: str, fields: Sequence[str]) -> list[Affinity]:
+        """A field that only a `*` reads is not compared, so its types are not worth another run."""
+        if self._schema is None:
+            return [Affinity(may_be_integer=False) for _ in fields]
+        words = {*map(fold, map(spelling.plain, self._spelled))}
+        may_compare_any = bool(words & {"natural", "with"})  # WITH can rename the columns of a `*`.
+        return [
+            self._schema.affinities.setdefault(
+                (table, field), Affinity(may_compare_any or fold_of(field) in words)
+            )
+            for field in fields
+        ]
 
     def _scratch_database(self) -> apsw.Connection:
         if self.scratch is None:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from neumann.format.command import row_key, split_row_key, table_end
 from neumann.format.table import NO_ROWS, Columns
 from neumann.format.times import time_text
+from neumann.storage.query.affinity import Affinity, Redeclare
 from neumann.storage.query.columns import (
     FIXED,
     Interrupt,
@@ -78,7 +79,7 @@ class VirtualTable:
 
     It takes constraints with these `operators`. `scratch` returns the database for indexes, if any.
     `watched` are the fixed columns that the statement uses. One moves to `hidden` when a row has a field of
-    its name.
+    its name. `affinities` has one item for each field.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class VirtualTable:
         view: View,
         name: str,
         fields: Sequence[str],
+        affinities: Sequence[Affinity],
         sql: str,
         check: Interrupt,
         operators: Mapping[int, str],
@@ -103,6 +105,7 @@ class VirtualTable:
         self._indexes: dict[tuple[_Constraint, ...], JoinIndex] = {}
         self._constants: dict[tuple[_Constraint, ...], set[int]] = {}
         self.fields = fields
+        self.affinities = affinities
         self.folds = [fold_of(field) for field in fields]
         count = Counter(self.folds)
         self.is_alone = [count[one] == 1 for one in self.folds]
@@ -123,8 +126,16 @@ class VirtualTable:
     def declaration(self) -> str:
         """The statement that would create this table."""
         columns = ["key TEXT PRIMARY KEY NOT NULL", "revision INTEGER NOT NULL", "time TEXT NOT NULL"]
-        columns += ['"' + column.replace('"', '""') + '"' for column in columns_of(self.fields)]
+        for column, affinity in zip(columns_of(self.fields), self.affinities, strict=True):
+            quoted = '"' + column.replace('"', '""') + '"'
+            columns.append(f"{quoted} INTEGER" if affinity.is_integer else quoted)
         return f"CREATE TABLE rows({', '.join(columns)}) WITHOUT ROWID"
+
+    def learn_types(self, row: Mapping[str, Any]) -> None:
+        """Take note of the fields of a row that have had no value yet."""
+        for field, affinity in zip(self.fields, self.affinities, strict=True):
+            if not affinity.is_integer:
+                affinity.learn(row.get(field))
 
     def BestIndexObject(self, info: apsw.IndexInfo) -> bool:
         """Take constraints on the key, and equalities. SQLite checks every row again, so extra rows do no
@@ -289,7 +300,13 @@ class Cursor:
 
     def Column(self, number: int) -> SqlValue:
         if number >= _FIRST_FIELD:
-            return cell(self._field(number - _FIRST_FIELD))
+            value = self._field(number - _FIRST_FIELD)
+            affinity = self._table.affinities[number - _FIRST_FIELD]
+            is_as_declared = affinity.is_untyped or (affinity.is_integer and type(value) is int)
+            if not is_as_declared and affinity.learn(value):  # HOT PATH: most cells need no call
+                self._table.learn_types(self._fields or {})
+                raise Redeclare
+            return cell(value)
         if number == _KEY:
             return split_row_key(self._rows.keys[self._position])[1]
         if number == _REVISION:

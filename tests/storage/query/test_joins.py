@@ -153,3 +153,42 @@ def test_a_join_needs_no_temporary_file(tmp_path):
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert rows == [("0001",), ("0002",), ("0003",)]
+
+
+def posts_by(authors, directory):
+    state = State()
+    for number in range(300):
+        state.put("users", str(number), {"name": f"user {number}"})
+    for number, author in enumerate(authors):
+        state.put("posts", f"{number:04}", {"author": author})
+    return Counting(state.view(directory))
+
+
+@pytest.mark.parametrize("anonymous", [0, 500])
+def test_an_integer_field_joins_with_keys(tmp_path, anonymous):
+    view = posts_by([*[None] * anonymous, 1, None, 2, 999], tmp_path)
+    for sql in (
+        "SELECT users.key FROM posts JOIN users ON users.key = posts.author ORDER BY 1",
+        "SELECT key FROM users WHERE key IN (SELECT AUTHOR FROM posts)",
+        "WITH p(k, r, t, a) AS (SELECT * FROM posts) SELECT key FROM users JOIN p ON key = a ORDER BY 1",
+    ):
+        assert rows_of(view, sql) == [("1",), ("2",)], sql
+    assert rows_of(view, "SELECT author FROM posts WHERE author NOT IN (SELECT key FROM users)") == [(999,)]
+
+
+def test_a_field_with_another_type_keeps_its_values_apart(tmp_path):
+    view = posts_by([None, 7, "007", "7", 7.0], tmp_path)
+    assert rows_of(view, "SELECT key FROM posts WHERE author = '007'") == [("0002",)]
+    copied = "WITH p AS MATERIALIZED (SELECT author FROM posts) SELECT typeof(author) FROM p"
+    assert [kind for (kind,) in rows_of(view, copied)] == ["null", "integer", "text", "text", "real"]
+
+
+@pytest.mark.parametrize("first", [None, 1, "1"])
+def test_finding_the_type_of_a_field_takes_no_scan(tmp_path, first):
+    view = posts_by([first, *[None] * 3000, "5", 6], tmp_path)
+    assert rows_of(view, "SELECT author FROM posts WHERE key = '3002'") == [(6,)]
+    joined = "SELECT u.name FROM posts p JOIN users u ON u.key = p.author WHERE p.key = '3001'"
+    assert rows_of(view, joined) == [("user 5",)]
+    assert view.rows < 1000
+    rows_of(view, "SELECT * FROM posts WHERE key > '3000' AND author > 0")
+    assert view.rows < 4000, "a second run does not collect the columns again"
