@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from neumann.env.owner import PathLike
     from neumann.errors import NeumannError
     from neumann.format.job_states import JobCounts, JobState
+    from neumann.format.one_of import OneOf, one_of
     from neumann.format.status import (
         CopyStatus,
         DamageStatus,
@@ -77,16 +78,15 @@ old_names.install()
 
 __all__ = [
     "BackupInfo", "BackupResult", "Bound", "Change", "Check", "Client", "CopyInfo", "CopyResult",
-    "CopyStatus", "DamageStatus",
-    "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "FoundRows",
-    "Held", "Job", "JobCounts", "JobState", "Listing", "MemberStatus", "NeumannError", "Operation", "Params",
-    "PastState", "PathLike", "Pin", "Problem", "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue",
-    "Repository", "RestorableWindow", "RestorePoint", "RestoreResult", "RevertResult", "Row", "RowChange",
-    "RowChanges", "Rows", "SharedStore", "SplitTransactions", "SqlValue", "Status", "StepResult", "StopEvent",
-    "Store", "SyncFoundRows", "SyncQueue", "SyncRows", "SyncTable", "SyncTransaction", "SyncTransactionTable",
-    "SyncWatch", "Table", "TimelineInfo", "Transaction", "TransactionQueue", "TransactionTable",
-    "TransientRows", "TypedRow", "Verdict", "Verification", "Window", "__version__", "connect", "key", "open",
-    "split_key",
+    "CopyStatus", "DamageStatus", "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry",
+    "Extend", "FoundRows", "Held", "Job", "JobCounts", "JobState", "Listing", "MemberStatus", "NeumannError",
+    "OneOf", "Operation", "Params", "PastState", "PathLike", "Pin", "Problem", "Progress", "ProtectionStatus",
+    "Put", "QueryResult", "Queue", "Repository", "RestorableWindow", "RestorePoint", "RestoreResult",
+    "RevertResult", "Row", "RowChange", "RowChanges", "Rows", "SharedStore", "SplitTransactions", "SqlValue",
+    "Status", "StepResult", "StopEvent", "Store", "SyncFoundRows", "SyncQueue", "SyncRows", "SyncTable",
+    "SyncTransaction", "SyncTransactionTable", "SyncWatch", "Table", "TimelineInfo", "Transaction",
+    "TransactionQueue", "TransactionTable", "TransientRows", "TypedRow", "Verdict", "Verification", "Window",
+    "__version__", "connect", "key", "one_of", "open", "split_key",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -116,6 +116,7 @@ _EXPORTS = {
     "env.owner": "PathLike",
     "errors": "NeumannError",
     "format.job_states": "JobCounts JobState",
+    "format.one_of": "OneOf one_of",
     "format.status": (
         "CopyStatus DamageStatus MemberStatus Problem ProtectionStatus RestorableWindow Status StepResult "
         "Verdict"

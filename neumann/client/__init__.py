@@ -6,7 +6,7 @@ context.py     the clocks and the state that the components of a store share
 row_turns.py   the queues in which transactions wait for contended rows, which are part of that state
 lifetime.py    how `close` ends calls; background.py has the work that outlives a call
 row_cache.py   the row cache of a shared store
-arguments.py   argument checks
+arguments.py   argument checks; warnings.py logs the mistakes that are not refused
 
 rows.py        rows and batch operations
 reads.py       gets and scans

@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 
 from neumann.client.background import Background
 from neumann.client.row_turns import RowTurns
+from neumann.client.warnings import Warnings
 from neumann.env.clock import RealClock, RealEntropy
 from neumann.env.interfaces import Entropy
 from neumann.format.times import NS_PER_S
@@ -37,6 +38,7 @@ class Context:
         self.row_turns = RowTurns()
         self.starting_watches: list[Callable[[], Awaitable[int]]] = []
         self.no_offers_until_s = -math.inf  # Until then, the node counts as too old to offer jobs.
+        self.warnings = Warnings()
         self.warned_queues: set[str] = set()  # Those whose `delay_s` has exceeded `unique_s`.
         self._last_ns = 0
         self._in_use: WeakValueDictionary[object, Any] = WeakValueDictionary()

@@ -14,10 +14,14 @@ from neumann.client.transport import Transport, is_from_old_node, is_from_releas
 from neumann.errors import BadInput, RefusedByState, Unauthorized
 from neumann.format.command import pack_value, unpack_value
 from neumann.format.find import Field, Query, not_ready, plain_field
-from neumann.format.mistakes import Suspicion
 from neumann.format.search import Search, make_search
 
 _POLL_S = 1.0
+_INCOMPARABLE = (
+    "find cannot compare all stored values of the field %s of %s, so a range omits rows and an order "
+    "misplaces them; rewrite the rows with db.update so that the values have one type, and so that all "
+    "datetimes have a time zone or none has"
+)
 
 StoredRow = tuple[str, bytes, int, int]
 """The key, packed value, revision and time_ns of a row."""
@@ -57,7 +61,7 @@ def build_search(
 
 async def count(transport: Transport, search: Search, stale: bool = False) -> int:
     try:
-        return int(await _poll(transport, "count", search.query, search.suspicions, bool(stale)))
+        return int(await _poll(transport, "count", search.query, search.last_params, bool(stale)))
     except BadInput as error:
         if not is_from_release_0_5(error):
             raise
@@ -65,7 +69,7 @@ async def count(transport: Transport, search: Search, stale: bool = False) -> in
 
 
 async def _poll(
-    transport: Transport, method: str, query: Query, suspicions: Sequence[Suspicion], *params: object
+    transport: Transport, method: str, query: Query, last_params: Sequence[object], *params: object
 ) -> Any:
     """Repeat a request until its index is ready.
 
@@ -78,7 +82,7 @@ async def _poll(
     wait_s = 0.0  # The first request is not a long poll, so it takes the transport's short path.
     while True:
         try:
-            result = await transport.request(method, (query, *params, since, wait_s, *suspicions), wait_s)
+            result = await transport.request(method, (query, *params, since, wait_s, *last_params), wait_s)
         except (BadInput, Unauthorized) as error:
             if not is_from_old_node(error):
                 raise
@@ -137,17 +141,21 @@ class PageReader:
         """Read the next rows from one consistent view. Also return the part of the query that they cover."""
         self._lifetime.check()
         try:
-            rows, cursor = await self._request()
+            page = await self._request()
         except BadInput as error:
             if not is_from_release_0_5(error):
                 raise
             self._stop_coercing()
-            rows, cursor = await self._request()
-        return self.advance(rows, cursor)
+            page = await self._request()
+        return self.advance(*page)
 
-    def advance(self, rows: Sequence[StoredRow], cursor: bytes) -> tuple[list[StoredRow], Query]:
+    def advance(
+        self, rows: Sequence[StoredRow], cursor: bytes, types: bytes = b""
+    ) -> tuple[list[StoredRow], Query]:
         """Take the node's response for the next page, and return what `read` does."""
         part = self.unread
+        if types and not self.search.can_compare(types):
+            self._transport.context.warnings.once(_INCOMPARABLE, part.fields[-1].names[0], part.table)
         new = [row for row in rows if row[0] not in self._seen]
         self.is_at_end = not cursor
         if not cursor:
@@ -160,8 +168,8 @@ class PageReader:
         return new, part.through(cursor)
 
     async def _request(self) -> Any:
-        suspicions = self.search.suspicions
-        return await _poll(self._transport, "find", self.unread, suspicions, self.page_rows, self._stale)
+        last_params = self.search.last_params
+        return await _poll(self._transport, "find", self.unread, last_params, self.page_rows, self._stale)
 
     def _stop_coercing(self) -> None:
         is_first_page = self.unread == self.search.query

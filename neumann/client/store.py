@@ -193,7 +193,7 @@ class Store:
 
         Args:
             table: The name of the table.
-            where: The values that top-level fields must equal.
+            where: The value that each top-level field must equal, or `one_of`.
             order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
             start: The lowest value of the `order_by` field, inclusive.
             stop: The end of the range of the `order_by` field, exclusive.
@@ -234,7 +234,7 @@ class Store:
 
         Args:
             table: The name of the table.
-            where: The values that top-level fields must equal. Without any, the node reads the whole table.
+            where: The value that each top-level field must equal, or `one_of`. Without it, all rows count.
             stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
 
         Returns:

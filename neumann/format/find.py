@@ -190,7 +190,7 @@ def make_query(
 
 def prefix_of(where: Mapping[str, Any], field_of: Callable[[str], Field]) -> bytes:
     """Return how the positions of the rows that meet these conditions begin."""
-    return b"".join(_operand(field_of(name), where[name]) for name in sorted(where))
+    return b"".join(operand_key(field_of(name), where[name]) for name in sorted(where))
 
 
 def check_field_count(count: int) -> None:
@@ -245,14 +245,15 @@ def _bounds(order: Field | None, start: object, stop: object) -> tuple[bytes, by
         return b"", END
     if order is None:
         raise BadInput("start and stop bound the order_by field", remedy="pass order_by")
-    low = b"" if start is None else _operand(order, start)
-    high = b"" if stop is None else _operand(order, stop)
+    low = b"" if start is None else operand_key(order, start)
+    high = b"" if stop is None else operand_key(order, stop)
     if low and high and low[0] != high[0]:
         raise BadInput(f"start and stop of the field {order.names[0]} have different types")
     return low or high[:1], high or bytes([low[0] + 1])
 
 
-def _operand(field: Field, value: object) -> bytes:
+def operand_key(field: Field, value: object) -> bytes:
+    """Return the sort key of a condition or a bound, or raise BadInput."""
     encoded = sort_key(field.kind, _as_stored(value))
     if encoded == INCOMPARABLE:
         expected = "a bool, a number, a string or bytes" if field.kind == PLAIN else f"a valid {field.kind}"

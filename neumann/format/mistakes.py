@@ -107,6 +107,8 @@ def remedy_for(name: str) -> str:
         return f"use order_by={intent.name!r} with start (inclusive) and stop (exclusive)"
     if intent.comparison in _EQUALITIES:
         return f"name the field {intent.name!r} alone"
+    if intent.comparison == "in":
+        return f"use {{{intent.name!r}: neumann.one_of(values)}} in Python, or SQL"
     if intent.comparison:
         return "find takes only equalities, and a range with start and stop; use SQL for other comparisons"
     return f"use order_by={intent.name!r} with reverse=True"

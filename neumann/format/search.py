@@ -13,9 +13,12 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from neumann.errors import BadInput
+from neumann.format import extensions
 from neumann.format.command import pack_value
-from neumann.format.find import Field, Query, make_query, plain_field, position_of, prefix_of
+from neumann.format.find import Field, Query, make_query, operand_key, plain_field, position_of, prefix_of
 from neumann.format.mistakes import Suspicion, suspicions_of
+from neumann.format.one_of import NO_PREFIXES, Prefixes, field_with_one_of
+from neumann.format.sort_keys import INCOMPARABLE, NO_VALUE
 
 CURSOR_MARK = "p"
 """It tells a cursor from those of HTTP, which are hexadecimal."""
@@ -28,7 +31,7 @@ Place = tuple[str, bytes] | bytes
 
 
 class Search(NamedTuple):
-    """`whole` selects the rows regardless of `after`. Their positions all begin with `prefix`."""
+    """`whole` selects the rows regardless of `after`. Their merged positions all begin with `prefix`."""
 
     whole: Query
     prefix: bytes
@@ -36,11 +39,29 @@ class Search(NamedTuple):
     """The `order_by` field, if there is one."""
     suspicions: tuple[Suspicion, ...]
     after: Place | None = None
+    one_of: Prefixes = NO_PREFIXES
+    checks_types: bool = False
+    """Whether to ask the node for the types of the `order_by` field."""
 
     @property
     def query(self) -> Query:
         """The request for the first page."""
         return self.whole if self.after is None else self.whole.after(self.prefix + self._rest(self.after))
+
+    @property
+    def last_params(self) -> tuple[object, ...]:
+        """The suspicions and the extensions, with which each request ends."""
+        wanted: dict[str, object] = {}
+        if self.one_of:
+            wanted[extensions.ONE_OF] = self.one_of
+        if self.checks_types:
+            wanted[extensions.ORDER_TYPES] = len(self.prefix)
+        return *self.suspicions, *extensions.as_params(wanted)
+
+    def can_compare(self, stored_types: bytes) -> bool:
+        """Return whether values of these types can be compared with each other, and with the bounds."""
+        types = stored_types + self.whole.low.removeprefix(self.prefix)[:1]
+        return len(set(types)) <= 1 and INCOMPARABLE not in types
 
     def without_coercion(self) -> Search:
         """Return the search that a node of release 0.5.0 can serve."""
@@ -92,7 +113,9 @@ class Search(NamedTuple):
     def _digest(self, rest: bytes) -> bytes:
         """It omits aliases, defaults and coercion, so a cursor outlives such changes of a model."""
         fields = [(field.names[0], field.without_coercion().kind) for field in self.whole.fields]
-        identity = pack_value([self.whole.table, fields, len(self.order), self.prefix, rest])
+        identity = pack_value(
+            [self.whole.table, fields, len(self.order), self.prefix, rest, *self.one_of[1:]]
+        )
         return hashlib.blake2b(identity, digest_size=_DIGEST_BYTES).digest()
 
 
@@ -112,9 +135,25 @@ def make_search(
     field_of: Callable[[str], Field] = plain_field,
 ) -> Search:
     """Build a search from values in their stored form."""
+    chosen = field_with_one_of(where)
+    equalities = where if chosen is None else {**where, chosen: None}
     query = make_query(
-        table, where, order_by=order_by, start=start, stop=stop, reverse=reverse, field_of=field_of
+        table, equalities, order_by=order_by, start=start, stop=stop, reverse=reverse, field_of=field_of
     )
-    prefix = query.low if order_by is None else prefix_of(where, field_of)
+    prefix = query.low if order_by is None else prefix_of(equalities, field_of)
     suspicions = suspicions_of(query.fields, bound=query.low[len(prefix) :])
-    return Search(query, prefix, query.fields[len(where) :], suspicions)
+    order = query.fields[len(where) :]
+    if chosen is None:
+        return Search(query, prefix, order, suspicions)
+    one_of = _prefixes_of(where, chosen, field_of)
+    low, high = (one_of[0] + bound.removeprefix(prefix) for bound in (query.low, query.high))
+    return Search(query._replace(low=low, high=high), one_of[0], order, suspicions, one_of=one_of)
+
+
+def _prefixes_of(where: Mapping[str, Any], chosen: str, field_of: Callable[[str], Field]) -> Prefixes:
+    """Return a prefix for each distinct value of the field that has `one_of`."""
+    before = prefix_of({name: value for name, value in where.items() if name < chosen}, field_of)
+    after = prefix_of({name: value for name, value in where.items() if name > chosen}, field_of)
+    field = field_of(chosen)
+    keys = {operand_key(field, value) for value in where[chosen].values} or {NO_VALUE}
+    return Prefixes(before + key + after for key in sorted(keys))

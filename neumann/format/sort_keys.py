@@ -24,6 +24,8 @@ NUMBER = "number"
 COERCING = (BOOLEAN, NUMBER)
 """These kinds also read other types, as pydantic does. Values of their own type have plain sort keys."""
 
+NO_VALUE = b"\x00"
+"""No row has this sort key."""
 MISSING = b"\x01"
 _NONE = b"\x02"
 _BOOL = b"\x03"
@@ -35,6 +37,9 @@ NAIVE = b"\x08"
 INSTANT = b"\x09"
 INCOMPARABLE = b"\x0a"
 """A list, a map, an extension type, or a value that does not parse as its kind."""
+
+FIRST_VALUE = _BOOL
+"""Only a missing field and None sort before it."""
 
 COERCED_TYPES = {BOOLEAN: [(_NUMBER, NAIVE)], NUMBER: [(_BOOL, _NUMBER), (_TEXT, NAIVE)]}
 """For each coercing kind, the ranges of plain sort keys whose values it may read as its own type."""

@@ -20,7 +20,7 @@ from neumann.format.search import Search, make_search
 from neumann.format.sort_keys import KINDS, PLAIN
 from neumann.node.admin.inputs import Flag, Input, Inputs, Integer, Schema, Seconds, Text
 from neumann.node.node import Node
-from neumann.node.reads.finding import LIMIT_MAX, WAIT_S_MAX, Freshness, NotReady
+from neumann.node.reads.finding import LIMIT_MAX, WAIT_S_MAX, Freshness, NotReady, Options
 from neumann.server.http import Response, json_response
 from neumann.server.kv import listed_rows
 from neumann.server.request import Request
@@ -116,7 +116,9 @@ class FindRoutes:
         order = {name: inputs[name] for name in ("start", "stop", "reverse")}
         search = _search_of(inputs, order_by=inputs["order_by"] or None, **order)
         search = search.resume_http(inputs["cursor"] or "")
-        page = partial(self._node.finding.page, search.query, inputs["limit"], suspicions=search.suspicions)
+        page = partial(
+            self._node.finding.page, search.query, inputs["limit"], options=Options(search.suspicions)
+        )
         rows, position = await _when_ready(search.query, page, inputs)
         cursor = search.http_cursor_at(position) if position else None
         return json_response({"rows": listed_rows(rows), "cursor": cursor})
@@ -125,7 +127,7 @@ class FindRoutes:
     async def post_count(self, request: Request, inputs: Inputs) -> Response:
         """The number of rows whose fields equal `where`, or of all rows in the table."""
         search = _search_of(inputs)
-        count = partial(self._node.finding.count, search.query, suspicions=search.suspicions)
+        count = partial(self._node.finding.count, search.query, options=Options(search.suspicions))
         return json_response({"count": await _when_ready(search.query, count, inputs)})
 
 

@@ -187,7 +187,7 @@ class SyncTable(Generic[M]):
         field as its constant default. The first call for a set of fields builds an index in the node.
 
         Args:
-            where: The values that top-level fields must equal, by field name.
+            where: The value that each top-level field must equal, or `one_of`.
             order_by: The field to sort by. Ties, and results without it, come in key order.
             start: The lowest value of the `order_by` field, inclusive.
             stop: The end of the range of the `order_by` field, exclusive.
@@ -217,7 +217,7 @@ class SyncTable(Generic[M]):
         """Count the rows that `find` selects, without checking that they fit the model.
 
         Args:
-            where: The values that top-level fields must equal, by field name. Without it, all rows count.
+            where: The value that each top-level field must equal, or `one_of`. Without it, all rows count.
             stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
 
         Returns:

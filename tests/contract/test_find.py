@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 import pytest
 
-from neumann import Put
+from neumann import Put, one_of
 from neumann.errors import BadInput
 from tests.contract import covers
 
@@ -116,3 +116,47 @@ def test_names_from_other_query_languages_are_refused_only_if_they_are_mistakes(
         return keys(tx.find(name, {"-age": 1}))
 
     assert db.transact(put_and_find) == "c"
+
+
+AUTHORS = ["a", "ab", "a\0", "b", 7, None]
+
+
+@pytest.mark.parametrize("authors", [[], ["ab"], ["b", "a", "a", None, 7.0, "absent"]])
+def test_one_of_merges_the_rows_of_its_values_page_by_page(db, name, authors):
+    posts = {f"{n:02}": {"app": 1, "by": AUTHORS[n % 6], "live": n % 5 > 0, "at": n % 7} for n in range(40)}
+    db.batch([Put(name, key, post) for key, post in posts.items()])
+    where = {"app": 1, "by": one_of(iter(authors)), "live": True}
+    matching = [key for key, post in posts.items() if post["by"] in authors and post["live"]]
+    assert [row.key for row in db.find(name, where)] == matching
+    assert db.count(name, where) == len(matching)
+    expected = sorted(
+        (key for key in matching if 1 <= posts[key]["at"] < 6), key=lambda key: posts[key]["at"]
+    )
+    for reverse in (False, True):
+        order = {"order_by": "at", "start": 1, "stop": 6, "reverse": reverse}
+        found, cursor = [], ""
+        while rows := list(page := db.find(name, where, **order, limit=4, after=cursor)):
+            found += rows
+            cursor = page.cursor
+        assert [row.key for row in found] == (expected[::-1] if reverse else expected)
+        if found:
+            assert list(db.find(name, where, **order, after=found[1])) == found[2:]
+
+
+def test_one_of_has_limits_and_its_cursor_belongs_to_its_values(db, name):
+    db.batch([Put(name, str(n), {"n": n}) for n in range(3)])
+    assert db.count(name, {"n": one_of(range(1000))}) == 3
+    page = db.find(name, {"n": one_of([0, 2])})
+    next(page)
+    assert [row.key for row in db.find(name, {"n": one_of([2, 0, 0])}, after=page.cursor)] == ["2"]
+    for mistake in (
+        lambda: one_of(range(1001)),
+        lambda: one_of("ann"),
+        lambda: db.count(name, {"n": one_of([[1]])}),
+        lambda: db.count(name, {"n": one_of([one_of([1])])}),
+        lambda: db.count(name, {"n": one_of([1]), "m": one_of([1])}),
+        lambda: list(db.find(name, order_by="n", start=one_of([1]))),
+        lambda: list(db.find(name, {"n": one_of([0, 1])}, after=page.cursor)),
+    ):
+        with pytest.raises(BadInput):
+            mistake()

@@ -9,7 +9,7 @@ from typing import Any, cast
 import msgpack
 
 from neumann.errors import NeumannError, OutcomeUnknown, TooLarge, Unavailable
-from neumann.format import rpc
+from neumann.format import extensions, rpc
 from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
 
 
@@ -17,6 +17,7 @@ class Link(asyncio.Protocol):
     """Sends requests, and resolves each one's future with its response. `transport` is None while down.
 
     `leader` is the leader that the server reported, and `leads` whether that is the server itself.
+    `capabilities` are the extensions that it has announced.
     """
 
     def __init__(self, address: str = "") -> None:
@@ -24,6 +25,7 @@ class Link(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self.leads = False
         self.leader = ""
+        self.capabilities: Sequence[str] = ()
         self._unpacker = rpc.new_unpacker()
         self._calls: dict[int, asyncio.Future[Any]] = {}
         self._outbox: list[bytes] = []
@@ -70,7 +72,7 @@ class Link(asyncio.Protocol):
             return future
         call_id = self._next_id
         self._next_id = self._next_id + 1
-        packed = rpc.pack((rpc.REQUEST, call_id, method, params))
+        packed = rpc.pack((rpc.REQUEST, call_id, method, extensions.for_node(params, self.capabilities)))
         if len(packed) > RPC_MESSAGE_BYTES_MAX:
             future.set_exception(
                 TooLarge(f"request of {len(packed)} bytes; the limit is {RPC_MESSAGE_BYTES_MAX}")

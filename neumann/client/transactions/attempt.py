@@ -36,6 +36,7 @@ from neumann.errors import (
 )
 from neumann.format import command
 from neumann.format.find import Query
+from neumann.format.one_of import Prefixes
 
 T = TypeVar("T")
 _CHECK_AFTER_REPEATS = 1024
@@ -66,13 +67,14 @@ class Found:
 
     query: Query
     keys: list[str]
+    one_of: Prefixes
 
     @property
     def table(self) -> str:
         return self.query.table
 
     def ranges(self) -> list[Range]:
-        return [self.query, *((self.table, key, key + NEXT) for key in self.keys)]
+        return [*self.one_of.queries(self.query), *((self.table, key, key + NEXT) for key in self.keys)]
 
 
 class Attempt:
@@ -303,7 +305,7 @@ class Attempt:
         found = Counter[str]()
         for span in self.spans:
             if isinstance(span, Found):
-                found[span.table] += len(span.keys)
+                found[span.table] += len(span.keys) + len(span.one_of)
         whole_tables = [table for table, count in found.items() if count > _FOUND_KEYS_MAX]
         ranges = [each for span in self.spans if span.table not in whole_tables for each in span.ranges()]
         ranges += [(table, "", "") for table in whole_tables]

@@ -111,7 +111,11 @@ class Find:
         self._found: Found | None = None
         self._writes = attempt.writes_to(search.whole.table)
         self._write_count = self._writes.count
-        self._own = self._writes.matching(search.query)
+        self._own = [
+            (search.one_of.merged(position), key, version)
+            for query in search.one_of.queries(search.query)
+            for position, key, version in self._writes.matching(query)
+        ]
         self._remaining = arguments.count("limit", limit)
         suspicions = self._writes.unresolved(search.whole.fields, search.suspicions)
         self._reader = PageReader(attempt.transport, search._replace(suspicions=suspicions), self._remaining)
@@ -130,12 +134,12 @@ class Find:
             rows, part = await attempt.fetch(reader.read())
             self._follow_reader()
         elif page := await attempt.fetch(
-            attempt.view.find_page(reader.unread, reader.page_rows, self.search.suspicions)
+            attempt.view.find_page(reader.unread, reader.page_rows, self.search.last_params)
         ):
             rows, part = reader.advance(*page)
         else:
             return self._rows(await attempt.fetch(self._filter(attempt.view)), is_last=True)
-        return self._rows(self._visible(rows) + self._own_in(part), is_last=reader.is_at_end)
+        return self._rows(self._visible(rows) + _within(part, self._own), is_last=reader.is_at_end)
 
     def _follow_reader(self) -> None:
         """A node of release 0.5.0 has sorted the rows without coercion."""
@@ -147,19 +151,16 @@ class Find:
                 if version
             ]
 
-    def _own_in(self, part: Query) -> list[_Match]:
-        return [match for match in self._own if part.low <= match[0] < part.high]
-
     async def _filter(self, view: PinnedView) -> list[_Match]:
         """Without an index, one pass over the table collects the rest of the result."""
         await self._refuse_mistakes(view)
         unread = self._reader.unread
-        matches = self._own_in(unread)
+        matches = _within(unread, self._own)
         start = ""
         while True:
-            rows, start = await view.find(unread, start)
+            rows, start = await view.find(self.search.one_of.covering(unread), start)
             self._attempt.check_open()
-            matches += self._visible(rows)
+            matches += _within(unread, self._visible(rows))
             if not start:
                 return matches
             if self._remaining is not None:
@@ -187,7 +188,7 @@ class Find:
     def _visible(self, rows: Iterable[StoredRow]) -> list[_Match]:
         """Leave out the stored rows that the transaction had overwritten when this `find` began."""
         return [
-            (self._query.position(key, packed), key, (packed, revision, time_ns))
+            (self.search.one_of.merged(self._query.position(key, packed)), key, (packed, revision, time_ns))
             for key, packed, revision, time_ns in rows
             if not self._writes.is_among_first(self._write_count, key)
         ]
@@ -213,7 +214,11 @@ class Find:
     def _cover(self, part: Query) -> Found:
         self._attempt.check_open()
         if self._found is None:
-            self._found = Found(part, [])
+            self._found = Found(part, [], self.search.one_of)
             self._attempt.spans.append(self._found)
         self._found.query = part
         return self._found
+
+
+def _within(part: Query, matches: list[_Match]) -> list[_Match]:
+    return [match for match in matches if part.low <= match[0] < part.high]

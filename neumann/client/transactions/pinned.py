@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
-from neumann.client.find import StoredRow
 from neumann.client.reads import Page
 from neumann.client.row_cache import Version
 from neumann.client.transport import Transport, is_from_old_node, is_from_release_0_5
 from neumann.errors import BadInput, Forbidden
 from neumann.format.find import Query
-from neumann.format.mistakes import Suspicion
 
 _POLL_S = 1.0
 
@@ -58,21 +56,21 @@ class PinnedView:
         return Page(*await self._request("view.scan", table, start, stop, limit, reverse))
 
     async def find_page(
-        self, query: Query, limit: int, suspicions: Sequence[Suspicion]
-    ) -> tuple[list[StoredRow], bytes] | None:
-        """Return the first rows of a query and its cursor, or None if no index can serve it in time."""
+        self, query: Query, limit: int, last_params: Sequence[object]
+    ) -> Sequence[Any] | None:
+        """Return the first page of a query as `find` does, or None if no index can serve it in time."""
         context = self._transport.context
         deadline_s = context.monotonic_s() + context.timeout_s
         wait_s = 0.0
         while context.monotonic_s() < deadline_s:
             try:
-                result = await self._request("view.find", query, limit, wait_s, *suspicions, wait_s=wait_s)
+                result = await self._request("view.find", query, limit, wait_s, *last_params, wait_s=wait_s)
             except BadInput as error:
                 if is_from_release_0_5(error):
                     return None
                 raise
             if not isinstance(result, dict):
-                return (list(result[0]), result[1]) if result else None
+                return result or None
             wait_s = min(_POLL_S, context.poll_s)
         return None
 

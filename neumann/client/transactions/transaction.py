@@ -258,7 +258,7 @@ class TransactionTable(BaseTransactionTable[M]):
         conflicts if it changes a returned row, or if its value matches within the part iterated over.
 
         Args:
-            where: The values that top-level fields must equal.
+            where: The value that each top-level field must equal, or `one_of`.
             order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
             start: The lowest value of the `order_by` field, inclusive.
             stop: The end of the range of the `order_by` field, exclusive.
@@ -369,7 +369,7 @@ class Transaction(BaseTransaction):
 
         Args:
             table: The name of the table.
-            where: The values that top-level fields must equal.
+            where: The value that each top-level field must equal, or `one_of`.
             order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
             start: The lowest value of the `order_by` field, inclusive.
             stop: The end of the range of the `order_by` field, exclusive.

@@ -105,7 +105,7 @@ class Codec(Generic[M]):
         if isinstance(order_by, str):
             start = search.operand(self._model, order_by, start)
             stop = search.operand(self._model, order_by, stop)
-        return build_search(
+        built = build_search(
             self.table,
             where,
             order_by=order_by,
@@ -115,6 +115,7 @@ class Codec(Generic[M]):
             after=self._stored_row(after) if isinstance(after, TypedRow) else after,
             field_of=partial(search.field_of, self._model),
         )
+        return built if order_by is None else built._replace(checks_types=True)
 
     def _stored_row(self, row: TypedRow[M]) -> Row:
         stored: Row | None = getattr(row, "stored", None)

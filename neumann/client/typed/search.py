@@ -18,6 +18,7 @@ from neumann.client.typed import convert, schema
 from neumann.errors import BadInput
 from neumann.format.find import Field
 from neumann.format.mistakes import remedy_for
+from neumann.format.one_of import OneOf
 from neumann.format.sort_keys import BOOLEAN, DATETIME, DECIMAL, NUMBER, PLAIN, UUID_KIND
 
 _KINDS = {
@@ -63,6 +64,8 @@ def field_of(model: Any, name: str) -> Field:
 
 def equality(model: Any, name: str, value: Any) -> Any:
     """The stored form of a condition. A text is stripped and changes case as it would in the model."""
+    if isinstance(value, OneOf):
+        return OneOf(tuple(equality(model, name, one) for one in value.values))
     stored = operand(model, name, value)
     if not isinstance(stored, str):
         return stored

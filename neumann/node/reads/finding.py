@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from neumann.errors import BadInput, TooLarge
-from neumann.format import mistakes
+from neumann.errors import BadInput, TooLarge, Unavailable
+from neumann.format import extensions, mistakes
 from neumann.format.command import row_key
 from neumann.format.find import END, Query, key_at, parse_query
 from neumann.format.mistakes import Suspicion, parse_suspicions
+from neumann.format.one_of import NO_PREFIXES, Prefixes, parse_prefixes
 from neumann.node.reads.pinned import Pinned
 from neumann.node.reads.queries import LocalReads, Scans
 from neumann.node.replica.index import get_some
@@ -33,6 +35,17 @@ class Freshness(NamedTuple):
     stale: bool
     since: int | None
     wait_s: float
+
+
+class Options(NamedTuple):
+    """What a request adds to its query. It asks for the types that follow each prefix in `types_after`."""
+
+    suspicions: Sequence[Suspicion] = ()
+    one_of: Prefixes = NO_PREFIXES
+    types_after: Sequence[bytes] = ()
+
+
+_NO_OPTIONS = Options()
 
 
 class NotReady(Exception):
@@ -59,35 +72,36 @@ class Finding:
             match method, params:
                 case "find", (plain, int() as limit, *rest):
                     query = parse_query(plain)
-                    return await self.page(query, limit, *_parse_options(query, rest))
+                    return await self.page(query, limit, *_parse_last_params(query, rest))
                 case "count", (plain, *rest):
                     query = parse_query(plain)
-                    return await self.count(query, *_parse_options(query, rest))
+                    return await self.count(query, *_parse_last_params(query, rest))
         except NotReady as progress:
             return progress.response()
         raise BadInput("the params of find begin with a query and a limit, and those of count with a query")
 
     async def page(
-        self, query: Query, limit: int, freshness: Freshness, suspicions: Sequence[Suspicion] = ()
-    ) -> tuple[list[Any], bytes]:
-        """Return rows as a scan does, and the position of the last one if more follow."""
+        self, query: Query, limit: int, freshness: Freshness, options: Options = _NO_OPTIONS
+    ) -> tuple[Any, ...]:
+        """Return rows as a scan does, the position of the last one if more follow, and requested types."""
         _check_limit(limit)
         if not query.fields:
             return await self._scan(query, limit, freshness.stale)
-        replica, positions, view = await self._select(
-            query, lambda entries: entries.select(query, limit + 1), freshness, suspicions
-        )
-        return await _read_page(replica, view, query.table, positions, limit)
+        select = partial(_select_page, query, limit, options)
+        replica, (positions, types), view = await self._select(query, select, freshness, options)
+        return *await _read_page(replica, view, query.table, positions, limit), *types
 
-    async def count(self, query: Query, freshness: Freshness, suspicions: Sequence[Suspicion] = ()) -> int:
+    async def count(self, query: Query, freshness: Freshness, options: Options = _NO_OPTIONS) -> int:
         if not query.fields:
-            return await self._scans.count_table(query.table, freshness.stale)
-        _, count, _ = await self._select(query, lambda entries: entries.count(query), freshness, suspicions)
+            return await self._count_table(query.table, freshness.stale)
+        _, count, _ = await self._select(
+            query, lambda entries: entries.count(query, options.one_of), freshness, options
+        )
         return count
 
     async def page_of_view(
-        self, pinned: Pinned, query: Query, limit: int, wait_s: float, suspicions: Sequence[Suspicion]
-    ) -> tuple[list[Any], bytes] | None:
+        self, pinned: Pinned, query: Query, limit: int, wait_s: float, options: Options
+    ) -> tuple[Any, ...] | None:
         """`page` for an older view, or None if only a scan can serve it.
 
         A row that was not written since has the same position in the live index. So the page is among the
@@ -96,10 +110,9 @@ class Finding:
         if not query.fields:
             return await self._scan(query, limit, stale=True, view=pinned.view)
         freshness = Freshness(stale=True, since=pinned.applied_index, wait_s=wait_s)
+        select = partial(_select_page, query, limit, options)
         try:
-            replica, positions, _ = await self._select(
-                query, lambda entries: entries.select(query, limit + 1), freshness, suspicions
-            )
+            replica, (positions, types), _ = await self._select(query, select, freshness, options)
         except TooLarge:
             return None
         written = await pinned.written_rows(query.table) if replica is pinned.replica else None
@@ -109,37 +122,54 @@ class Finding:
         selected = [one for one in positions[:limit] if row_key(query.table, key_at(one)) not in written]
         if written:
             part = query.through(end) if end else query
-            selected += await replica.applier.indexes.read(partial(_positions_in, pinned.view, part, written))
+            selected += await replica.applier.indexes.read(
+                partial(_positions_in, pinned.view, part, options.one_of, written)
+            )
         selected.sort(reverse=query.reverse)
         rows, cursor = await _read_page(replica, pinned.view, query.table, selected, limit)
-        return rows, cursor or end
+        return rows, cursor or end, *types
+
+    async def _count_table(self, table: str, stale: bool) -> int:
+        """Every index has all rows of its table. A count neither builds one nor keeps one from eviction."""
+        applier = (await self._fresh_replica(stale)).applier
+        if built := [index for index in applier.indexes.by_table.get(table, ()) if index.is_built]:
+            index = max(built, key=lambda index: index.used_s)
+            with suppress(TooLarge, Unavailable, TimeoutError):  # If it is dropped meanwhile, a scan counts.
+                if index.catch_up():
+                    return index.entries.rows
+                rows, _ = await index.wait(lambda entries: entries.rows, applier.applied_index, WAIT_S_MAX)
+                return rows
+        return await self._scans.count_table(table, stale=True)  # It has passed the barrier.
+
+    async def _fresh_replica(self, stale: bool) -> Replica:
+        if stale:
+            await asyncio.sleep(0)  # A caller in a loop must not starve the node.
+        else:
+            await self._reads.barrier()
+        return self._reads.replica()
 
     async def _select(
         self,
         query: Query,
         select: Callable[[FieldIndex], T],
         freshness: Freshness,
-        suspicions: Sequence[Suspicion],
+        options: Options,
     ) -> tuple[Replica, T, View | None]:
         """Call `select` on the index. Without a view, the result matches the store until the next await."""
 
         def checked(entries: FieldIndex) -> T:
-            mistakes.check(query.table, query.fields, suspicions, entries.has_trait)
+            mistakes.check(query.table, query.fields, options.suspicions, entries.has_trait)
             return select(entries)
 
-        if freshness.stale:
-            await asyncio.sleep(0)  # A caller in a loop must not starve the node.
-        else:
-            await self._reads.barrier()
-        replica = self._reads.replica()
+        replica = await self._fresh_replica(freshness.stale)
         index = replica.applier.indexes.use(query)
         if index.catch_up():
             return replica, checked(index.entries), None
         since = replica.applier.applied_index
         if freshness.since is not None:
             since = min(since, freshness.since)
-        # Only all rows of the table can confirm a suspicion.
-        equality = None if suspicions or index.is_built else query.text_equality()
+        # Only all rows of the table can confirm a suspicion, and a cold lookup finds a single text.
+        equality = None if options.suspicions or options.one_of or index.is_built else query.text_equality()
         try:
             result, view = await index.wait(checked, since, min(freshness.wait_s, WAIT_S_MAX), equality)
         except TimeoutError:
@@ -166,11 +196,19 @@ def _check_limit(limit: int) -> None:
         raise BadInput(f"limit {limit}", remedy=f"1 to {LIMIT_MAX}; use the cursor for more")
 
 
-def _positions_in(view: View, query: Query, rows: Iterable[str]) -> list[bytes]:
+def _select_page(
+    query: Query, limit: int, options: Options, entries: FieldIndex
+) -> tuple[list[bytes], list[bytes]]:
+    """Return the positions of a page and of the next row, and the types as an optional part of the result."""
+    types = [entries.types_after(options.types_after)] if options.types_after else []
+    return entries.select(query, limit + 1, options.one_of), types
+
+
+def _positions_in(view: View, query: Query, one_of: Prefixes, rows: Iterable[str]) -> list[bytes]:
     """Return the positions of those rows that the query selects in this view."""
     prefix = row_key(query.table, "")
     positions = (
-        query.position(row.removeprefix(prefix), version[0])
+        one_of.merged(query.position(row.removeprefix(prefix), version[0]))
         for row in sorted(rows)
         if (version := view.get(row)) and version[0] is not None
     )
@@ -211,8 +249,20 @@ async def _read_current(replica: Replica, rows: Sequence[str]) -> list[Any]:
     return await replica.applier.indexes.read(read)
 
 
-def _parse_options(query: Query, params: Sequence[Any]) -> tuple[Freshness, Sequence[Suspicion]]:
+def parse_options(query: Query, params: Sequence[Any]) -> Options:
+    """Return the suspicions and the extensions that a client has sent, or raise BadInput."""
+    suspicions, given = extensions.split(params, (extensions.ONE_OF, extensions.ORDER_TYPES))
+    one_of = parse_prefixes(query, given[extensions.ONE_OF]) if extensions.ONE_OF in given else NO_PREFIXES
+    types_after: Sequence[bytes] = ()
+    if (length := given.get(extensions.ORDER_TYPES)) is not None:
+        if type(length) is not int or not 0 <= length <= len(query.low):
+            raise BadInput("order_types is the length of the query's prefix")
+        types_after = one_of or [query.low[:length]]
+    return Options(parse_suspicions(query.fields, suspicions), one_of, types_after)
+
+
+def _parse_last_params(query: Query, params: Sequence[Any]) -> tuple[Freshness, Options]:
     match params:
-        case (bool() as stale, None | int() as since, int() | float() as wait_s, *suspicions) if wait_s >= 0:
-            return Freshness(stale, since, wait_s), parse_suspicions(query.fields, suspicions)
+        case (bool() as stale, None | int() as since, int() | float() as wait_s, *rest) if wait_s >= 0:
+            return Freshness(stale, since, wait_s), parse_options(query, rest)
     raise BadInput("find and count end with the params stale, since, wait_s and any suspicions")

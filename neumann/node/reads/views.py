@@ -15,8 +15,7 @@ from typing import Any
 from neumann.errors import BadInput, NeumannError
 from neumann.format.command import row_key
 from neumann.format.find import parse_query
-from neumann.format.mistakes import parse_suspicions
-from neumann.node.reads.finding import Finding, NotReady
+from neumann.node.reads.finding import Finding, NotReady, parse_options
 from neumann.node.reads.pinned import Pinned
 from neumann.node.reads.queries import LocalReads, Scans
 from neumann.node.replica.ranges import Budget
@@ -146,9 +145,9 @@ class Views:
                 return list(await scans.page(table, start, stop, "", limit, back, stale=True, view=view))
             case "view.find", (plain, int() as limit, int() | float() as wait_s, *rest) if wait_s >= 0:
                 query = parse_query(plain)
-                suspicions = parse_suspicions(query.fields, rest)
+                options = parse_options(query, rest)
                 try:
-                    return await self._finding.page_of_view(pinned, query, limit, wait_s, suspicions) or []
+                    return await self._finding.page_of_view(pinned, query, limit, wait_s, options) or []
                 except NotReady as progress:
                     return progress.response()
             case "view.find", (plain, str() as start):

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import heapq
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import chain, repeat
+from itertools import chain, islice, repeat
 from typing import Any
 
-from neumann.format.find import Field, Query, value_of, values_of
+from neumann.format.find import END, Field, Query, value_of, values_of
 from neumann.format.mistakes import has_traits, traits_in
+from neumann.format.one_of import NO_PREFIXES, Prefixes
+from neumann.format.sort_keys import FIRST_VALUE
 
 _CHUNK_ITEMS_MAX = 2048
 _ITEM_BYTES = 52
@@ -82,12 +85,28 @@ class FieldIndex:
         if packed is not None:
             self.add(key, packed)
 
-    def select(self, query: Query, limit: int) -> list[bytes]:
-        """Return the first positions of a query, in its direction."""
-        return self._positions.between(query.low, query.high, limit, query.reverse)
+    def select(self, query: Query, limit: int, one_of: Prefixes = NO_PREFIXES) -> list[bytes]:
+        """Return the first merged positions of a query, in its direction."""
+        if not one_of:
+            return self._positions.between(query.low, query.high, limit, query.reverse)
+        ranges = [
+            map(one_of.merged, self._positions.iterate(part.low, part.high, query.reverse))
+            for part in one_of.queries(query)
+        ]
+        return list(islice(heapq.merge(*ranges, reverse=query.reverse), limit))
 
-    def count(self, query: Query) -> int:
-        return self._positions.count(query.low, query.high)
+    def count(self, query: Query, one_of: Prefixes = NO_PREFIXES) -> int:
+        return sum(self._positions.count(part.low, part.high) for part in one_of.queries(query))
+
+    def types_after(self, prefixes: Sequence[bytes]) -> bytes:
+        """Return the lowest and the highest type that follows each prefix, apart from None and missing."""
+        types = {
+            position[len(prefix)]
+            for prefix in prefixes
+            for reverse in (False, True)
+            for position in self._positions.between(prefix + FIRST_VALUE, prefix + END, 1, reverse)
+        }
+        return bytes(sorted(types))
 
     def has_trait(self, field: int, trait: int) -> bool:
         """Return whether the field with this number has a trait in any row."""
@@ -193,6 +212,12 @@ class _SortedBytes:
             if len(items) == limit:
                 break
         return items
+
+    def iterate(self, low: bytes, high: bytes, reverse: bool) -> Iterator[bytes]:
+        """`between` for a caller that does not know how many items it needs."""
+        for chunk, start, stop in self._parts(low, high, reverse):
+            for number in reversed(range(start, stop)) if reverse else range(start, stop):
+                yield chunk[number]
 
     def count(self, low: bytes, high: bytes) -> int:
         return sum(stop - start for _, start, stop in self._parts(low, high, False))

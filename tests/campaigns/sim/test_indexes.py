@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.errors import BadInput, TooLarge
-from neumann.format.command import PUT, encode_batch, pack_value
+from neumann.format.command import DELETE, PUT, encode_batch, pack_value
 from neumann.format.find import make_query
 from neumann.node.reads.finding import Freshness, NotReady
 from neumann.node.replica import cold_lookups, indexes
@@ -105,6 +105,21 @@ def test_the_indexes_of_many_tables_follow_one_batch():
     on_one_node(scenario)
 
 
+def test_a_table_is_counted_by_any_index_that_it_has():
+    async def scenario(node):
+        assert await count(node) == ROWS
+        assert node.gauges()["index_builds_total"] == 0
+        await count(node, missing=0)
+        await node.write(encode_batch([(PUT, "t", "new", None, pack_value("not a map"))]))
+        begun_s = asyncio.get_running_loop().time()
+        assert await count(node, Freshness(True, None, 0)) == ROWS + 1
+        assert asyncio.get_running_loop().time() == begun_s, "a scan takes simulated time"
+        await node.write(encode_batch([(DELETE, "t", f"{n:04}", None, None) for n in range(ROWS)]))
+        assert await count(node) == 1
+
+    on_one_node(scenario)
+
+
 def test_a_malformed_request_builds_nothing():
     async def scenario(node):
         good = make_query("t", {"a": 0})
@@ -123,6 +138,9 @@ def test_a_malformed_request_builds_nothing():
         ]
         queries += [good._replace(fields=[one]) for one in fields]
         requests = [(query, 1, *WAITING) for query in queries]
+        prefixes = ([], 7, ["text"], [b"other"], [good.low, good.low + b"longer"], [good.low, b"\0"])
+        extensions = [{"unknown": 1}, {"order_types": -1}, *({"one_of": one} for one in prefixes)]
+        requests += [(good, 1, *WAITING, one) for one in extensions]
         requests += [(), (good, 0, *WAITING), (good, 1, False, None, math.nan), (good, 1, False, "", 1)]
         for params in requests:
             with pytest.raises(BadInput):

@@ -1,0 +1,53 @@
+"""Additions to the requests of earlier releases, which a node announces in `hello`. PURE.
+
+They travel as a map after the other params. The connection decides which of them to send, because a request
+that is repeated after a failover may reach a node of another release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from neumann.errors import BadInput, RefusedByState
+
+ONE_OF = "one_of"
+"""For `find`, `count` and `view.find`: the prefixes whose rows are merged (one_of.py)."""
+ORDER_TYPES = "order_types"
+"""For `find` and `view.find`: where the `order_by` field begins in a position. The node reports its types."""
+TABLE_MODELS = "table_models"
+"""For `query`: the fields of the tables that exist even without a row."""
+SUPPORTED = (ONE_OF, ORDER_TYPES, TABLE_MODELS)
+
+
+class _Extensions(dict[str, Any]):
+    """Its type tells it from a map that is an ordinary param."""
+
+
+def as_params(extensions: Mapping[str, Any]) -> tuple[object, ...]:
+    """Return what to append to the params of a request."""
+    return (_Extensions(extensions),) if extensions else ()
+
+
+def for_node(params: Sequence[Any], announced: Collection[str]) -> Sequence[Any]:
+    """Leave out the extensions that a node has not announced. Refuse if that would select other rows."""
+    if not params or type(params[-1]) is not _Extensions:
+        return params
+    *ordinary, extensions = params
+    if ONE_OF in extensions and ONE_OF not in announced:
+        raise RefusedByState(
+            "the node runs a release without one_of",
+            remedy="upgrade every node to a release after 0.6.0, or make one call for each value",
+            detail={"reason": "node_too_old"},
+        )
+    return (*ordinary, *as_params({name: value for name, value in extensions.items() if name in announced}))
+
+
+def split(params: Sequence[Any], accepted: Collection[str]) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    """Return the ordinary params and the extensions that a client has sent, or raise BadInput."""
+    if not params or not isinstance(params[-1], dict):
+        return params, {}
+    for name in params[-1]:
+        if name not in accepted:
+            raise BadInput(f"unknown extension {name!r:.80}", remedy=f"use {' or '.join(accepted)}")
+    return params[:-1], params[-1]
