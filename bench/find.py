@@ -8,6 +8,7 @@ import sqlite3
 import time
 from collections import defaultdict
 from contextlib import closing
+from functools import partial
 from random import Random
 from statistics import median
 from typing import Any
@@ -16,6 +17,7 @@ from bench.harness.filled import key
 from bench.harness.measured import Measured
 from bench.harness.single import BATCH_ROWS, Single, single
 from bench.harness.stage import OURS, THEIRS, Stage
+from neumann import one_of
 from neumann.client import Client, Put
 
 _ROWS = 1_000_000
@@ -23,6 +25,9 @@ _ROWS_QUICK = 50_000
 _SMALL_ROWS = 10_000
 _TEAMS = 1000
 _CALLS = 1000
+_FEED_TEAMS = 100
+_FEED_ROWS = 20
+_LIST_PAGES = 30
 _WRITTEN_ROWS = 40_000
 _POLL_SHARE = 0.04
 """Of the time so far. Frequent polls would add to the CPU time of a slow build."""
@@ -30,6 +35,7 @@ _MEANINGS = {
     "lookup_growth": "time of a lookup in the large table over that in the small one",
     "count_growth": "the same for a count",
     "lookup_in_gets": "time of a lookup over that of an uncached get",
+    "feed_share": "time of a feed with one_of over that with a call for each of its 100 values",
 }
 
 
@@ -59,6 +65,9 @@ async def _ours(stage: Stage, rows: int) -> dict[str, float]:
         figures["write_with_index_cpu_us"] = await _write_cpu_us(node, "large")
         figures["write_to_other_table_cpu_us"] = await _write_cpu_us(node, "other")
         figures |= await _read_times(node.db, {"small": _SMALL_ROWS, "large": rows})
+        await node.restart()  # A third index on the large table would not fit beside the others.
+        figures |= await _list_page_times(node.db, rows)
+    figures["feed_share"] = figures["feed_us"] / figures["feed_by_calls_us"]
     figures["lookup_growth"] = figures["lookup_large_us"] / figures["lookup_small_us"]
     figures["count_growth"] = figures["count_large_us"] / figures["count_small_us"]
     figures["lookup_in_gets"] = figures["lookup_large_us"] / figures["get_large_us"]
@@ -107,6 +116,37 @@ async def _read_times(db: Client, sizes: dict[str, int]) -> dict[str, float]:
     return {name: median(each) for name, each in times.items()}
 
 
+async def _list_page_times(db: Client, rows: int) -> dict[str, float]:
+    """Medians for the first 20 rows of 100 teams, and for the number of all rows."""
+    times = defaultdict(list)
+    for page in range(_LIST_PAGES):
+        teams = _teams_of(page)
+        expected = await _feed_by_calls(db, teams)  # Both ways then find their rows in memory.
+        for name, call, result in (
+            ("feed_us", partial(_feed, db, one_of(teams)), expected),
+            ("feed_by_calls_us", partial(_feed_by_calls, db, teams), expected),
+            ("count_table_us", partial(db.count, "large"), rows),
+        ):
+            begun_s = time.perf_counter()
+            assert await call() == result
+            times[name].append((time.perf_counter() - begun_s) * 1e6)
+    return {name: median(each) for name, each in times.items()}
+
+
+def _teams_of(page: int) -> list[int]:
+    return Random(page).sample(range(_TEAMS), _FEED_TEAMS)
+
+
+async def _feed(db: Client, team: object) -> list[str]:
+    rows = db.find("large", {"team": team}, order_by="email", limit=_FEED_ROWS)
+    return [row.value["email"] async for row in rows]
+
+
+async def _feed_by_calls(db: Client, teams: list[int]) -> list[str]:
+    feeds = await asyncio.gather(*(_feed(db, team) for team in teams))
+    return sorted(email for feed in feeds for email in feed)[:_FEED_ROWS]
+
+
 async def _lookup(db: Client, table: str, number: int) -> None:
     assert [row.key async for row in db.find(table, {"email": _user(number)["email"]})] == [key(number)]
 
@@ -134,14 +174,21 @@ def _sqlite(stage: Stage, rows: int) -> dict[str, float]:
         db.execute("CREATE INDEX by_email ON users (email)")
         figures = {"build_s": time.perf_counter() - begun_s}
         db.execute("CREATE INDEX by_team ON users (team)")
-        for name, sql in (
-            ("lookup_large_us", "SELECT * FROM users WHERE email = :email"),
-            ("count_large_us", "SELECT count(*) FROM users WHERE team = :team"),
-        ):
+        db.execute("CREATE INDEX feed ON users (team, email)")
+        sample = [_user(number) for number in Random(0).sample(range(rows), _CALLS)]
+        marks = ", ".join("?" * _FEED_TEAMS)
+        feed = f"SELECT * FROM users WHERE team IN ({marks}) ORDER BY email LIMIT {_FEED_ROWS}"
+        statements: list[tuple[str, str, list[Any]]] = [
+            ("lookup_large_us", "SELECT * FROM users WHERE email = :email", sample),
+            ("count_large_us", "SELECT count(*) FROM users WHERE team = :team", sample),
+            ("feed_us", feed, [_teams_of(page) for page in range(_LIST_PAGES)]),
+            ("count_table_us", "SELECT count(*) FROM users", [()] * _LIST_PAGES),
+        ]
+        for name, sql, calls in statements:
             times = []
-            for number in Random(0).sample(range(rows), _CALLS):
+            for params in calls:
                 begun_s = time.perf_counter()
-                assert db.execute(sql, _user(number)).fetchall()
+                assert db.execute(sql, params).fetchall()
                 times.append((time.perf_counter() - begun_s) * 1e6)
             figures[name] = median(times)
     return figures

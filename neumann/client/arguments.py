@@ -83,10 +83,10 @@ def call_plain(function: Callable[[Any], T], argument: object) -> T:
     result = function(argument)
     if isinstance(result, CoroutineType):
         result.close()
-        raise BadInput("the function must not be async; nothing was written", remedy="define it with def")
+        raise BadInput("the function must not be async", remedy="define it with def")
     is_generator = isinstance(result, GeneratorType) and inspect.isgeneratorfunction(function)
     if is_generator or isinstance(result, AsyncGeneratorType):
-        raise BadInput("the function must not be a generator; nothing was written", remedy="return a list")
+        raise BadInput("the function must not be a generator", remedy="return a list")
     return result
 
 

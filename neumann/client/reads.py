@@ -20,7 +20,7 @@ READY_ROW = "neumann", "ready"
 """The row that `wait_ready` reads. It is not cached, because that would hide a node that hangs."""
 NEXT = "\x01"
 """A key with this suffix is the next possible key, because no key contains a NUL."""
-_READS_AT_ONCE = 250
+READS_AT_ONCE = 250
 _READY_POLL_S = 0.05
 
 
@@ -42,8 +42,8 @@ async def get_many(transport: Transport, table: str, keys: Iterable[str], stale:
     lifetime = transport.lifetime()
     lifetime.check()
     rows = []
-    for start in range(0, len(addresses), _READS_AT_ONCE):
-        some = addresses[start : start + _READS_AT_ONCE]
+    for start in range(0, len(addresses), READS_AT_ONCE):
+        some = addresses[start : start + READS_AT_ONCE]
         versions = await transport.read_many(some, stale)
         lifetime.check()
         for (_, key), version in zip(some, versions, strict=True):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from neumann.client import arguments, find, protection, reads, watch, writes
 from neumann.client.arguments import text
+from neumann.client.escapes import enclosing_runs, warn_in_transaction
 from neumann.client.lifetime import keeping
 from neumann.client.locks import leading
 from neumann.client.locks.held import Held
@@ -20,10 +21,11 @@ from neumann.client.rows import Operation, Put, Row, condition, row_of
 from neumann.client.transactions import transaction
 from neumann.client.transactions.transaction import Transaction
 from neumann.client.transport import Transport
-from neumann.client.typed.models import M
+from neumann.client.typed.models import M, TableCodec
+from neumann.client.typed.opened import OpenedTables
 from neumann.client.typed.tables import Table
 from neumann.client.watch import Change
-from neumann.format import command
+from neumann.format import command, extensions
 from neumann.format.status import Status
 from neumann.storage.query.statement import Params, QueryResult
 
@@ -44,7 +46,8 @@ class Store:
     and Unavailable if the store is closed or does not respond within `timeout_s`.
     The attribute `transport` is internal."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, opened: OpenedTables | None = None) -> None:
+        self._opened = opened or OpenedTables()
         self.transport = transport
 
     async def __aexit__(self, _kind: object = None, raised: BaseException | None = None, *_: object) -> None:
@@ -100,6 +103,8 @@ class Store:
                 print(row.value, row.revision)
             ```
         """
+        if enclosing_runs():
+            warn_in_transaction(self.transport.context)
         table = text("table", table)
         key = text("key", key)
         return row_of(table, key, await self.transport.read(table, key, bool(stale)))
@@ -118,6 +123,7 @@ class Store:
         Raises:
             Unavailable: The store is closed, or did not respond in time.
         """
+        warn_in_transaction(self.transport.context)
         return await reads.get_many(self.transport, table, keys, bool(stale))
 
     def scan(
@@ -156,6 +162,7 @@ class Store:
                 print(row.key, row.value)
             ```
         """
+        warn_in_transaction(self.transport.context)
 
         def begin() -> reads.Scan:
             return reads.Scan(
@@ -217,6 +224,7 @@ class Store:
                 print(row.key, row.value)
             ```
         """
+        warn_in_transaction(self.transport.context)
         prepare = partial(
             find.build_search,
             table,
@@ -251,6 +259,7 @@ class Store:
             waiting = await db.count("orders", {"status": "new"})
             ```
         """
+        warn_in_transaction(self.transport.context)
         return await find.count(self.transport, find.build_search(table, where), stale)
 
     async def tables(self, *, stale: bool = False) -> list[str]:
@@ -265,6 +274,7 @@ class Store:
         Raises:
             Unavailable: The store is closed, or did not respond in time.
         """
+        warn_in_transaction(self.transport.context)
         return list(await self.transport.request("tables", (bool(stale),)))
 
     async def query(
@@ -290,10 +300,15 @@ class Store:
             result = await db.query("SELECT key FROM cities WHERE population > ?", [1_000_000])
             ```
         """
+        warn_in_transaction(self.transport.context)
         sql = text("sql", sql)
         params = arguments.sql_params(params)
         rows_max = arguments.count("rows_max", rows_max)
-        columns, rows, index, *_ = await self.transport.request("query", (sql, params, bool(stale), rows_max))
+        models = self._opened.fields_for(sql)
+        extended = extensions.as_params({extensions.TABLE_MODELS: models} if models else {})
+        columns, rows, index, *_ = await self.transport.request(
+            "query", (sql, params, bool(stale), rows_max, *extended)
+        )
         return QueryResult(list(columns), list(rows), index)
 
     async def index(self) -> int:
@@ -371,6 +386,7 @@ class Store:
             await db.put("sessions", token, {"user": "ann"}, expires_in=3600)
             ```
         """
+        warn_in_transaction(self.transport.context)
         if expires_in is not None:
             return await self.batch([Put(table, key, value, if_absent, if_revision, expires_in)])
         wanted = condition(if_absent, if_revision)
@@ -395,6 +411,7 @@ class Store:
             Unavailable: The store is closed, or cannot write now. Nothing was written.
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
+        warn_in_transaction(self.transport.context)
         return await writes.commit(self.transport, command.delete(table, key, condition(False, if_revision)))
 
     async def batch(self, operations: Iterable[Operation]) -> int:
@@ -417,6 +434,7 @@ class Store:
             await db.batch([Put("done", "42", True, if_absent=True), Delete("open", "42")])
             ```
         """
+        warn_in_transaction(self.transport.context)
         return await writes.batch(self.transport, operations)
 
     async def update(
@@ -446,6 +464,7 @@ class Store:
             await db.update("carts", "ann", lambda items: [*(items or []), "tea"])
             ```
         """
+        warn_in_transaction(self.transport.context)
         return await writes.Update(self.transport, table, key, keep_expiry).run(function)
 
     async def increment(self, table: str, key: str, by: int = 1, *, expires_in: float | None = None) -> int:
@@ -465,6 +484,7 @@ class Store:
             Unavailable: The store is closed, or cannot write now. Nothing was written.
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
+        warn_in_transaction(self.transport.context)
         update = writes.Update(self.transport, table, key, keep_expiry=True, expires_in=expires_in)
         return await update.run(update.adding(by))
 
@@ -487,6 +507,7 @@ class Store:
             Unavailable: The store is closed, or did not respond in time.
             OutcomeUnknown: The last batch may or may not have taken effect.
         """
+        warn_in_transaction(self.transport.context)
         arguments.check_callback("progress", progress)
         deletion = writes.Deletion(self.transport, table, prefix)
         while not deletion.is_done:
@@ -551,6 +572,7 @@ class Store:
         """
         from neumann.client.undo.revert import revert_in_thread  # A store that reverts nothing starts faster.
 
+        warn_in_transaction(self.transport.context)
         return await revert_in_thread(
             self.transport,
             changes,
@@ -571,9 +593,11 @@ class Store:
     ) -> T:
         """Run `function(tx)` as one strictly serializable transaction.
 
-        After a conflict the function runs again, so it should have no side effects. If it raises, nothing is
-        written. A function that only reads is repeated on a pinned view, where it cannot conflict, even if
+        After a conflict the function runs again, so it should have no side effects. If it raises, it does
+        not commit. A function that only reads is repeated on a pinned view, where it cannot conflict, even if
         `timeout_s` has passed.
+
+        A direct call of the store in the function is not part of the transaction, and logs a warning.
 
         Args:
             function: An async function that reads and writes through `tx`.
@@ -584,8 +608,8 @@ class Store:
             The function's result.
 
         Raises:
-            LockLost: The lock `held`, or the lease of a completed job, was lost. Nothing was written.
-            Unavailable: Conflicts lasted for `timeout_s`, or the store is unavailable. Nothing was written.
+            LockLost: The lock `held`, or the lease of a completed job, was lost. It did not commit.
+            Unavailable: Conflicts lasted for `timeout_s`, or the store is unavailable. It did not commit.
             OutcomeUnknown: The commit may or may not have taken effect.
 
         Example:
@@ -599,16 +623,21 @@ class Store:
             await db.transact(archive)
             ```
         """
-        return await transaction.transact(self.transport, function, held, timeout_s)
+        warn_in_transaction(self.transport.context)
+        return await transaction.transact(self.transport, self._opened, function, held, timeout_s)
 
     # --- typed tables, queues and locks ----------------------------------------------------------
 
-    def table(self, name: str, model: type[M]) -> Table[M]:
+    def table(self, name: str, model: type[M], *, keep_unknown: bool | None = None) -> Table[M]:
         """Use a table with values of a model. Its rows are stored as plain maps.
+
+        From now on, the table exists for the `query` of this store object even if it has no row.
 
         Args:
             name: The name of the table.
             model: A dataclass or a pydantic model.
+            keep_unknown: Whether `update`, and a transaction's `put` of a row that it has read, keep the
+                top-level fields that the model lacks. By default they are dropped with a warning.
 
         Returns:
             The typed table.
@@ -618,10 +647,12 @@ class Store:
 
         Example:
             ```python
-            await db.table("users", User).put("ann", User(name="Ann"))
+            await db.table("users", User, keep_unknown=True).put("ann", User(name="Ann"))
             ```
         """
-        return Table(self, name, model)
+        codec = TableCodec(name, model, keep_unknown, self.transport.context.warnings)
+        self._opened.add(codec)
+        return Table(self, codec)
 
     def queue(self, name: str, model: type[V] | None = None) -> Queue[V]:
         """Use a job queue. It needs no setup.

@@ -1,10 +1,11 @@
-"""The identity of this process: its program, and the id by which an object notices a fork."""
+"""The identity of this process: its program, and the ids by which an object notices a fork or a thread."""
 
 import sys
 from os import getpid as process_id
 from pathlib import PurePath
+from threading import get_ident as thread_id
 
-__all__ = ["process_id", "program_name"]
+__all__ = ["process_id", "program_name", "thread_id"]
 
 
 def program_name() -> str:

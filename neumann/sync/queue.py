@@ -8,6 +8,7 @@ from functools import partial
 from typing import Generic
 
 from neumann.client import arguments
+from neumann.client.escapes import warn_in_transaction
 from neumann.client.queues import backlog
 from neumann.client.queues.delivery import Delivery
 from neumann.client.queues.handler import check_handler, is_async
@@ -192,6 +193,7 @@ class SyncQueue(Generic[V]):
             BadInput: There is no such state.
             Unavailable: The store is closed, or did not respond in time.
         """
+        warn_in_transaction(self._transport().context)
         pages = backlog.JobPages(self._transport(), self.name, state)
         while not pages.is_done:
             for job in finish(pages.next_page()):

@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Generic
 
+from neumann.client.escapes import warn_in_transaction
 from neumann.client.find import Find, count
 from neumann.client.results import SyncRows
-from neumann.client.typed.models import Codec, M, TypedRow
+from neumann.client.typed.models import M, TableCodec, TypedRow
 from neumann.sync.results import SyncFoundRows
 from neumann.sync.transport import finish
 
@@ -16,9 +17,9 @@ from neumann.sync.transport import finish
 class SyncTable(Generic[M]):
     """A table whose values are instances of a model. `neumann.sync.Store.table` returns it."""
 
-    def __init__(self, store: Any, name: str, model: type[M]) -> None:
+    def __init__(self, store: Any, codec: TableCodec[M]) -> None:
         self._store = store
-        self._codec = Codec(name, model)
+        self._codec = codec
         self.name = self._codec.table
 
     def get(self, key: str, *, stale: bool = False) -> TypedRow[M] | None:
@@ -206,6 +207,7 @@ class SyncTable(Generic[M]):
             RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
+        warn_in_transaction(self._store.transport.context)
         prepare = partial(
             self._codec.search, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
         )
@@ -229,4 +231,5 @@ class SyncTable(Generic[M]):
             RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
+        warn_in_transaction(self._store.transport.context)
         return finish(count(self._store.transport, self._codec.search(where), stale))

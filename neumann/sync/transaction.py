@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar, Unpack
 
 from neumann.client import arguments
+from neumann.client.escapes import FunctionRun
 from neumann.client.find import build_search
 from neumann.client.locks.held import Held
 from neumann.client.results import SyncRows, untyped
 from neumann.client.rows import Row
-from neumann.client.transactions.attempt_reads import Find, Scan
+from neumann.client.transactions.attempt_reads import Find, Scan, count
 from neumann.client.transactions.retries import Attempts
 from neumann.client.transactions.transaction import BaseTransaction, BaseTransactionTable, Bounds
+from neumann.client.transactions.update import BufferedUpdate
 from neumann.client.typed.models import M, TypedRow
+from neumann.client.typed.opened import OpenedTables
 from neumann.errors import OutcomeUnknown
 from neumann.sync.results import SyncFoundRows, scanned
 from neumann.sync.transport import BlockingTransport, finish
@@ -25,6 +28,7 @@ T = TypeVar("T")
 
 def transact(
     transport: BlockingTransport,
+    opened: OpenedTables,
     function: Callable[[SyncTransaction], T],
     held: Held | None,
     timeout_s: float | None,
@@ -33,9 +37,10 @@ def transact(
     thread = None  # Only a contended transaction needs the store's event loop.
     try:
         while True:
-            with attempts.begin() as attempt:
+            with attempts.begin(opened) as attempt:
                 try:
-                    result = arguments.call_plain(function, SyncTransaction(attempt))
+                    with FunctionRun(transport.context):
+                        result = arguments.call_plain(function, SyncTransaction(attempt))
                 except Exception as error:
                     if finish(attempt.finish(error)):
                         raise
@@ -58,12 +63,16 @@ class SyncTransaction(BaseTransaction):
 
     Reads include its own writes, as rows with revision 0."""
 
-    def table(self, name: str, model: type[M]) -> SyncTransactionTable[M]:
+    def table(
+        self, name: str, model: type[M], *, keep_unknown: bool | None = None
+    ) -> SyncTransactionTable[M]:
         """Use a table with values of a model in this transaction.
 
         Args:
             name: The name of the table.
             model: A dataclass or a pydantic model.
+            keep_unknown: Whether `update`, and a `put` of a row that this transaction has read, keep the
+                top-level fields that the model lacks. The default is what `db.table` got for this table.
 
         Returns:
             The typed table.
@@ -71,7 +80,7 @@ class SyncTransaction(BaseTransaction):
         Raises:
             BadInput: The model is of another kind.
         """
-        return SyncTransactionTable(self, self._attempt, name, model)
+        return SyncTransactionTable(self, self._attempt, name, model, keep_unknown)
 
     def get(self, table: str, key: str) -> Row | None:
         """Read one row. It then stays the same for this transaction, except for its own writes.
@@ -173,6 +182,85 @@ class SyncTransaction(BaseTransaction):
         )
         return SyncFoundRows(prepare, lambda search: Find(self._attempt, search, limit), untyped)
 
+    def get_many(self, table: str, keys: Iterable[str]) -> list[Row | None]:
+        """Read several rows, as `get` does.
+
+        Args:
+            table: The name of the table.
+            keys: The keys of the rows.
+
+        Returns:
+            The row or None for each key, in the order of the keys.
+
+        Raises:
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return finish(self._attempt.get_many(table, keys))
+
+    def count(self, table: str, where: Mapping[str, Any] | None = None) -> int:
+        """Count the rows that `find` selects. With conditions, it costs and conflicts as that `find` does.
+
+        Args:
+            table: The name of the table.
+            where: The value that each top-level field must equal, or `one_of`. Without it, all rows count.
+
+        Returns:
+            The number of matching rows, after this transaction's own writes.
+
+        Raises:
+            BadInput: A field or a value can't be compared.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return finish(count(self._attempt, build_search(table, where)))
+
+    def update(
+        self, table: str, key: str, function: Callable[[Any], Any], *, keep_expiry: bool = False
+    ) -> Any:
+        """Read a row, and replace its value with `function(value)` at the commit.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            function: Gets the value, or None if there is no row, and returns the new value.
+            keep_expiry: Keep the row's expiry time. Otherwise an expiring row becomes permanent.
+
+        Returns:
+            The new value.
+
+        Raises:
+            BadInput: The function is async, or returned None.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        update = BufferedUpdate(self._attempt, table, key, keep_expiry)
+        finish(update.read())
+        return update.apply(function)
+
+    def increment(self, table: str, key: str, by: int = 1, *, expires_in: float | None = None) -> int:
+        """Read a counter, which starts at 0, and add to it at the commit.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            by: The amount, which may be negative.
+            expires_in: The lifetime in seconds of a new counter. An existing one keeps its expiry.
+
+        Returns:
+            The counter's new value.
+
+        Raises:
+            BadInput: The row's value is not an integer.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        update = BufferedUpdate(self._attempt, table, key, keep_expiry=True, expires_in=expires_in)
+        add = update.adding(by)
+        finish(update.read())
+        return update.apply(add)
+
 
 class SyncTransactionTable(BaseTransactionTable[M]):
     """A typed table in a sync transaction. `tx.table` returns it."""
@@ -255,3 +343,56 @@ class SyncTransactionTable(BaseTransactionTable[M]):
         return SyncFoundRows(
             prepare, lambda search: Find(self._attempt, search, limit), self._codec.found_row
         )
+
+    def get_many(self, keys: Iterable[str]) -> list[TypedRow[M] | None]:
+        """Read several rows, as `get` does.
+
+        Args:
+            keys: The keys of the rows.
+
+        Returns:
+            The row or None for each key, in the order of the keys.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return list(map(self._codec.optional_row, self._tx.get_many(self.name, keys)))
+
+    def count(self, where: Mapping[str, Any] | None = None) -> int:
+        """Count the rows that `find` selects. With conditions, it costs and conflicts as that `find` does.
+
+        Args:
+            where: The value that each top-level field must equal, or `one_of`. Without it, all rows count.
+
+        Returns:
+            The number of matching rows, after this transaction's own writes.
+
+        Raises:
+            BadInput: A field or a value can't be compared.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return finish(count(self._attempt, self._codec.search(where)))
+
+    def update(self, key: str, function: Callable[[M | None], M], *, keep_expiry: bool = False) -> M:
+        """Read a row, and replace its value with `function(value)` at the commit.
+
+        Args:
+            key: The key of the row.
+            function: Gets the value, or None if there is no row, and returns the new value.
+            keep_expiry: Keep the row's expiry time. Otherwise an expiring row becomes permanent.
+
+        Returns:
+            The new value.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            BadInput: The function is async, or returned None.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        updater = self._codec.updater(key, function)
+        return self._codec.decode(key, self._tx.update(self.name, key, updater, keep_expiry=keep_expiry))

@@ -6,8 +6,9 @@ from decimal import Decimal
 
 import pytest
 
-from neumann import Put
-from neumann.errors import LockLost, RefusedByState
+from neumann import Put, one_of
+from neumann.errors import BadInput, LockLost, RefusedByState
+from neumann.format.command import EXPIRY_TABLE, expiry_key
 from tests.contract import covers
 
 
@@ -158,3 +159,68 @@ def test_a_run_that_loops_on_inconsistent_reads_is_stopped_and_never_commits(db,
 
     assert db.transact(walk) == "root"
     assert list(values(db.scan(name))) == ["a", "b", "second run"]
+
+
+@covers("Transaction.update", "Transaction.increment", "Transaction.get_many", "Transaction.count")
+def test_updates_and_counts_see_the_own_writes(db, name):
+    db.batch([Put(name, "none", None), *(Put(name, key, {"team": team}) for team, key in enumerate("abc"))])
+
+    def change(tx):
+        assert tx.update(name, "a", lambda old: {"team": old["team"] + 2}) == {"team": 2}
+        assert [tx.increment(name, "hits"), tx.increment(name, "hits", -3)] == [1, -2]
+        tx.delete(name, "b")
+        tx.delete(name, "absent")
+        for mistake in (
+            lambda: tx.increment(name, "none"),
+            lambda: tx.increment(name, "hits", True),
+            lambda: tx.update(name, "a", lambda old: None),
+            lambda: tx.get_many(name, "abc"),
+        ):
+            with pytest.raises(BadInput):
+                mistake()
+        rows = tx.get_many(name, ["hits", "b", "c", "hits"])
+        assert [row and row.value for row in rows] == [-2, None, {"team": 2}, -2]
+        return tx.count(name), tx.count(name, {"team": one_of([1, 2])})
+
+    assert db.transact(change) == (4, 2)
+    assert values(db.scan(name)) == {"a": {"team": 2}, "c": {"team": 2}, "hits": -2, "none": None}
+
+
+@pytest.mark.parametrize(("team", "counts"), [(1, [1, 2]), (2, [1]), (3, [1, 2])])
+def test_one_of_conflicts_only_with_its_values(db, name, team, counts):
+    db.put(name, "a", {"team": 3})
+    seen = []
+
+    def count(tx):
+        seen.append(tx.count(name, {"team": one_of([1, 3])}))
+        if len(seen) == 1:
+            db.put(name, "b", {"team": team})
+        tx.put(name, "total", seen[-1])
+
+    db.transact(count)
+    assert seen == counts
+
+
+def test_updates_treat_an_expiry_as_those_of_the_store_do(db, name):
+    first = db.batch([Put(name, key, 1, expires_in=500) for key in ("counted", "kept", "dropped", "again")])
+
+    def change(tx):
+        tx.delete(name, "again")
+        for key in ("counted", "new", "again"):
+            tx.increment(name, key, expires_in=900)
+            tx.increment(name, key, expires_in=1)
+        tx.update(name, "kept", str, keep_expiry=True)
+        tx.update(name, "dropped", str)
+
+    db.transact(change)
+    expiries = {}
+    for row in db.scan(name):
+        record = db.get(EXPIRY_TABLE, expiry_key(name, row.key))
+        if record and record.revision == row.revision:
+            expiries[row.key] = record.value["seconds"], record.value.get("origin", [None])[0]
+    assert expiries == {
+        "counted": (500, first),
+        "kept": (500, first),
+        "new": (900, None),
+        "again": (900, None),
+    }

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Generic
 
 from neumann.client import arguments, reads, writes
+from neumann.client.escapes import warn_in_transaction
 from neumann.client.queues import backlog
 from neumann.client.queues.delivery import Delivery
 from neumann.client.queues.job import Job, V, decode_listed, job_codec, new_job, queue_name
@@ -52,6 +53,7 @@ class Queue(Generic[V]):
             Unavailable: The store is closed, or cannot write now. Nothing was written.
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
+        warn_in_transaction(self._transport.context)
         job_id, row = new_job(self._transport.context, self.name, value, delay_s, codec=self._codec)
         if unique is not None:
             return await put_unique(self._transport, row, unique, unique_s, delay_s)
@@ -166,6 +168,7 @@ class Queue(Generic[V]):
             RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, or did not respond in time.
         """
+        warn_in_transaction(self._transport.context)
         return await backlog.counts(self._transport, self.name)
 
     async def jobs(self, state: JobState) -> AsyncIterator[Job]:
@@ -184,6 +187,7 @@ class Queue(Generic[V]):
             BadInput: There is no such state.
             Unavailable: The store is closed, or did not respond in time.
         """
+        warn_in_transaction(self._transport.context)
         pages = backlog.JobPages(self._transport, self.name, state)
         while not pages.is_done:
             for job in await pages.next_page():
@@ -204,6 +208,7 @@ class Queue(Generic[V]):
             Unavailable: The store is closed, or cannot write now. Nothing was written.
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
+        warn_in_transaction(self._transport.context)
         return await backlog.cancel(self._transport, self.name, job_id)
 
     async def release(self, key: str, job_id: str) -> bool:
@@ -220,6 +225,7 @@ class Queue(Generic[V]):
             Unavailable: The store is closed, or cannot write now. Nothing was written.
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
+        warn_in_transaction(self._transport.context)
         return await release_unique(self._transport, self.name, key, job_id)
 
     async def failed(self) -> AsyncIterator[Job]:
@@ -245,6 +251,7 @@ class Queue(Generic[V]):
             Unavailable: The store is closed, or cannot write now. Nothing was written.
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
+        warn_in_transaction(self._transport.context)
         row = await self._failed(job_id)
         _, put = new_job(self._transport.context, self.name, row.value["value"], 0, job_id)
         await writes.batch(self._transport, [Delete(FAILED, row.key, row.revision), put])
@@ -260,6 +267,7 @@ class Queue(Generic[V]):
             Unavailable: The store is closed, or cannot write now. Nothing was written.
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
+        warn_in_transaction(self._transport.context)
         row = await self._failed(job_id)
         await writes.batch(self._transport, [Delete(FAILED, row.key, row.revision)])
 

@@ -9,27 +9,30 @@ passed on, and now and then during a long run. Only a run on a pinned view (retr
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from neumann.client.arguments import text
+from neumann.client.arguments import items, text
 from neumann.client.lifetime import Lifetime
 from neumann.client.queues.job import Claim
-from neumann.client.reads import NEXT
+from neumann.client.reads import NEXT, READS_AT_ONCE
 from neumann.client.row_cache import MISS, Version
 from neumann.client.rows import Row, condition, revision_of, row_of
 from neumann.client.transactions.own_writes import TableWrites, Write
 from neumann.client.transactions.pinned import PinnedView, ViewLost
+from neumann.client.transactions.seen_rows import SeenRows
 from neumann.client.transport import Address, Range, Scanned, Transport, is_from_old_node, is_from_release_0_5
+from neumann.client.typed.opened import OpenedTables
 from neumann.client.watch import newest_index
 from neumann.errors import (
     BadInput,
     ConditionFailed,
     Forbidden,
     LockLost,
+    NeumannError,
     OutcomeUnknown,
     RefusedByState,
     Unavailable,
@@ -43,6 +46,9 @@ _CHECK_AFTER_REPEATS = 1024
 _CHECK_AFTER_S = 1.0
 """A run is validated after that many repeated gets, or after that time. Each limit then doubles."""
 _FOUND_KEYS_MAX = 10_000
+_NOTHING_WRITTEN = "nothing was written"
+NOT_COMMITTED = "the transaction did not commit"
+"""No error can claim that nothing was written, because the function may have called the store directly."""
 
 
 class Stopped(BaseException):
@@ -81,10 +87,17 @@ class Attempt:
     """What one run of the function has read and written. It ends with its `with` block, or at the commit."""
 
     def __init__(
-        self, transport: Transport, lifetime: Lifetime, view: PinnedView | None, begun_s: float
+        self,
+        transport: Transport,
+        opened: OpenedTables,
+        lifetime: Lifetime,
+        view: PinnedView | None,
+        begun_s: float,
     ) -> None:
         self.transport = transport
         self.view = view
+        self.opened = opened
+        self.seen = SeenRows(opened)
         self.reads: dict[Address, Version] = {}
         self.writes: dict[Address, Write] = {}
         self.spans: list[Span | Found] = []
@@ -184,8 +197,44 @@ class Attempt:
             version = await self.fetch(read)
             self.reads.setdefault(address, version)  # A concurrent read of this row may have been faster.
             self.check_open()
+        return self.current_row(table, key)
+
+    async def get_many(self, table: str, keys: Iterable[str]) -> list[Row | None]:
+        table = text("table", table)
+        addresses = [(table, text("a key", key)) for key in items("keys", keys)]
+        await self.load([address for address in addresses if address not in self.writes])
+        return [await self.get(*address) for address in addresses]
+
+    async def load(self, addresses: Sequence[Address]) -> None:
+        """Add the stored versions of these rows to `reads`. A pinned view returns one for each request."""
+        self.check_open()
+        missing = [address for address in dict.fromkeys(addresses) if address not in self.reads]
+        self._requests += len(missing)
+        for start in range(0, len(missing), READS_AT_ONCE):
+            some = missing[start : start + READS_AT_ONCE]
+            if self.view is None:
+                versions = await self.fetch(self.transport.read_many(some, False))
+            else:
+                versions = [await self.fetch(self.view.get(*address)) for address in some]
+            for address, version in zip(some, versions, strict=True):
+                self.reads.setdefault(address, version)
+            self.check_open()
+
+    def current_row(self, table: str, key: str) -> Row | None:
+        """Return a row that is among the reads or the writes, for the function to see."""
+        address = table, key
         own = self.writes.get(address)
-        return row_of(table, key, own.version if own else self.reads[address])
+        version = self.seen.versions[address] = own.version if own else self.reads[address]
+        return row_of(table, key, version)
+
+    def value_if_seen(self, table: str, key: str) -> Any:
+        """Return the value that a put would replace, or None unless the function has read that row."""
+        address = table, key
+        if address not in self.seen.versions:
+            return None
+        own = self.writes.get(address)
+        row = row_of(table, key, own.version if own else self.seen.versions[address])
+        return row.value if row else None
 
     async def finish(self, error: Exception | None = None) -> bool:
         """Commit, or only validate the reads if the function raised. Return False after a conflict."""
@@ -198,7 +247,13 @@ class Attempt:
         if not self.writes or error is not None:
             return await self._validate()
         self.has_tried_commit = True
-        return not self.is_outdated and await self._commit()
+        try:
+            return not self.is_outdated and await self._commit()
+        except NeumannError as refusal:
+            if not refusal.message.endswith(_NOTHING_WRITTEN):
+                raise
+            message = refusal.message.removesuffix(_NOTHING_WRITTEN) + NOT_COMMITTED
+            raise type(refusal)(message, remedy=refusal.remedy, detail=refusal.detail) from None
 
     async def check_fences(self, transport: Transport) -> None:
         """Raise LockLost if a lock or a lease was lost. A blocked event loop loses several at once."""
@@ -251,7 +306,7 @@ class Attempt:
         return True
 
     async def _commit(self) -> bool:
-        records = [write.expiry for write in self.writes.values() if write.expiry]
+        records = [operation for write in self.writes.values() for operation in write.expiry]
         if records:
             command.check_expiry(await self.transport.feature_level())
         plain = command.batch(self._operations() + records)
@@ -321,7 +376,7 @@ def _needing_transactions() -> Iterator[None]:
         if not is_from_old_node(error):
             raise
         raise RefusedByState(
-            "a node is too old for this transaction; nothing was written",
+            f"a node runs a release that is too old; {NOT_COMMITTED}",
             remedy="upgrade every node to release 0.5.0 or later",
             detail={"reason": "node_too_old"},
         ) from error

@@ -1,4 +1,4 @@
-"""`scan` and `find` in a transaction. They merge its own writes, and record what it has iterated over."""
+"""`scan`, `find` and `count` in a transaction. They merge its own writes, and record what it has read."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from operator import itemgetter
 
-from neumann.client import arguments
+from neumann.client import arguments, find
 from neumann.client.arguments import text
 from neumann.client.find import PageReader, StoredRow
 from neumann.client.reads import NEXT, PAGE_ROWS, read_page, scan_bounds
@@ -81,6 +81,7 @@ class Scan:
             if row is None:
                 continue
             self._cover(key if self._reverse else key + NEXT)
+            self._attempt.seen.add_iterated(row, versions[key])
             yield row
             if self._remaining is not None:
                 self._remaining -= 1
@@ -105,8 +106,9 @@ class Scan:
 class Find:
     """One `find` of an attempt. What can conflict grows with each row that the function takes."""
 
-    def __init__(self, attempt: Attempt, search: Search, limit: int | None) -> None:
+    def __init__(self, attempt: Attempt, search: Search, limit: int | None, is_count: bool = False) -> None:
         attempt.check_open()
+        self._is_count = is_count
         self._attempt = attempt
         self._found: Found | None = None
         self._writes = attempt.writes_to(search.whole.table)
@@ -201,6 +203,8 @@ class Find:
             row = row_of(self._query.table, key, version)
             assert row is not None and version is not None
             self._cover(self._query.through(position)).keys.append(key)
+            if not self._is_count:
+                self._attempt.seen.add_iterated(row, version)
             yield row, version[0]
             if self._remaining is not None:
                 self._remaining -= 1
@@ -218,6 +222,29 @@ class Find:
             self._attempt.spans.append(self._found)
         self._found.query = part
         return self._found
+
+
+async def count(attempt: Attempt, search: Search) -> int:
+    """A count with conditions reads its rows, because a write that removes one conflicts only by its key."""
+    if not search.whole.fields and attempt.view is None:
+        return await _count_table(attempt, search)
+    pages = Find(attempt, search, None, is_count=True)
+    total = 0
+    while not pages.is_done:
+        total += sum(1 for _ in await pages.next_page())
+    return total
+
+
+async def _count_table(attempt: Attempt, search: Search) -> int:
+    """Any write to the table conflicts, so the node can count the stored rows."""
+    table = search.whole.table
+    await attempt.begin_page()
+    attempt.spans.append(Span(table, "", ""))
+    own = attempt.writes_to(table).between("", "")
+    stored = await attempt.fetch(find.count(attempt.transport, search))
+    await attempt.load([(table, key) for key in own])
+    replaced = sum(attempt.reads[table, key] is not None for key in own)
+    return stored - replaced + sum(write.packed is not None for write in own.values())
 
 
 def _within(part: Query, matches: list[_Match]) -> list[_Match]:

@@ -14,10 +14,10 @@ from neumann.format.mistakes import Suspicion, traits_in
 
 
 class Write(NamedTuple):
-    """A buffered put with its expiry record, or a delete if `packed` is None."""
+    """A buffered put with the operations that set or keep its expiry, or a delete if `packed` is None."""
 
     packed: bytes | None
-    expiry: command.Operation | None = None
+    expiry: Sequence[command.Operation] = ()
 
     @property
     def version(self) -> Version:

@@ -22,22 +22,20 @@ class NoViewYet(Exception):
     """The node has all its views in use, or cannot confirm a read."""
 
 
-async def pin(transport: Transport, name: bytes, is_patient: bool) -> int | None:
-    """Wait for a view of the current state, and return its index. Return None if the node is too old.
+async def pin(transport: Transport, name: bytes) -> int | None:
+    """Pin a view of the current state, and return its index. Return None if the node is too old.
 
-    Unless the caller `is_patient`, raise NoViewYet after one poll."""
+    Raise NoViewYet if there is none after one poll."""
     wait_s = min(_POLL_S, transport.context.poll_s)
-    while True:
-        try:
-            index = await transport.request("view.open", (name, wait_s), wait_s)
-        except (BadInput, Forbidden) as error:
-            if is_from_old_node(error):
-                return None
-            raise
-        if index is not None:
-            return int(index)
-        if not is_patient:
-            raise NoViewYet
+    try:
+        index = await transport.request("view.open", (name, wait_s), wait_s)
+    except (BadInput, Forbidden) as error:
+        if is_from_old_node(error):
+            return None
+        raise
+    if index is None:
+        raise NoViewYet
+    return int(index)
 
 
 class PinnedView:

@@ -15,9 +15,10 @@ from neumann.client.lifetime import Lifetime
 from neumann.client.locks.held import Held
 from neumann.client.row_turns import Ticket
 from neumann.client.rows import revision_of
-from neumann.client.transactions.attempt import Attempt
+from neumann.client.transactions.attempt import NOT_COMMITTED, Attempt
 from neumann.client.transactions.pinned import NoViewYet, PinnedView, pin
 from neumann.client.transport import Address, Transport
+from neumann.client.typed.opened import OpenedTables
 from neumann.client.writes import longest_backoff_s
 from neumann.errors import BadInput, LockLost, Unavailable
 from neumann.format import command
@@ -57,14 +58,14 @@ class Attempts:
         self._is_node_old = False
         self._is_writer = False
 
-    def begin(self) -> Attempt:
+    def begin(self, opened: OpenedTables) -> Attempt:
         """Return the next attempt. The caller runs the function, and then calls `Attempt.finish`."""
         self._lifetime.check()
         self._begun_s = self._context.monotonic_s()
         self._count += 1
-        attempt = Attempt(self._transport, self._lifetime, self._view, self._begun_s)
+        attempt = Attempt(self._transport, opened, self._lifetime, self._view, self._begun_s)
         if held := self._held:
-            message = f"the lock {held.name!r} was lost; the transaction wrote nothing"
+            message = f"the lock {held.name!r} was lost; {NOT_COMMITTED}"
             lost = LockLost(message, detail={"name": held.name})
             attempt.fence(command.LOCK_TABLE, held.name, held.number, lost)
         return attempt
@@ -95,7 +96,7 @@ class Attempts:
                 return
             if self._left_s() <= 0:
                 raise Unavailable(
-                    f"the transaction still conflicts after {self._timeout_s:g} s; nothing was written",
+                    f"there are still conflicts after {self._timeout_s:g} s; {NOT_COMMITTED}",
                     remedy="read fewer rows that others write, or raise timeout_s",
                     detail={"reason": "conflict", "attempts": self._count},
                 )
@@ -148,29 +149,30 @@ class Attempts:
         return await self._ticket.wait(self._left_s())
 
     async def _pin(self) -> bool:
-        """Pin a view for the next run. Return False if the node is too old for that.
+        """Try to pin a view for the next run, and return whether that run may begin immediately.
 
-        A reader waits for as long as it takes. A writer can do without, and must keep to its deadline."""
+        If no view is free, a function that has only read runs without one, even after the deadline. It must
+        not wait longer, because that run may show that it is a writer, to which the deadline applies."""
         if self._is_node_old:
             return False
-        if self._left_s() <= 0:
-            self._late_views += 1
-        if self._late_views > _LATE_VIEWS_MAX:
+        if self._late_views >= _LATE_VIEWS_MAX:
             raise Unavailable(
-                f"the transaction lost its pinned view {_LATE_VIEWS_MAX} times; nothing was written",
+                f"the pinned view was lost {_LATE_VIEWS_MAX} times; {NOT_COMMITTED}",
                 remedy="pause for less than a minute between its reads, and check that the leader is stable",
                 detail={"reason": "view_lost", "attempts": self._count},
             )
         name = self._context.entropy.token(16)
         self._requested = name, self._inner.lifetime()
         try:
-            index = await pin(self._inner, name, is_patient=not self._is_writer)
+            index = await pin(self._inner, name)
         except NoViewYet:
             await self._release_view()
+            if not self._is_writer:
+                return True
             if self._left_s() > 0:
                 return False
             raise Unavailable(
-                f"the transaction got no pinned view within {self._timeout_s:g} s; nothing was written",
+                f"no pinned view was free within {self._timeout_s:g} s; {NOT_COMMITTED}",
                 remedy="run fewer long transactions at once, or raise timeout_s",
                 detail={"reason": "no_view", "attempts": self._count},
             ) from None
@@ -178,6 +180,8 @@ class Attempts:
             self._requested = None
             self._is_node_old = True
             return False
+        if self._left_s() <= 0:
+            self._late_views += 1
         self._view = PinnedView(self._transport, name, index)
         return True
 

@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Generic, TypedDict, TypeVar, Unpack
 
 from neumann.client import arguments
 from neumann.client.arguments import text
 from neumann.client.context import Context
+from neumann.client.escapes import FunctionRun
 from neumann.client.find import build_search
 from neumann.client.locks.held import Held
 from neumann.client.queues.job import Job, V, job_codec, lease_lost, new_job, queue_name
 from neumann.client.results import FoundRows, Rows, scanned, untyped
 from neumann.client.rows import Row
 from neumann.client.transactions.attempt import Attempt
-from neumann.client.transactions.attempt_reads import Find, Scan
+from neumann.client.transactions.attempt_reads import Find, Scan, count
 from neumann.client.transactions.own_writes import Write
 from neumann.client.transactions.retries import Attempts
+from neumann.client.transactions.update import BufferedUpdate
 from neumann.client.transport import Transport
-from neumann.client.typed.models import Codec, M, TypedRow
+from neumann.client.typed.models import M, TableCodec, TypedRow
+from neumann.client.typed.opened import OpenedTables
 from neumann.errors import BadInput
 from neumann.format import command
 
@@ -28,6 +31,7 @@ T = TypeVar("T")
 
 async def transact(
     transport: Transport,
+    opened: OpenedTables,
     function: Callable[[Transaction], Awaitable[T]],
     held: Held | None,
     timeout_s: float | None,
@@ -35,9 +39,10 @@ async def transact(
     attempts = Attempts(transport, transport, held, timeout_s)
     try:
         while True:
-            with attempts.begin() as attempt:
+            with attempts.begin(opened) as attempt:
                 try:
-                    result = await arguments.call_async(function, Transaction(attempt))
+                    with FunctionRun(transport.context):
+                        result = await arguments.call_async(function, Transaction(attempt))
                 except Exception as error:
                     if await attempt.finish(error):
                         raise
@@ -83,7 +88,7 @@ class BaseTransaction:
         """
         table = text("table", table)
         key = text("key", key)
-        expiry = None if expires_in is None else command.expiry_record(table, key, expires_in)
+        expiry = () if expires_in is None else (command.expiry_record(table, key, expires_in),)
         self._attempt.write(table, key, Write(command.pack_value(value), expiry))
 
     def delete(self, table: str, key: str) -> None:
@@ -116,7 +121,7 @@ class BaseTransaction:
     def complete(self, job: Job) -> None:
         """Finish a job at the commit, so that this transaction takes effect once for it.
 
-        If this delivery has lost its lease, `transact` raises LockLost and writes nothing.
+        If this delivery has lost its lease, `transact` raises LockLost and does not commit.
 
         Args:
             job: What the block of a queue's `take`, or the handler of its `work`, got.
@@ -169,11 +174,16 @@ class TransactionQueue(Generic[V]):
 class BaseTransactionTable(Generic[M]):
     """The methods of a typed table in a transaction that never wait."""
 
-    def __init__(self, tx: BaseTransaction, attempt: Attempt, name: str, model: type[M]) -> None:
+    def __init__(
+        self, tx: BaseTransaction, attempt: Attempt, name: str, model: type[M], keep_unknown: bool | None
+    ) -> None:
         self._tx = tx
         self._attempt = attempt
-        self._codec = Codec(name, model)
+        self._codec = TableCodec(name, model, keep_unknown, attempt.transport.context.warnings)
         self.name = self._codec.table
+        if keep_unknown is None:
+            self._codec.keep_unknown = attempt.opened.keep_unknown(self.name, model)
+        attempt.seen.models(self.name).add(model)
 
     def put(self, key: str, value: M, *, expires_in: float | None = None) -> None:
         """Write a row at the commit.
@@ -187,7 +197,8 @@ class BaseTransactionTable(Generic[M]):
             ModelMismatch: A value does not fit the model.
             RefusedByState: The transaction has ended.
         """
-        self._tx.put(self.name, key, self._codec.encode(key, value), expires_in=expires_in)
+        stored = self._attempt.value_if_seen(self.name, text("key", key))
+        self._tx.put(self.name, key, self._codec.encode_over(key, value, stored), expires_in=expires_in)
 
     def delete(self, key: str) -> None:
         """Delete a row at the commit.
@@ -281,16 +292,73 @@ class TransactionTable(BaseTransactionTable[M]):
         )
         return FoundRows(prepare, lambda search: Find(self._attempt, search, limit), self._codec.found_row)
 
+    async def get_many(self, keys: Iterable[str]) -> list[TypedRow[M] | None]:
+        """Read several rows, as `get` does.
+
+        Args:
+            keys: The keys of the rows.
+
+        Returns:
+            The row or None for each key, in the order of the keys.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return list(map(self._codec.optional_row, await self._tx.get_many(self.name, keys)))
+
+    async def count(self, where: Mapping[str, Any] | None = None) -> int:
+        """Count the rows that `find` selects. With conditions, it costs and conflicts as that `find` does.
+
+        Args:
+            where: The value that each top-level field must equal, or `one_of`. Without it, all rows count.
+
+        Returns:
+            The number of matching rows, after this transaction's own writes.
+
+        Raises:
+            BadInput: A field or a value can't be compared.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return await count(self._attempt, self._codec.search(where))
+
+    async def update(self, key: str, function: Callable[[M | None], M], *, keep_expiry: bool = False) -> M:
+        """Read a row, and replace its value with `function(value)` at the commit.
+
+        Args:
+            key: The key of the row.
+            function: Gets the value, or None if there is no row, and returns the new value.
+            keep_expiry: Keep the row's expiry time. Otherwise an expiring row becomes permanent.
+
+        Returns:
+            The new value.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            BadInput: The function is async, or returned None.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        updater = self._codec.updater(key, function)
+        return self._codec.decode(
+            key, await self._tx.update(self.name, key, updater, keep_expiry=keep_expiry)
+        )
+
 
 class Transaction(BaseTransaction):
     """What the function of `Store.transact` gets. Reads include its own writes, as rows with revision 0."""
 
-    def table(self, name: str, model: type[M]) -> TransactionTable[M]:
+    def table(self, name: str, model: type[M], *, keep_unknown: bool | None = None) -> TransactionTable[M]:
         """Use a table with values of a model in this transaction.
 
         Args:
             name: The name of the table.
             model: A dataclass or a pydantic model.
+            keep_unknown: Whether `update`, and a `put` of a row that this transaction has read, keep the
+                top-level fields that the model lacks. The default is what `db.table` got for this table.
 
         Returns:
             The typed table.
@@ -298,7 +366,7 @@ class Transaction(BaseTransaction):
         Raises:
             BadInput: The model is of another kind.
         """
-        return TransactionTable(self, self._attempt, name, model)
+        return TransactionTable(self, self._attempt, name, model, keep_unknown)
 
     async def get(self, table: str, key: str) -> Row | None:
         """Read one row. It then stays the same for this transaction, except for its own writes.
@@ -397,3 +465,82 @@ class Transaction(BaseTransaction):
             after=after,
         )
         return FoundRows(prepare, lambda search: Find(self._attempt, search, limit), untyped)
+
+    async def get_many(self, table: str, keys: Iterable[str]) -> list[Row | None]:
+        """Read several rows, as `get` does.
+
+        Args:
+            table: The name of the table.
+            keys: The keys of the rows.
+
+        Returns:
+            The row or None for each key, in the order of the keys.
+
+        Raises:
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return await self._attempt.get_many(table, keys)
+
+    async def count(self, table: str, where: Mapping[str, Any] | None = None) -> int:
+        """Count the rows that `find` selects. With conditions, it costs and conflicts as that `find` does.
+
+        Args:
+            table: The name of the table.
+            where: The value that each top-level field must equal, or `one_of`. Without it, all rows count.
+
+        Returns:
+            The number of matching rows, after this transaction's own writes.
+
+        Raises:
+            BadInput: A field or a value can't be compared.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return await count(self._attempt, build_search(table, where))
+
+    async def update(
+        self, table: str, key: str, function: Callable[[Any], Any], *, keep_expiry: bool = False
+    ) -> Any:
+        """Read a row, and replace its value with `function(value)` at the commit.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            function: Gets the value, or None if there is no row, and returns the new value.
+            keep_expiry: Keep the row's expiry time. Otherwise an expiring row becomes permanent.
+
+        Returns:
+            The new value.
+
+        Raises:
+            BadInput: The function is async, or returned None.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        update = BufferedUpdate(self._attempt, table, key, keep_expiry)
+        await update.read()
+        return update.apply(function)
+
+    async def increment(self, table: str, key: str, by: int = 1, *, expires_in: float | None = None) -> int:
+        """Read a counter, which starts at 0, and add to it at the commit.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            by: The amount, which may be negative.
+            expires_in: The lifetime in seconds of a new counter. An existing one keeps its expiry.
+
+        Returns:
+            The counter's new value.
+
+        Raises:
+            BadInput: The row's value is not an integer.
+            RefusedByState: The transaction has ended.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        update = BufferedUpdate(self._attempt, table, key, keep_expiry=True, expires_in=expires_in)
+        add = update.adding(by)
+        await update.read()
+        return update.apply(add)

@@ -2,6 +2,8 @@
 
 tables.py         the API
 models.py         the `Codec`, which converts values with the parts below
+opened.py         the tables that a store has opened, for its transactions and SQL
+evolution.py      rows that were written with another version of the model
 schema.py         the fields of a model, whichever library defines it
 convert.py        instances to plain values and back, with aliases
 stored_values.py  undoes the changes that a model's own code makes during a read

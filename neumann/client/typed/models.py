@@ -11,7 +11,8 @@ import msgpack
 from neumann.client.arguments import call_plain, text
 from neumann.client.find import build_search
 from neumann.client.rows import Row
-from neumann.client.typed import compare, convert, failures, schema, search, stored_values
+from neumann.client.typed import compare, convert, evolution, failures, schema, search, stored_values
+from neumann.client.warnings import Warnings
 from neumann.errors import BadInput, ModelMismatch
 from neumann.format.command import unpack_value
 from neumann.format.search import Search
@@ -21,6 +22,14 @@ _KEEP_TYPE = (
     "convert the value or declare its type; in a union, give each model a Literal field that tells them apart"
 )
 _KEEP_VALUE = "assign a value that the model's validators and serializers leave unchanged"
+_DROPPED = (
+    "a write to %s drops the stored field %.80r, which %s lacks; "
+    "pass keep_unknown=True to db.table to keep such fields, or keep_unknown=False to drop them"
+)
+_UNSTABLE = (
+    "a row of %s lacks the field %s, and its default factory gives it another value at every read; "
+    "store one with table.update(key, lambda value: value) for each row"
+)
 
 
 class TypedRow(NamedTuple, Generic[M]):
@@ -41,28 +50,39 @@ class FoundRow(TypedRow[M]):
 
 
 class Codec(Generic[M]):
-    """Converts the values of one table. It does no I/O, so every kind of typed table can use it.
+    """Converts the values of one table or queue. It does no I/O, so every kind of store can use it.
 
     `kind` is "queue" if the values are those of jobs."""
 
     def __init__(self, table: str, model: type[M], kind: str = "table") -> None:
         self._kind = kind
         self.table = text("name", table)
-        self._model: type = model
+        self.model: type = model
         if not schema.is_model(model):
             given = model.__name__ if isinstance(model, type) else f"an instance of {type(model).__name__}"
             raise BadInput(f"the model must be a dataclass or a pydantic model, not {given}")
 
-    def encode(self, key: str, value: M) -> Any:
-        """The plain map. ModelMismatch unless `decode` turns it into the same value."""
-        if not isinstance(value, self._model):
+    def encode(self, key: str, value: M, kept: dict[Any, Any] | None = None) -> Any:
+        """The plain map with the `kept` fields. ModelMismatch unless `decode` returns the same value."""
+        if not isinstance(value, self.model):
             raise self._mismatch("the value for", key, f"it is a {type(value).__name__}")
         try:
-            packed = msgpack.packb(convert.dump(value))
-            difference = compare.difference(value, stored_values.read(self._model, unpack_value(packed)))
+            plain = convert.dump(value)
+            if kept:
+                plain |= {name: item for name, item in kept.items() if name not in plain}
+            packed = msgpack.packb(plain)
+            difference = compare.difference(value, stored_values.read(self.model, unpack_value(packed)))
         except Exception as error:
-            cause = failures.describe(self._model, error)
+            cause = failures.describe(self.model, error)
         else:
+            if difference and kept:
+                self.encode(key, value)  # Unless this raises, the kept fields are the cause.
+                cause = (
+                    "the model reads a stored field that it does not declare, which would change the value"
+                )
+                raise self._mismatch(
+                    "the value for", key, cause, "declare it as an alias, or pass keep_unknown=False"
+                )
             if difference:
                 raise self._refusal(key, difference)
             return unpack_value(packed)
@@ -71,15 +91,48 @@ class Codec(Generic[M]):
     def decode(self, key: str, plain: Any) -> M:
         """The instance, or ModelMismatch."""
         try:
-            value: M = stored_values.read(self._model, plain)
+            value: M = stored_values.read(self.model, plain)
         except Exception as error:
-            cause = failures.describe(self._model, error)
+            cause = failures.describe(self.model, error)
         else:
             return value
         raise self._mismatch("the row", key, cause)
 
+    def _refusal(self, key: str, difference: compare.Difference) -> ModelMismatch:
+        path, put, read = difference
+        subject = f"its field {path}" if path else "it"
+        if put is read:
+            cause = f"{subject} would be read back with another value"
+            return self._mismatch("the value for", key, cause, _KEEP_VALUE)
+        cause = f"{subject} has the type {put.__name__}, but would be read back as {read.__name__}"
+        remedy = _KEEP_TYPE if path else f"use db.{self._kind}({self.table!r}, {put.__name__})"
+        return self._mismatch("the value for", key, cause, remedy)
+
+    def _mismatch(self, what: str, key: str, cause: str, remedy: str = "") -> ModelMismatch:
+        """Raise it outside of `except`. The original error may quote a value, and must not be its context."""
+        message = f"{what} {self.table}/{key} does not fit {self.model.__name__}: {cause}"
+        return ModelMismatch(message, remedy=remedy, detail={"table": self.table, "key": key})
+
+
+class TableCodec(Codec[M]):
+    """Also converts rows and searches, and handles the rows of other versions of the model."""
+
+    def __init__(self, table: str, model: type[M], keep_unknown: bool | None, warnings: Warnings) -> None:
+        super().__init__(table, model)
+        if keep_unknown is not None and type(keep_unknown) is not bool:
+            raise BadInput(f"keep_unknown must be True or False, not {keep_unknown!r:.40}")
+        self.keep_unknown = keep_unknown
+        self._warnings = warnings
+
     def row(self, row: Row) -> TypedRow[M]:
-        return TypedRow(row.table, row.key, self.decode(row.key, row.value), row.revision, row.time_ns)
+        """HOT PATH of a cached get. The constructor of a named tuple would be one more Python call."""
+        table, key, plain, revision, time_ns = row
+        value = self.decode(key, plain)
+        generated, nested = evolution.watched_fields(self.model)
+        if nested or (generated and type(plain) is dict and not plain.keys() >= generated):
+            for path in evolution.unstable_fields(value, plain):
+                self._warnings.once(_UNSTABLE, table, path)
+        return tuple.__new__(TypedRow, (table, key, value, revision, time_ns))
 
     def optional_row(self, row: Row | None) -> TypedRow[M] | None:
         return None if row is None else self.row(row)
@@ -101,10 +154,10 @@ class Codec(Generic[M]):
     ) -> Search:
         """The arguments of a `find` or a `count`, checked and compared by the model's types."""
         if isinstance(where, Mapping):
-            where = {name: search.equality(self._model, name, value) for name, value in where.items()}
+            where = {name: search.equality(self.model, name, value) for name, value in where.items()}
         if isinstance(order_by, str):
-            start = search.operand(self._model, order_by, start)
-            stop = search.operand(self._model, order_by, stop)
+            start = search.operand(self.model, order_by, start)
+            stop = search.operand(self.model, order_by, stop)
         built = build_search(
             self.table,
             where,
@@ -113,7 +166,7 @@ class Codec(Generic[M]):
             stop=stop,
             reverse=reverse,
             after=self._stored_row(after) if isinstance(after, TypedRow) else after,
-            field_of=partial(search.field_of, self._model),
+            field_of=partial(search.field_of, self.model),
         )
         return built if order_by is None else built._replace(checks_types=True)
 
@@ -126,21 +179,16 @@ class Codec(Generic[M]):
 
         def update(plain: Any) -> Any:
             old = None if plain is None else self.decode(key, plain)
-            return self.encode(key, call_plain(function, old))
+            return self.encode_over(key, call_plain(function, old), plain)
 
         return update
 
-    def _refusal(self, key: str, difference: compare.Difference) -> ModelMismatch:
-        path, put, read = difference
-        subject = f"its field {path}" if path else "it"
-        if put is read:
-            cause = f"{subject} would be read back with another value"
-            return self._mismatch("the value for", key, cause, _KEEP_VALUE)
-        cause = f"{subject} has the type {put.__name__}, but would be read back as {read.__name__}"
-        remedy = _KEEP_TYPE if path else f"use db.{self._kind}({self.table!r}, {put.__name__})"
-        return self._mismatch("the value for", key, cause, remedy)
-
-    def _mismatch(self, what: str, key: str, cause: str, remedy: str = "") -> ModelMismatch:
-        """Raise it outside of `except`. The original error may quote a value, and must not be its context."""
-        message = f"{what} {self.table}/{key} does not fit {self._model.__name__}: {cause}"
-        return ModelMismatch(message, remedy=remedy, detail={"table": self.table, "key": key})
+    def encode_over(self, key: str, value: M, stored: Any) -> Any:
+        """`encode` for a value that replaces a stored one, which may have fields that the model lacks."""
+        unknown = evolution.unknown_fields(self.model, stored)
+        plain = self.encode(key, value, unknown if self.keep_unknown else None)
+        if self.keep_unknown is None:
+            for name in unknown:
+                if not isinstance(plain, dict) or name not in plain:  # A serializer may write other names.
+                    self._warnings.once(_DROPPED, self.table, name, self.model.__name__)
+        return plain

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import typing
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from types import UnionType
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar, get_args, get_origin
@@ -18,6 +18,7 @@ class Field:
     name: str
     annotation: Any
     default: Any = dataclasses.MISSING  # only a constant
+    factory: Callable[[], Any] | None = None  # only one without arguments
     aliases: tuple[tuple[str | int, ...], ...] = ()  # paths into the stored map
     metadata: tuple[Any, ...] = ()
     is_stored: bool = True
@@ -72,7 +73,8 @@ def _other_fields(cls: Any) -> Iterator[Field]:
         types = hints(cls)
         for one in dataclasses.fields(cls):
             annotation = types.get(one.name, _Unresolved)
-            yield Field(one.name, annotation, one.default, is_compared=one.compare, is_init=one.init)
+            factory = None if one.default_factory is dataclasses.MISSING else one.default_factory
+            yield Field(one.name, annotation, one.default, factory, is_compared=one.compare, is_init=one.init)
     else:  # msgspec also stores its own structs and the classes of attrs
         attributes = [one.name for one in getattr(cls, "__attrs_attrs__", ())]
         for name in getattr(cls, "__struct_fields__", attributes):
@@ -98,6 +100,7 @@ def _pydantic_fields(cls: Any) -> Iterator[Field]:
             name,
             info.annotation,
             dataclasses.MISSING if info.default is PydanticUndefined else info.default,
+            factory=None if info.default_factory_takes_validated_data else info.default_factory,
             # A value under the name of another field belongs to that field.
             aliases=tuple(path for path in paths if path[0] not in declared),
             metadata=tuple(info.metadata),

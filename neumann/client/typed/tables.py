@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Generic
 
+from neumann.client.escapes import warn_in_transaction
 from neumann.client.find import Find, count
 from neumann.client.results import FoundRows, Rows
-from neumann.client.typed.models import Codec, M, TypedRow
+from neumann.client.typed.models import M, TableCodec, TypedRow
 
 
 class Table(Generic[M]):
@@ -16,10 +17,10 @@ class Table(Generic[M]):
 
     Its methods are those of `Store`. A row or a value that does not fit the model raises ModelMismatch."""
 
-    def __init__(self, store: Any, name: str, model: type[M]) -> None:
+    def __init__(self, store: Any, codec: TableCodec[M]) -> None:
         # `store` is a Store. Naming its type would be an import cycle.
         self._store = store
-        self._codec = Codec(name, model)
+        self._codec = codec
         self.name = self._codec.table
 
     async def get(self, key: str, *, stale: bool = False) -> TypedRow[M] | None:
@@ -208,6 +209,7 @@ class Table(Generic[M]):
             RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
+        warn_in_transaction(self._store.transport.context)
         prepare = partial(
             self._codec.search, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
         )
@@ -231,4 +233,5 @@ class Table(Generic[M]):
             RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
+        warn_in_transaction(self._store.transport.context)
         return await count(self._store.transport, self._codec.search(where), stale)

@@ -16,8 +16,9 @@ from tests.campaigns.sim.model import Model
 
 ROWS, COMMITS, COUNTERS = "rows", "commits", "counters"
 Step = tuple[Any, ...]
-"""("get", key, rows), ("scan", (start, stop, limit, reverse), rows), ("write", key, value or None), or
-("find", (color or None, lowest rank or None for key order, limit, reverse), rows)."""
+"""("get", key, rows), ("scan", (start, stop, limit, reverse), rows), ("write", key, value or None),
+("find", (colors, lowest rank or None for key order, limit, reverse), rows), ("count", colors, number),
+("value", key, what the function of an update got), or ("increment", key in COUNTERS, result)."""
 
 
 @dataclass
@@ -53,6 +54,15 @@ def check_call(model: Model, call: Call) -> None:
             for version in (versions if table == ROWS else ())
             if version.revision == index
         }
+        for kind, key, result in call.attempts[number]:
+            if kind == "increment":
+                values = [
+                    (one.revision, unpack_value(one.value)) for one in model.versions.get((COUNTERS, key), ())
+                ]
+                is_next = values[result - 1 : result] == [(index, result)]
+                require(
+                    is_next, f"{call.name} is not serializable at {index}: it counted {result} in {values}"
+                )
         require(written == wanted, f"{call.name} wrote {wanted}, but entry {index} has {written}")
     if call.outcome == "read":
         indexes = [call.begun, *model.changes(ROWS, call.begun, call.ended)]
@@ -67,6 +77,8 @@ def _difference(model: Model, steps: list[Step], index: int) -> str:
         for key, revision in model.revisions_at(ROWS, index).items()
     }
     for kind, what, seen in steps:
+        if kind == "increment":
+            continue
         if kind == "write":
             state[what] = (what, seen, 0)
             continue
@@ -76,16 +88,20 @@ def _difference(model: Model, steps: list[Step], index: int) -> str:
     return ""
 
 
-def _select(rows: list[Any], kind: str, what: Any) -> list[Any]:
+def _select(rows: list[Any], kind: str, what: Any) -> Any:
     """The result of one read, from all rows in key order."""
     if kind == "get":
         return [row for row in rows if row[0] == what]
+    if kind == "value":
+        return next((value for key, value, _ in rows if key == what), None)
+    if kind == "count":
+        return sum(value["color"] in what for _, value, _ in rows)
     if kind == "scan":
         start, stop, limit, reverse = what
         rows = [row for row in rows if start <= row[0] < stop]
     else:
-        color, rank, limit, reverse = what
-        rows = [row for row in rows if color in (None, row[1]["color"])]
+        colors, rank, limit, reverse = what
+        rows = [row for row in rows if row[1]["color"] in colors]
         if rank is not None:
             rows = sorted((row for row in rows if row[1]["rank"] >= rank), key=lambda row: row[1]["rank"])
     return (rows[::-1] if reverse else rows)[:limit]

@@ -12,6 +12,7 @@ from neumann.client.client import Client
 from neumann.client.rpc.contact import Contact, Hello
 from neumann.client.rpc.urgent import UrgentContact
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
+from neumann.format.extensions import ONE_OF
 from tests.campaigns.sim.interfaces import SimEntropy
 from tests.campaigns.sim.keeping import watch
 from tests.campaigns.sim.world import World
@@ -47,8 +48,10 @@ class SimClient(Client):
         result = await self.net.call(address, method, list(params), _CALL_S)
         if method in ("view.get", "view.scan", "view.find"):
             self.world.counts["lost views" if result is None else method] += 1
-        elif method in ("find", "offer", "withdraw"):
+        elif method in ("find", "count", "offer", "withdraw"):
             self.world.counts[method] += 1
+        if method in ("find", "view.find") and isinstance(params[-1], dict):
+            self.world.counts[ONE_OF] += ONE_OF in params[-1]
         return result
 
     async def _send_late(self, address: str, method: str, params: Sequence[object]) -> None:

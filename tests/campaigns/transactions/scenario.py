@@ -30,7 +30,7 @@ EVENTS = (
     *("committed", "read", "conflicts", "cancelled", "increments"),
     *("completed jobs", "failed jobs", "lost leases"),
     *("broken connection", "crash", "partition", "transfer", "installed"),
-    *("find", "view.get", "view.scan", "view.find", "lost views"),
+    *("find", "count", "one_of", "view.get", "view.scan", "view.find", "lost views"),
 )
 _SLOWNESSES = (3, 10, 20)
 """Slow disks fill the frames, and prolong the time in which a new leader has not applied the old entries."""

@@ -9,7 +9,7 @@ from itertools import repeat
 import pydantic
 import pytest
 
-from neumann import Delete, Put
+from neumann import Delete, Put, one_of
 from neumann.errors import BadInput, LockLost, Unavailable
 from neumann.node.reads.views import IDLE_S, RECONNECT_S, VIEWS_MAX, WAITERS_MAX
 from tests.campaigns.sim.keeping import form
@@ -63,7 +63,7 @@ async def report(db, pause, **options):
 
 
 @simulated
-async def test_callers_wait_at_the_limit_and_every_view_is_released(world, db):
+async def test_readers_beyond_the_limit_finish_and_every_view_is_released(world, db):
     paused = []
     resumed = asyncio.Event()
 
@@ -73,13 +73,15 @@ async def test_callers_wait_at_the_limit_and_every_view_is_released(world, db):
 
     calls = [asyncio.create_task(report(db, pause, timeout_s=0.1)) for _ in range(VIEWS_MAX + 5)]
     await asyncio.sleep(10)
-    assert len(paused) == VIEWS_MAX
-    next(call for call in calls if call not in paused).cancel()
+    assert (len(paused), views(world)) == (len(calls), VIEWS_MAX)
+    waiting = asyncio.create_task(report(db, pause))
+    await world.until(lambda: views(world) > VIEWS_MAX, 10, "a caller in the queue")
+    waiting.cancel()
     paused[0].cancel()
     await asyncio.sleep(2)
-    assert len(paused) == VIEWS_MAX + 1
+    assert views(world) == VIEWS_MAX - 1
     resumed.set()
-    assert (await asyncio.gather(*calls, return_exceptions=True)).count(2) == len(calls) - 2
+    assert sorted(await asyncio.gather(*paused[1:])) == [2] * (VIEWS_MAX - 1) + [3] * 5
     assert views(world) == 0
 
 
@@ -194,6 +196,46 @@ async def test_a_writer_waits_for_no_view_beyond_its_timeout(world, db):
         await db.transact(partial(write, repeat(True)), timeout_s=5)
     assert world.loop.time() - begun_s < 7
     assert views(world) == VIEWS_MAX
+
+
+@simulated
+async def test_a_function_that_has_not_written_runs_again_without_a_view(world, db):
+    for number in range(VIEWS_MAX):
+        await on_views(world.leading(), "view.open", str(number).encode(), 5)
+
+    async def run(conflicts, writes, tx):
+        await tx.get_many("t", ["a", "b"])
+        if next(conflicts, False):
+            await db.put("t", "a", 1)
+        if next(writes, True):
+            tx.put("t", "out", 1)
+
+    begun_s = world.loop.time()
+    await db.transact(partial(run, iter([True]), iter([False])), timeout_s=2)
+    with pytest.raises(Unavailable):
+        await db.transact(partial(run, repeat(True), iter([False])), timeout_s=2)
+    assert world.loop.time() - begun_s < 5
+    await db.transact(partial(run, repeat(True, 12), repeat(False)), timeout_s=2)
+    assert views(world) == VIEWS_MAX
+
+
+@simulated
+async def test_one_of_on_a_view_works_without_an_index(world, _):
+    class WithoutIndex(SimClient):
+        async def send(self, address, method, params):
+            is_indexed = method == "view.find" and isinstance(params[3], int)
+            return [] if is_indexed else await super().send(address, method, params)
+
+    async def feed(tx):
+        is_first_run = await tx.get("t", "conflict") is None
+        if is_first_run:
+            await db.put("t", "conflict", 1)
+        rows = tx.find("posts", {"by": one_of([1, 3])}, order_by="at", start=2, stop=13, reverse=True)
+        return [row.value["at"] async for row in rows]
+
+    db = WithoutIndex(world, "scanning", timeout_s=30)
+    await db.batch([Put("posts", str(n), {"by": n % 5, "at": n}) for n in range(20)])
+    assert await db.transact(feed) == [11, 8, 6, 3]
 
 
 @simulated

@@ -10,6 +10,7 @@ import pytest
 from neumann import Delete, Put
 from neumann.client.transactions.attempt import Found
 from neumann.errors import ConditionFailed, OutcomeUnknown, TooLarge, Unavailable
+from neumann.format.one_of import NO_PREFIXES
 from neumann.node.replica.ranges import Ranges
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.written import AppliedWrites, ProposedWrites
@@ -40,11 +41,16 @@ def ignore_deletes(patch):
 
 def ignore_new_matches(patch):
     ranges = Found.ranges
-    patch.setattr(Found, "ranges", lambda self: ranges(self)[1:])
+    patch.setattr(Found, "ranges", lambda self: ranges(self)[len(self.one_of) or 1 :])
 
 
 def ignore_returned_rows(patch):
-    patch.setattr(Found, "ranges", lambda self: [self.query])
+    patch.setattr(Found, "ranges", lambda self: self.one_of.queries(self.query))
+
+
+def check_only_the_first_value(patch):
+    ranges = Found.ranges
+    patch.setattr(Found, "ranges", lambda self: ranges(replace(self, one_of=NO_PREFIXES)))
 
 
 def check_too_early(patch):
@@ -92,6 +98,7 @@ SEEDS_BY_BUG = {
         (ignore_writes_in_flight, "not serializable"),
         (ignore_deletes, "not serializable"),
         (ignore_new_matches, "not serializable"),
+        (check_only_the_first_value, "not serializable"),
         (ignore_returned_rows, "not serializable"),
         (check_too_early, "not serializable"),
         (shorten_an_enclosing_range, "not serializable"),

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from random import Random
 
-from neumann import Row, Transaction
+from neumann import Row, Transaction, one_of
 from neumann.errors import OutcomeUnknown, Unavailable
 from tests.campaigns.sim.cancelling import cancel_at
 from tests.campaigns.sim.checkers.violation import require
@@ -97,11 +97,18 @@ class Workload:
                     steps.append(_write(tx, random, name, group))
                 if self._nests_ranges:
                     steps += await _scan_nested(tx, group)
+                elif random.random() < 0.1:
+                    steps += await _get_many(tx, random)
                 else:
                     steps.append(await _read(tx, random, group))
                 await asyncio.sleep(random.choice(_PAUSES_S))
             if ending != "read":
-                steps.append(_write(tx, random, name, group))
+                if random.random() < 0.2:
+                    steps += await _update(tx, random, name, group)
+                else:
+                    steps.append(_write(tx, random, name, group))
+                if random.random() < 0.15:
+                    steps.append(("increment", "orders", await tx.increment(COUNTERS, "orders")))
                 tx.put(COMMITS, name, True)
                 if random.random() < _ENQUEUING_SHARE:
                     tx.queue(QUEUE).put(name)
@@ -151,18 +158,45 @@ def _write(tx: Transaction, random: Random, name: str, group: str) -> Step:
     return "write", key, value
 
 
+async def _update(tx: Transaction, random: Random, name: str, group: str) -> list[Step]:
+    key, steps = _key(random, group), []
+
+    def change(old: object) -> object:
+        steps.append(("value", key, old))
+        return _value(random, name)
+
+    value = await tx.update(ROWS, key, change, keep_expiry=random.random() < 0.5)
+    return [*steps, ("write", key, value)]
+
+
+async def _get_many(tx: Transaction, random: Random) -> list[Step]:
+    keys = [_key(random, random.choice(_GROUPS)) for _ in range(3)]
+    rows = await tx.get_many(ROWS, keys)
+    return [("get", key, [_plain(row)] if row else []) for key, row in zip(keys, rows, strict=True)]
+
+
+def _condition(random: Random) -> tuple[dict[str, object], Sequence[str]]:
+    """Return a `where`, and the colors that it selects."""
+    if random.random() < 0.25:
+        return {}, _COLORS
+    colors = random.sample(_COLORS, random.choice((0, 1, 1, 1, 2, 2, 2, 3)))
+    return {"color": colors[0] if len(colors) == 1 else one_of(colors)}, colors
+
+
 async def _read(tx: Transaction, random: Random, group: str) -> Step:
+    if random.random() < 0.12:
+        where, colors = _condition(random)
+        return "count", colors, await tx.count(ROWS, where)
     if random.random() < 0.2:
         row = await tx.get(ROWS, key := _key(random, group))
         return "get", key, [_plain(row)] if row else []
     limit, reverse = random.choice((None, None, 1, 2)), random.random() < 0.5
     if random.random() < 0.35:
-        color = random.choice((None, *_COLORS))
+        where, colors = _condition(random)
         rank = random.choice((None, random.randrange(_RANKS)))
-        where = {"color": color} if color else {}
         order_by = None if rank is None else "rank"
         found = tx.find(ROWS, where, order_by=order_by, start=rank, limit=limit, reverse=reverse)
-        return "find", (color, rank, limit, reverse), [_plain(row) async for row in found]
+        return "find", (colors, rank, limit, reverse), [_plain(row) async for row in found]
     if random.random() < 0.4:  # Arbitrary bounds make the ranges of one transaction nest and overlap.
         start, stop = sorted([_key(random, group), _key(random, random.choice(_GROUPS))])
         scan = tx.scan(ROWS, start=start, stop=stop, limit=limit, reverse=reverse)

@@ -13,7 +13,6 @@ import pytest
 
 import neumann
 import neumann.sync
-from neumann.client.transactions.pinned import pin
 from neumann.errors import BadInput, LockLost, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.format import rpc
 from neumann.node.reads.views import IDLE_S, VIEWS_MAX
@@ -498,9 +497,9 @@ async def test_a_view_ends_with_the_connection_of_its_client(tmp_path):
         client = partial(neumann.connect, cluster.contact, timeout_s=60, **cluster.access)
         async with client() as gone:
             for number in range(VIEWS_MAX):
-                assert await pin(gone.transport, str(number).encode(), is_patient=True)
+                assert await gone.transport.request("view.open", (str(number).encode(), 10), 10)
         async with client() as db, asyncio.timeout(IDLE_S / 2):
-            assert await pin(db.transport, b"next", is_patient=True)
+            assert await db.transport.request("view.open", (b"next", 10), 10)
 
 
 async def test_a_find_returns_a_row_once_although_another_client_moves_it_ahead(db):

@@ -1,0 +1,60 @@
+"""Warns when the function of a transaction calls its store directly, so that the call escapes the commit."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from contextvars import ContextVar
+
+from neumann.client.context import Context
+from neumann.env.identity import thread_id
+
+_ESCAPED = (
+    "%s:%s calls the store inside transact, but that call is not part of the transaction: its reads are not "
+    "checked for conflicts, and its writes take effect at every run, even without a commit; "
+    "use tx, tx.table or tx.queue, or move the call out of the function"
+)
+_runs: ContextVar[tuple[FunctionRun, ...]] = ContextVar("neumann.transactions", default=())
+enclosing_runs = _runs.get
+"""HOT PATH. It is empty outside transactions, and a cached get saves a Python call by testing it first."""
+
+
+class FunctionRun:
+    """The block in which the function of a transaction runs.
+
+    The tasks and threads that it starts inherit the context variable, so `owner` tells them apart."""
+
+    def __init__(self, context: Context) -> None:
+        self.context = context
+        self.owner = _thread_and_task()
+
+    def __enter__(self) -> None:
+        self._token = _runs.set((*enclosing_runs(), self))
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        self.owner = None
+        if kind is not GeneratorExit:  # The garbage collector closes a coroutine in another context.
+            _runs.reset(self._token)
+
+
+def warn_in_transaction(context: Context) -> None:
+    """Call it in each public method that reads or writes the rows or jobs of the store with this context."""
+    for run in enclosing_runs():
+        if run.context is context and run.owner == _thread_and_task():
+            context.warnings.once(_ESCAPED, *_caller())
+
+
+def _thread_and_task() -> object:
+    try:
+        return thread_id(), asyncio.current_task()
+    except RuntimeError:  # This thread has no event loop.
+        return thread_id(), None
+
+
+def _caller() -> tuple[str, int]:
+    """Return the file and the line of the innermost frame outside this library."""
+    frame = inspect.currentframe()
+    assert frame is not None
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("neumann."):
+        frame = frame.f_back
+    return frame.f_code.co_filename, frame.f_lineno

@@ -1,0 +1,40 @@
+"""`update` and `increment` in a transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from neumann.client.arguments import call_plain
+from neumann.client.transactions.attempt import Attempt
+from neumann.client.transactions.own_writes import Write
+from neumann.client.writes import BaseUpdate
+from neumann.format.command import EXPIRY_TABLE
+
+T = TypeVar("T")
+
+
+class BufferedUpdate(BaseUpdate):
+    """Await `read`, then call `apply`. That never waits, so concurrent updates of one row all count."""
+
+    def __init__(
+        self, attempt: Attempt, table: str, key: str, keep_expiry: bool, expires_in: float | None = None
+    ) -> None:
+        super().__init__(table, key, keep_expiry, expires_in)
+        self._attempt = attempt
+
+    async def read(self) -> None:
+        row = await self._attempt.get(self.table, self.key)
+        if row is not None and row.revision and self._record_key:
+            await self._attempt.get(EXPIRY_TABLE, self._record_key)
+            self._record = self._attempt.reads[EXPIRY_TABLE, self._record_key]
+
+    def apply(self, function: Callable[[Any], T]) -> T:
+        attempt = self._attempt
+        row = attempt.current_row(self.table, self.key)
+        self._revision = row.revision if row else None
+        value = call_plain(function, row.value if row else None)
+        own = attempt.writes.get((self.table, self.key))
+        expiry = own.expiry if own and row and self._record_key else self._expiry()
+        attempt.write(self.table, self.key, Write(self._pack(value), expiry))
+        return value

@@ -1,0 +1,58 @@
+"""The typed tables that a store object has opened."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from neumann.client.typed import schema
+from neumann.client.typed.models import TableCodec
+from neumann.storage.query.columns import fold
+from neumann.storage.query.spelling import names_in
+
+
+class OpenedTables:
+    """Any thread may use it. It reads no model's fields early, because their types may not be defined yet."""
+
+    def __init__(self) -> None:
+        self._models: dict[str, dict[tuple[str, ...], type]] = {}
+        self._names_by_fold: dict[str, set[str]] = {}
+        self._keep_unknown: dict[tuple[str, ...], bool] = {}
+
+    def add(self, codec: TableCodec[Any]) -> None:
+        table = codec.table
+        identity = _identity(table, codec.model)
+        if table not in self._models:
+            self._names_by_fold.setdefault(fold(table), set()).add(table)
+        self._models.setdefault(table, {})[identity] = codec.model
+        if codec.keep_unknown is not None:
+            self._keep_unknown[identity] = self._keep_unknown[(table,)] = codec.keep_unknown
+
+    def models(self, table: str) -> list[type]:
+        return list(self._models.get(table, {}).values())
+
+    def keep_unknown(self, table: str, model: type) -> bool | None:
+        """Return what was last given for the table with this model, or else with any model."""
+        return self._keep_unknown.get(_identity(table, model), self._keep_unknown.get((table,)))
+
+    def fields_for(self, sql: str) -> dict[str, list[str]]:
+        """Return the stored fields of each table that a statement may name."""
+        if not self._models:
+            return {}
+        tables = {
+            table for word in set(names_in(sql)) for table in list(self._names_by_fold.get(fold(word), ()))
+        }
+        return {
+            table: list(dict.fromkeys(name for model in self.models(table) for name in _stored_fields(model)))
+            for table in sorted(tables)
+        }
+
+
+def _identity(table: str, model: type) -> tuple[str, ...]:
+    """A model counts by its name, because a function may define its class again at every call."""
+    return table, model.__module__, model.__qualname__
+
+
+def _stored_fields(model: Any) -> list[str]:
+    if schema.is_root_model(model):
+        return ["value"]
+    return [name for name, field in schema.fields(model).items() if field.is_stored]

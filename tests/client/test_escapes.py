@@ -1,0 +1,96 @@
+"""Calls of a store inside its own transaction."""
+
+import asyncio
+import contextvars
+import inspect
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.errors import Paused
+
+
+@dataclass
+class Account:
+    credit: int
+
+
+CALLS = [
+    lambda db: db.put("t", "a", {"credit": 1}),
+    lambda db: db.get("t", "a"),
+    lambda db: db.get_many("t", ["a"]),
+    lambda db: db.scan("t"),
+    lambda db: db.find("t"),
+    lambda db: db.count("t"),
+    lambda db: db.query("SELECT 1"),
+    lambda db: db.table("t", Account).update("a", lambda old: old),
+    lambda db: db.table("t", Account).find(),
+    lambda db: db.table("t", Account).count(),
+    lambda db: db.increment("t", "n"),
+    lambda db: db.batch([neumann.Delete("t", "n")]),
+    lambda db: db.delete("t", "a"),
+    lambda db: db.delete_all("t"),
+    lambda db: db.queue("q").put(1),
+    lambda db: db.transact(lambda tx: tx.get("t", "a")),
+]
+
+
+def places(caplog):
+    return [record.args for record in caplog.records if record.name == "neumann.client"]
+
+
+def test_each_sync_call_is_reported_once_with_its_line(tmp_path, caplog):
+    with neumann.sync.open(tmp_path) as db, neumann.sync.open(tmp_path) as other_handle:
+        db.transact(lambda tx: [call(other_handle) for call in 2 * CALLS])
+    assert places(caplog) == [(__file__, call.__code__.co_firstlineno) for call in CALLS]
+
+
+@pytest.mark.parametrize("call", CALLS)
+async def test_each_async_call_is_reported_once(tmp_path, caplog, call):
+    async def escape(tx):
+        if inspect.isawaitable(result := call(db)):
+            await result
+
+    async with neumann.open(tmp_path) as db:
+        await db.put("t", "a", {"credit": 1})
+        await db.transact(escape)
+        await db.transact(escape)
+    assert [file for file, _ in places(caplog)] == [__file__]
+
+
+async def test_other_tasks_other_stores_and_renewals_are_not_reported(tmp_path, caplog):
+    async def work(tx):
+        await asyncio.gather(*(tx.increment("t", "n") for _ in range(3)))
+        await asyncio.create_task(db.put("t", "task", 1))
+        await other.put("t", "other", 1)
+        async with db.lock("renewed", ttl=3):
+            await asyncio.sleep(1.2)
+
+    async with neumann.open(tmp_path / "a") as db, neumann.open(tmp_path / "b") as other:
+        await db.transact(work)
+        assert (await db.get("t", "n")).value == 3
+    assert places(caplog) == []
+
+
+def test_another_thread_is_not_reported(tmp_path, caplog):
+    with neumann.sync.open(tmp_path) as db, ThreadPoolExecutor() as pool:
+        db.transact(lambda tx: pool.submit(contextvars.copy_context().run, db.put, "t", "a", 1).result())
+        with pytest.raises(ZeroDivisionError):
+            db.transact(lambda tx: 1 / 0)
+        assert db.get("t", "a").value == 1
+    assert places(caplog) == []
+
+
+async def test_a_refused_commit_does_not_deny_the_direct_writes(tmp_path):
+    async def charge(tx):
+        await db.increment("t", "charges")
+        await db.transport.node.pause_writes()
+        tx.put("t", "order", 1)
+
+    async with neumann.open(tmp_path) as db:
+        with pytest.raises(Paused) as raised:
+            await db.transact(charge)
+    assert "nothing was written" not in str(raised.value)

@@ -1,0 +1,164 @@
+"""Typed tables whose rows were written with another model, or that have no row yet."""
+
+from dataclasses import dataclass, field, replace
+from datetime import UTC, date, datetime
+from uuid import UUID, uuid4
+
+import pydantic
+import pytest
+
+from neumann import Put, one_of
+from neumann.errors import BadInput, ModelMismatch
+from tests.contract import covers
+
+PAID = {"name": "ann", "plan": "secret"}
+
+
+@dataclass
+class Old:
+    name: str
+
+
+def rename(user):
+    return replace(user, name="Ann")
+
+
+def warned_fields(caplog, *names):
+    """One item for each warning that names one of these fields."""
+    records = [record for record in caplog.records if record.name == "neumann.client"]
+    assert "secret" not in caplog.text
+    return [name for record in records for name in names if name in record.args]
+
+
+@covers("TransactionTable.update", "TransactionTable.get_many", "TransactionTable.count")
+@pytest.mark.parametrize("keep_unknown", [True, False, None])
+def test_a_write_after_a_read_follows_keep_unknown(db, name, caplog, keep_unknown):
+    read = ["update", "tx.update", "get", "get_many", "scan", "find", "untyped"]
+    db.batch([Put(name, key, PAID) for key in (*read, "unread", "deleted")])
+    db.table(name, Old, keep_unknown=keep_unknown).update("update", rename)
+    db.table(name, Old)
+
+    def edit(tx):
+        list(tx.scan(name, prefix="untyped"))
+        users = tx.table(name, Old)
+        assert users.count({"name": one_of(["ann"])}) == 8
+        assert users.update("tx.update", rename) == Old("Ann")
+        users.get("deleted")
+        users.delete("deleted")
+        rows = [users.get("get"), *users.get_many(["get_many"]), *users.scan(prefix="scan")]
+        rows += users.find({"name": "ann"}, limit=1)
+        for key in 2 * [*(row.key for row in rows), "untyped", "unread", "deleted"]:
+            tx.table(name, Old).put(key, Old("Ann"))
+
+    db.transact(edit)
+    assert {row.value["name"] for row in db.scan(name)} == {"Ann"}
+    assert {row.key for row in db.find(name, {"plan": "secret"})} == set(read if keep_unknown else ())
+    assert warned_fields(caplog, "plan") == (["plan"] if keep_unknown is None else [])
+
+
+def test_a_transaction_can_override_keep_unknown(db, name):
+    db.put(name, "a", PAID)
+    db.table(name, Old, keep_unknown=True)
+    db.transact(lambda tx: tx.table(name, Old, keep_unknown=False).update("a", rename))
+    assert db.get(name, "a").value == {"name": "Ann"}
+    with pytest.raises(BadInput):
+        db.table(name, Old, keep_unknown="no")
+
+
+class Aliased(pydantic.BaseModel):
+    tier: str = pydantic.Field(validation_alias="plan")
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    name: str
+
+
+class Migrating(pydantic.BaseModel):
+    tier: str
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def read_plan(cls, plain):
+        return {"tier": plain.get("plan") or plain["tier"]}
+
+
+def test_what_the_model_reads_is_not_unknown(db, name):
+    db.batch([Put(name, key, PAID) for key in "abc"])
+    db.table(name, Aliased, keep_unknown=True).update("a", lambda user: user)
+    db.table(name, Open, keep_unknown=True).update("b", lambda user: Open(name=user.name))
+    with pytest.raises(ModelMismatch):
+        db.table(name, Migrating, keep_unknown=True).update("c", lambda user: Migrating(tier="free"))
+    assert [row.value for row in db.scan(name)] == [{"name": "ann", "tier": "secret"}, {"name": "ann"}, PAID]
+
+
+@dataclass
+class Device:
+    token: UUID = field(default_factory=uuid4)
+
+
+@dataclass
+class Generated:
+    token: UUID = field(default_factory=uuid4)
+    since: date = field(default_factory=date.today)
+    devices: list[Device] = field(default_factory=list)
+    tags: list[str] = field(default_factory=list)
+    owner: Old = field(default_factory=lambda: Old("ann"))
+
+
+class GeneratedByPydantic(pydantic.BaseModel):
+    token: UUID = pydantic.Field(default_factory=uuid4)
+    since: date = pydantic.Field(default_factory=date.today)
+    devices: list[Device] = []
+    tags: list[str] = pydantic.Field(default_factory=lambda: ["new"])
+    owner: UUID = pydantic.Field(default_factory=uuid4, validation_alias="by")
+
+
+@pytest.mark.parametrize("model", [Generated, GeneratedByPydantic])
+def test_a_default_that_differs_at_every_read_is_reported_once(db, name, caplog, model):
+    fields = ["devices.token", "since", "token"]
+    db.batch([Put(name, key, {"devices": [{}], "by": str(uuid4())}) for key in ("old", "backfilled")])
+    users = db.table(name, model, keep_unknown=True)
+    assert users.update("backfilled", lambda user: user) == users.get("backfilled").value
+    assert warned_fields(caplog, *fields) == []
+    assert users.get("old").value != users.get("old").value
+    assert sorted(warned_fields(caplog, *fields, "tags", "owner")) == fields
+
+
+@dataclass
+class Invoice:
+    team: int
+    due: datetime | None = None
+
+
+@pytest.mark.parametrize(
+    "odd", ["2020-01-01 10:00:00", "secret", 1_600_000_000], ids=["naive", "text", "number"]
+)
+def test_a_range_reports_the_values_that_it_cannot_compare(db, name, caplog, odd):
+    plain = [{"due": "2021-01-01T00:00:00Z"}, {"due": None}, {}, {"team": 2, "due": odd}]
+    db.batch([Put(name, str(number), {"team": 1, **one}) for number, one in enumerate(plain)])
+    overdue = {"order_by": "due", "stop": datetime(2022, 1, 1, tzinfo=UTC)}
+    for where, warned in (({"team": 1}, []), ({"team": one_of([1, 2])}, ["due"]), (None, ["due"])):
+        assert [row.key for row in db.table(name, Invoice).find(where, **overdue)] == ["0"]
+        assert warned_fields(caplog, "due") == warned
+
+
+def test_an_order_in_a_transaction_reports_them_too(db, name, caplog):
+    db.batch([Put(name, "a", {"team": 2}), Put(name, "b", {"team": "1"})])
+    [row] = db.transact(lambda tx: list(tx.table(name, Invoice).find(order_by="team", limit=1)))
+    assert (row.key, warned_fields(caplog, "team")) == ("a", ["team"])
+
+
+def test_an_opened_table_exists_for_sql(db, name):
+    with pytest.raises(BadInput):
+        db.query(f'SELECT * FROM "{name}"')
+    db.table(name, Invoice)
+    empty = db.query(f'SELECT * FROM "{name.upper()}"')
+    assert (empty.columns, empty.rows) == (["key", "revision", "time", "team", "due"], [])
+    db.put(name, "a", {"team": 1})
+    assert db.query(f'SELECT team, due FROM "{name}"').rows == [(1, None)]
+    assert "due" not in db.query(f'SELECT * FROM "{name}"').columns
+    db.delete(name, "a")
+    assert db.query(f'SELECT count(team) FROM "{name}"').rows == [(0,)]
+    for mistyped in (f'SELECT teem FROM "{name}"', f'SELECT team FROM "{name}s"'):
+        with pytest.raises(BadInput):
+            db.query(mistyped)

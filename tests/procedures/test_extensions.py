@@ -1,0 +1,68 @@
+"""This client with nodes of release 0.6.0, which announce no extension of the protocol."""
+
+from contextlib import closing
+from dataclasses import dataclass
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.errors import BadInput, RefusedByState
+from tests.contract.driver import Driver
+from tests.procedures.releases import check_out
+from tests.support.cluster import Cluster
+
+TEAMS = {"team": neumann.one_of([1, 2])}
+
+
+@dataclass
+class User:
+    team: int
+
+
+def use_what_every_node_serves(db):
+    users = db.table("users", User, keep_unknown=True)
+    db.put("users", "a", {"team": 1, "plan": "paid"})
+    runs = []
+
+    def change(tx):
+        table = tx.table("users", User)
+        runs.append(tx.get_many("t", ["runs", "absent"]))
+        assert len(list(table.find(order_by="team"))) == table.count() == table.count({"team": 1}) == 1
+        if len(runs) == 1:  # The next run is on a pinned view.
+            db.increment("t", "runs", expires_in=600)
+        else:
+            tx.increment("t", "runs")
+            table.update("a", lambda user: User(2))
+
+    db.transact(change)
+    assert [row.value for row in users.find(order_by="team", start=0)] == [User(2)]
+    assert db.query("SELECT team, plan FROM users").rows == [(2, "paid")]
+
+
+@pytest.mark.parametrize("api", ["sync", "async"])
+def test_one_client_follows_an_upgrade_and_a_downgrade(tmp_path, tmp_path_factory, api):
+    old = check_out(tmp_path_factory.mktemp("release"), "0.6.0")
+    with Cluster(tmp_path, ids=["n1"]) as cluster, closing(Driver()) as driver:
+        cluster.start("--bootstrap", launcher=old.launcher)
+        store = (neumann.sync if api == "sync" else neumann).connect(cluster.contact, timeout_s=60)
+        with closing(store if api == "sync" else driver.call(store.__aenter__)) as db:
+            db.table("empty", User)
+            calls = [
+                (RefusedByState, lambda: db.count("users", TEAMS)),
+                (RefusedByState, lambda: len(list(db.find("users", TEAMS)))),
+                (RefusedByState, lambda: db.transact(lambda tx: tx.count("users", TEAMS))),
+                (BadInput, lambda: len(db.query("SELECT count(team) FROM empty").rows)),
+            ]
+            use_what_every_node_serves(db)
+
+            cluster["n1"].stop()
+            cluster.start()
+            assert [call() for _, call in calls] == [1, 1, 1, 1]
+
+            cluster["n1"].stop()
+            cluster.start(launcher=old.launcher)
+            use_what_every_node_serves(db)
+            for refusal, call in calls:
+                with pytest.raises(refusal):
+                    call()
