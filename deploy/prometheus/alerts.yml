@@ -241,6 +241,18 @@ groups:
             Below `[store] disk_free_bytes_min` writes are refused. The log grows while the archive stands
             still. Runbook: "The archive fails".
 
+      # --- indexes -------------------------------------------------------------------------------
+      # An index that outgrows the limit is dropped, and the memory falls. The second part keeps the alert on.
+      - alert: NeumannIndexesNearLimit
+        expr: neumann_index_bytes / neumann_index_limit_bytes > 0.8 or increase(neumann_index_failures_total[30m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The indexes of {{ $labels.instance }} use over 80% of their memory limit, or one has failed"
+          description: >-
+            `find` and `count` raise TooLarge if their index does not fit. Raise `[limits] index_bytes_max`
+            on every node, and restart one node at a time. Runbook: "What happened".
+
       # --- job queues ----------------------------------------------------------------------------
       # Only the leader's counts are used, because a partitioned follower still has jobs that are done.
       - alert: NeumannQueueNotDrained

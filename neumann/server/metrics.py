@@ -73,6 +73,7 @@ METRICS: dict[str, Spec] = {
     "total_entries": Spec("number of rows, as of the newest count"),
     "indexes": Spec("indexes of find and count on this node", ("state",)),
     "index_bytes": Spec("estimated memory of these indexes; see index_bytes_max"),
+    "index_limit_bytes": Spec("the memory that these indexes may take: [limits] index_bytes_max"),
     "index_builds_total": Spec("builds of an index that have started"),
     "index_failures_total": Spec("indexes that did not fit in memory, or whose table could not be read"),
     "jobs": Spec("jobs that are waiting, delayed, running or failed", ("queue", "state")),

@@ -210,3 +210,23 @@ tests:
           - {labels: '{alertname="NeumannJobsFailed",queue="new"}', value: 1}
           - {labels: '{alertname="NeumannJobsFailed",queue="again"}', value: 1}
       - {expr: 'ALERTS{queue!=""}', eval_time: 4h, exp_samples: []}
+
+  - name: indexes alert near their own node's limit, and still after one was dropped, but not for a short peak
+    interval: 5m
+    input_series:
+      - {series: 'neumann_index_bytes{instance="n1"}', values: 700 900x5 0x14}
+      - {series: 'neumann_index_limit_bytes{instance="n1"}', values: 1000x21}
+      - {series: 'neumann_index_failures_total{instance="n1"}', values: 0x6 1x14}
+      - {series: 'neumann_index_bytes{instance="n2"}', values: 900x3 1900 1900 900x15}
+      - {series: 'neumann_index_limit_bytes{instance="n2"}', values: 2000x21}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="NeumannIndexesNearLimit"}', eval_time: 0m, exp_samples: []}
+      - expr: count by (instance) (ALERTS{alertstate="firing",alertname="NeumannIndexesNearLimit"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{instance="n1"}', value: 1}
+      - expr: count by (instance) (ALERTS{alertstate="firing",alertname="NeumannIndexesNearLimit"})
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{instance="n1"}', value: 1}
+      - {expr: 'ALERTS{alertname="NeumannIndexesNearLimit"}', eval_time: 90m, exp_samples: []}

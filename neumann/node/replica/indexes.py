@@ -85,6 +85,7 @@ class Indexes:
         return {
             "indexes": {"ready": built, "building": len(self._indexes) - built},
             "index_bytes": self._size_bytes(),
+            "index_limit_bytes": self._context.config.limits.index_bytes_max,
         }
 
     def stop(self) -> None:
