@@ -260,6 +260,12 @@ def test_csv_as_people_save_it(online: Admin, db: neumann.sync.Store, data: byte
     assert {row.key: row.value for row in db.scan("csv")} == READ
 
 
+def test_a_second_key_is_refused(online, db):
+    db.delete_all("csv")
+    assert load(online, "a,b\n1,7\n2,7\n", "--key", "a", "--key", "b").code == 2
+    assert stored(db, "csv") == {}
+
+
 def test_a_data_row_is_never_the_header(online, db):
     db.delete_all("csv")
     for data, words in (

@@ -28,13 +28,21 @@ _BATCH = click.IntRange(1, limits.BATCH_ROWS_MAX)
 @click.option("--dry-run", is_flag=True, help="Read and check the whole file, and write nothing.")
 @click.option("--batch", type=_BATCH, default=1000, metavar="N", help="Rows per batch.")
 @click.option("--table", default="", metavar="TABLE", help="Write to this table. Required for CSV.")
-@click.option("--key", default="", metavar="NAME", help="The field or column with the keys. CSV: key.")
+@click.option("--key", multiple=True, metavar="NAME", help="The field or column with the keys. CSV: key.")
 @click.option("--text", multiple=True, metavar="COLUMN", help="CSV: read this column as text, not numbers.")
 @click.option("--decimal", type=click.Choice([",", "."]), help="CSV: the decimal mark.")
 @click.option("--raw", is_flag=True, help="CSV: keep the apostrophe in cells such as '=1+1.")
 @click.option("--encoding", default="", metavar="NAME", help="For a file that is not UTF-8 or UTF-16.")
 def import_(
-    call: Call, *, path: str, if_absent: bool, overwrite: bool, dry_run: bool, batch: int, **given: Any
+    call: Call,
+    *,
+    path: str,
+    if_absent: bool,
+    overwrite: bool,
+    dry_run: bool,
+    batch: int,
+    key: tuple[str, ...],
+    **given: Any,
 ) -> None:
     """Write the rows of FILE: JSON Lines from export, or CSV, plain or gzipped. FILE - is standard input.
 
@@ -48,6 +56,11 @@ def import_(
     """
     if if_absent and overwrite:
         raise BadInput("--if-absent and --overwrite are mutually exclusive", remedy="give one")
+    if len(set(key)) > 1:
+        raise BadInput(
+            f"--key takes one field, but got {' and '.join(key)}",
+            remedy="for a composite key, add a column that joins these fields, and name that one",
+        )
 
     def notify(notice: Notice) -> None:
         level, line, message = notice
@@ -66,7 +79,7 @@ def import_(
         output.progress("importing", quiet=call.quiet, in_bytes=True) as advance,
     ):
         try:
-            done = work.run(file, Reading(**given), advance or no_progress)
+            done = work.run(file, Reading(key=key[0] if key else "", **given), advance or no_progress)
         except (NeumannError, KeyboardInterrupt) as error:
             if work.counts.written or not isinstance(error, BadInput):
                 call.note(f"{path}: {count(work.counts.written)} written; run it again for the rest")
