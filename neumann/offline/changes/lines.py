@@ -6,10 +6,11 @@ the same reason, a value can have `exact_numbers` beside it (exact_numbers.py).
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Any
+
+from msgspec import json
 
 from neumann.backup.archive.targets import parse_time
 from neumann.client.rows import Row, row_of
@@ -22,16 +23,11 @@ from neumann.offline.changes import exact_numbers
 LINE_BYTES_MAX = 20 * limits.VALUE_BYTES_MAX
 """A line has two values, and JSON can take several times the bytes of MessagePack."""
 
-_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, check_circular=False).encode
 _time_text = lru_cache(256)(time_text)  # All rows of a batch have one time.
 
 
 def change_line(change: RowChange) -> str:
     """Return the line of a change, without the line break."""
-    return _encode(change_json(change))
-
-
-def change_json(change: RowChange) -> dict[str, Any]:
     fields = {
         "table": change.table,
         "key": change.key,
@@ -47,7 +43,8 @@ def change_json(change: RowChange) -> dict[str, Any]:
     }
     if isinstance(change, PendingChange):
         fields["pending"] = True
-    return fields
+    # The spaces after colons and commas are for scripts that select lines with grep.
+    return json.format(json.encode(fields), indent=0).decode()
 
 
 def read_changes(lines: Iterable[bytes], name: str, *, may_be_torn: bool = False) -> Iterator[RowChange]:
