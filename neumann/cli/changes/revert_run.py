@@ -127,7 +127,7 @@ class RevertRun:
 
     def _listed_row(self, step: Step, decision: Decision) -> tuple[str, str, str]:
         action = decision.action
-        shown = step.own_change(0, 0).public(self._work.cluster_id)._replace(writes=step.change.writes)
+        shown = step.own_change(now_ns=0).public(self._work.cluster_id)._replace(writes=step.change.writes)
         remark = _REMARKS.get(action) or describe(shown)
         if action is Action.CONFLICT and step.current is None:
             remark = "deleted later, or expired"

@@ -9,7 +9,13 @@ from contextlib import ExitStack
 
 from neumann.cli import output, settings
 from neumann.client.undo.row_change import RowChange
-from neumann.offline.changes.lines import LINE_BYTES_MAX, change_line, read_changes, with_pending
+from neumann.offline.changes.lines import (
+    LINE_BYTES_MAX,
+    change_line,
+    committed_line,
+    read_changes,
+    with_pending,
+)
 from neumann.offline.tools.import_reader import utf8_lines
 from neumann.offline.tools.journal import PENDING_SUFFIX, LineJournal
 from neumann.offline.tools.streams import rewindable
@@ -20,12 +26,14 @@ class UndoFile:
 
     def __init__(self, journal: LineJournal) -> None:
         self._journal = journal
+        self._pending: list[str] = []
 
     def prepare(self, changes: Iterable[RowChange]) -> None:
-        self._journal.prepare(map(change_line, changes))
+        self._pending = list(map(change_line, changes))
+        self._journal.prepare(self._pending)
 
-    def commit(self, changes: Iterable[RowChange]) -> None:
-        self._journal.commit(map(change_line, changes))
+    def commit(self, index: int) -> None:
+        self._journal.commit(committed_line(line, index) for line in self._pending)
 
     def abort(self) -> None:
         self._journal.abort()

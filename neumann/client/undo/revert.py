@@ -80,8 +80,8 @@ class Journal(Protocol):
     def prepare(self, changes: Iterable[RowChange]) -> None:
         """The batch with these pending changes is about to be sent."""
 
-    def commit(self, changes: Iterable[RowChange]) -> None:
-        """The batch was applied, and made these changes."""
+    def commit(self, index: int) -> None:
+        """The batch was applied at this index."""
 
     def abort(self) -> None:
         """The batch was refused. After an unknown outcome, neither this nor `commit` is called."""
@@ -358,7 +358,7 @@ class Revert:
         now_ns = self._now_ns()
         batch = batch_of_steps(steps, now_ns, guards_permanent)
         if journal is not None:
-            journal.prepare(step.own_change(0, now_ns).public(self.cluster_id) for step in steps)
+            journal.prepare(step.own_change(now_ns).public(self.cluster_id) for step in steps)
         try:
             index = self._call(self._transport.commit, batch)
         except NeumannError as error:
@@ -367,4 +367,4 @@ class Revert:
             raise
         self.report.reverted += len(steps)
         if journal is not None:
-            journal.commit(step.own_change(index, now_ns).public(self.cluster_id) for step in steps)
+            journal.commit(index)

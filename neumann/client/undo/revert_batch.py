@@ -36,8 +36,8 @@ class Step(Struct, array_like=True, frozen=True, gc=False):
         """The expiry time that it gives back to the row."""
         return None if self.keeps_expiry else self.change.before.expires_ns
 
-    def own_change(self, index: int, now_ns: int) -> Change:
-        """Return the change that this step makes in the entry with this index. Index 0 means pending."""
+    def own_change(self, now_ns: int) -> Change:
+        """Return the change that this step makes. Until the commit, its index and new revision are 0."""
         change, current = self.change, self.current
         before = after = ABSENT
         if current is not None:
@@ -45,9 +45,9 @@ class Step(Struct, array_like=True, frozen=True, gc=False):
             before = RowState(current.packed, current.revision, current.time_ns, current.due_ns, postponed_ns)
         if self.value is not None and not has_passed(self.restored_expiry_ns, now_ns):
             expires_ns = before.expires_ns if self.keeps_expiry else change.before.expires_ns
-            after = RowState(self.value, index, now_ns, expires_ns)
+            after = RowState(self.value, 0, now_ns, expires_ns)
         kind = kind_between(before, after)
-        return Change(change.table, change.key, before, after, kind, 1, index, now_ns, is_pending=not index)
+        return Change(change.table, change.key, before, after, kind, 1, 0, now_ns, is_pending=True)
 
 
 def _postponed_ns(current: Current, change: Change) -> int:

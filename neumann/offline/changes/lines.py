@@ -43,6 +43,20 @@ def change_line(change: RowChange) -> str:
     }
     if isinstance(change, PendingChange):
         fields["pending"] = True
+    return _line(fields)
+
+
+def committed_line(pending_line: str, index: int) -> str:
+    """Return the line of a pending change that has committed, without converting its values again."""
+    fields = json.decode(pending_line)
+    del fields["pending"]
+    fields["index"] = index
+    if fields["after"] is not None:
+        fields["after"]["revision"] = index
+    return _line(fields)
+
+
+def _line(fields: dict[str, Any]) -> str:
     # The spaces after colons and commas are for scripts that select lines with grep.
     return json.format(json.encode(fields), indent=0).decode()
 
