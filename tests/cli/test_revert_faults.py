@@ -13,6 +13,7 @@ import pytest
 import neumann.sync
 from neumann.cli.changes.undo_file import UndoFile
 from neumann.client.undo.revert import Revert
+from neumann.embedded import protection_note
 from neumann.env.lock import lock_holder
 from neumann.errors import BadInput, OutcomeUnknown, Unavailable
 from neumann.format.names import Paths
@@ -98,3 +99,18 @@ def test_a_summary_does_not_spool_every_deleted_value(db, tmp_path):
     words = "history", "t", "--from", since, "--data-dir", tmp_path / "data"
     ended = run_limited(resource.RLIMIT_FSIZE, 500_000, *words)
     assert ended.returncode == 0 and "deleted" in ended.stdout, ended.stderr
+
+
+@pytest.mark.slow
+def test_a_stopped_store_that_is_open_for_long_logs_no_advice(db, tmp_path, caplog):
+    db.put("t", "k", 1)
+    db.wait_protected()
+    db.close()
+    with protection_note.without_warning(), neumann.sync.open(tmp_path / "data", timeout_s=60) as store:
+        store.put("t", "k", 2)
+        deadline = time.monotonic() + 60
+        while store.status().verdict != "DEGRADED":
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
+        time.sleep(6)  # The node logs its verdict periodically.
+    assert "archive-stop" not in caplog.text

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 from neumann.errors import BadInput
 from neumann.format import values
 from neumann.format.command import pack_value
+from neumann.remedy import shell_word
 
 _DECIMAL_TEXT = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,6})?")
 
@@ -45,7 +45,7 @@ def condition_text(field: str, value: str | float | None) -> str:
 
 def where_option(field: str, value: str | float | None) -> str:
     """Return the option that selects this value, quoted for the shell."""
-    return f"--where {shlex.quote(condition_text(field, value))}"
+    return f"--where {shell_word(condition_text(field, value))}"
 
 
 def _parse_value(value: str) -> Any:

@@ -41,7 +41,8 @@ class RowChange(_Fields):
     def _replace(self, /, **fields: Any) -> Self:
         writer = fields.pop("writer", self.writer)
         change = super()._replace(**fields)
-        change.writer = writer
+        if writer is not None:
+            change.writer = writer
         return change
 
     __replace__ = _replace
