@@ -60,7 +60,7 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
     "Undo": {
         "history": ("neumann.cli.changes.history", "$0 --writer offboard.py:8312"),
         "diff": ("neumann.cli.changes.diff", '$0 --from "15 minutes ago" --table orders'),
-        "revert": ("neumann.cli.changes.revert", '$0 --from "15 minutes ago" --to "5 minutes ago"'),
+        "revert": ("neumann.cli.changes.revert", "$0 --writer offboard.py:8312"),
     },
     "Snapshots": {
         "snapshot": ("neumann.cli.backups.snapshots", "$0 --timeout 120"),

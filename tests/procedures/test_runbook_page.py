@@ -86,9 +86,11 @@ def test_the_page(site: Site) -> None:
     deletes = [{"delete": {"table": "cities", "key": key}} for key in before]
     deleted = site.cluster["n1"].must_request("POST", "/kv", {"ops": deletes})
     site.replaced["1254378"] = str(deleted["revision"])
-    site.put("k08", "written since")
-    assert f"{deleted['revision']:,}  " in site.section("Undo a mistake")
-    assert site.rows(site.cluster) == {**before, "k08": "written since"}
+    site.replaced["1254377"] = str(deleted["revision"] - 1)
+    site.put("new", "written since")
+    offered = f"--to {deleted['revision']} --table cities --writer unnamed --only deleted"
+    assert offered in site.section("Undo a mistake")
+    assert site.rows(site.cluster) == {**before, "new": "written since"}
     site.section("Restore to a point in time")
     assert site.rows(site.cluster) == before
 

@@ -19,33 +19,38 @@ from tests.support.pages import DOCS, blocks
 
 PAGE = DOCS / "guides/undo.md"
 BOUNDS = re.compile(r"--from \d+ --to \d+")
+RUN = re.compile(r"offboard\.py:\d+")
 VARYING = re.compile(r"\d[\w:.,@-]*")
 """Counts, indexes, times and timelines."""
 
 
 @pytest.fixture
 def db(tmp_path: Path) -> Iterator[neumann.sync.Store]:
-    with neumann.sync.open(tmp_path / "data", protect=str(tmp_path / "backups"), timeout_s=120) as store:
+    with program("shop.py", tmp_path) as store:
         yield store
 
 
+def program(name: str, directory: Path) -> neumann.sync.Store:
+    return neumann.sync.open(directory / "data", protect=directory / "backups", timeout_s=120, writer=name)
+
+
 def shape(line: str) -> list[str]:
-    return VARYING.sub("N", line.replace(" --data-dir data", "")).split()
+    return VARYING.sub("N", line.replace(" --data-dir data", "").replace("<", "")).split()
 
 
-def follow(section: str, directory: Path, since: int, until: int) -> None:
+def follow(section: str, directory: Path, since: int = 0, until: int = 0) -> None:
     """Run the blocks of a section with these bounds. Each line of output on the page must be printed."""
+    runs: list[str] = []
     for block in blocks(PAGE):
         if block.section == section and block.language == "python":
             must(["env", "-C", directory, sys.executable, "-c", block.text])
         if block.section == section and block.language == "console":
             for step in block.text.split("$ neumann-admin ")[1:]:
                 command, *shown = step.splitlines()
-                command, _, saved = command.partition(" > ")
+                command = RUN.sub(runs[0], command) if runs else command
                 words = shlex.split(BOUNDS.sub(f"--from {since} --to {until}", command))
                 printed = must(["env", "-C", directory, BIN / "neumann-admin", *words, "--data-dir", "data"])
-                if saved:
-                    (directory / saved).write_text(printed)
+                runs += RUN.findall(printed)
                 shapes = [shape(line) for line in printed.splitlines()]
                 missing = [line for line in shown if line not in ("", "...") and shape(line) not in shapes]
                 assert not missing, printed
@@ -55,18 +60,33 @@ def values(db: neumann.sync.Store, table: str) -> dict[str, object]:
     return {row.key: row.value for row in db.scan(table)}
 
 
+def test_undo_what_one_program_wrote(db: neumann.sync.Store, tmp_path: Path) -> None:
+    rows = {str(number): {"tenant": number % 3} for number in range(60)}
+    db.batch([neumann.Put(table, *row) for table in ("customers", "orders") for row in rows.items()])
+    with program("offboard.py", tmp_path) as script:
+        script.batch([neumann.Delete("customers", key) for key in list(rows)[::3]])
+        db.delete("customers", "1")
+        script.batch([neumann.Delete("orders", key) for key in list(rows)[::3]])
+
+    follow("Undo what one program wrote", tmp_path)
+    assert values(db, "orders") == rows
+    del rows["1"]
+    assert values(db, "customers") == rows
+
+
 def test_a_field_was_overwritten(db: neumann.sync.Store, tmp_path: Path) -> None:
-    orders = {str(1000 + number): {"total": 20 + number % 90, "status": "new"} for number in range(1000)}
-    since = db.batch([neumann.Put("orders", key, order) for key, order in orders.items()])
-    for number, key in enumerate(list(orders)[:600]):
-        until = db.put("orders", key, orders[key] | {"total": 0})
-        if number % 2:
-            orders[key]["status"] = "paid"
-            db.put("orders", key, orders[key] | {"total": 0})
+    orders = {str(1000 + number): {"total": 20 + number, "status": "new"} for number in range(100)}
+    db.batch([neumann.Put("orders", key, order) for key, order in orders.items()])
+    with program("reprice.py", tmp_path) as script:
+        for number, key in enumerate(list(orders)[:60]):
+            script.put("orders", key, orders[key] | {"total": 0})
+            if number % 2:
+                orders[key]["status"] = "paid"
+                db.put("orders", key, orders[key] | {"total": 0})
     orders["1042"] |= {"total": 65}
     db.put("orders", "1042", orders["1042"])
 
-    follow("A field was overwritten", tmp_path, since, until)
+    follow("A field was overwritten", tmp_path)
     assert values(db, "orders") == orders
 
 
@@ -79,12 +99,6 @@ def migrate_postal_codes(db):
         orders[key] = written[key] = {"address": {"street": "New", "zip": "99999"}}
     until = db.batch([neumann.Put("orders", key, order) for key, order in written.items()])
     return orders, since, until
-
-
-def test_the_wrong_values_differ(db, tmp_path):
-    orders, since, until = migrate_postal_codes(db)
-    follow("If the wrong values differ", tmp_path, since, until)
-    assert values(db, "orders") == orders
 
 
 def test_nested_damage_is_found_and_repaired_from_the_shell(db, tmp_path):
@@ -140,10 +154,9 @@ def multiply_totals(db):
     return orders, since, until
 
 
-def test_good_updates_changed_the_field_too(db, tmp_path):
-    """Bug: the preview did not warn that it would put back the totals, and keep the discounts."""
+def test_the_program_also_did_good_work(db, tmp_path):
     orders, since, until = multiply_totals(db)
-    follow("If good updates changed the field too", tmp_path, since, until)
+    follow("The program also did good work", tmp_path, since, until)
     assert values(db, "orders") == orders
 
 
@@ -182,43 +195,31 @@ def test_a_good_update_before_a_bad_one_causes_a_warning_in_a_file_too(db, tmp_p
 
 
 def test_rows_were_deleted(db: neumann.sync.Store, tmp_path: Path) -> None:
-    customers = {f"c{number:03}": {"country": "DE"} for number in range(450)}
+    customers = {str(number): {"active": number % 4 > 0} for number in range(20)}
     db.batch([neumann.Put("customers", key, customer) for key, customer in customers.items()])
-    for key in list(customers)[:18]:
-        del customers[key]
-        db.delete("customers", key)
-    since = db.put("settings", "cleanup", "started")
-    db.delete_all("customers")
-    until = db.put("settings", "cleanup", "finished")
-    for number in range(450, 490):
-        customers[f"c{number}"] = {"country": "CH"}
-        db.put("customers", f"c{number}", {"country": "CH"})
-    for key in list(customers)[-9:]:
-        del customers[key]
-        db.delete("customers", key)
+    with program("cleanup.py", tmp_path) as job:
+        job.delete_all("customers")
 
-    follow("Rows were deleted", tmp_path, since, until)
-    assert values(db, "customers") == customers
+    follow("Rows were deleted", tmp_path)
+    assert values(db, "customers") == {key: one for key, one in customers.items() if one["active"]}
 
 
-def transfer(tx: neumann.SyncTransaction, key: str, source: str, target: str, amount: int, by: str) -> None:
+def transfer(tx: neumann.SyncTransaction, key: str, source: str, target: str, amount: int) -> None:
     tx.put("accounts", source, {"balance": tx.get("accounts", source).value["balance"] - amount})
     tx.put("accounts", target, {"balance": tx.get("accounts", target).value["balance"] + amount})
-    tx.put("transfers", key, {"source": source, "target": target, "amount": amount, "by": by})
+    tx.put("transfers", key, {"source": source, "target": target, "amount": amount})
 
 
 def test_transactions_were_wrong(db: neumann.sync.Store, tmp_path: Path) -> None:
-    since = db.batch(
-        [neumann.Put("accounts", name, {"balance": 100}) for name in ("ann", "bob", "eve", "fees")]
-    )
-    for key, source in (("t1", "ann"), ("t2", "bob")):
-        db.transact(partial(transfer, key=key, source=source, target="fees", amount=30, by="billing"))
-    until = db.get("transfers", "t2").revision
-    db.transact(partial(transfer, key="t3", source="ann", target="eve", amount=5, by="web"))
+    db.batch([neumann.Put("accounts", name, {"balance": 100}) for name in ("ann", "bob", "eve", "fees")])
+    with program("billing.py", tmp_path) as job:
+        for key, source in (("t1", "ann"), ("t2", "bob")):
+            job.transact(partial(transfer, key=key, source=source, target="fees", amount=30))
+    db.transact(partial(transfer, key="t3", source="ann", target="eve", amount=5))
 
-    follow("Transactions were wrong", tmp_path, since, until)
-    [program] = [block.text for block in blocks(PAGE) if "db.transact" in block.text]
-    must(["env", "-C", tmp_path, sys.executable, "-c", program])  # The page says that it may run again.
+    follow("Transactions were wrong", tmp_path)
+    [source] = [block.text for block in blocks(PAGE) if "db.transact" in block.text]
+    must(["env", "-C", tmp_path, sys.executable, "-c", source])  # The page says that it may run again.
     balances = {row.key: row.value["balance"] for row in db.scan("accounts")}
     assert balances == {"ann": 95, "bob": 100, "eve": 105, "fees": 100}
     assert db.count("transfers") == 5
@@ -226,5 +227,5 @@ def test_transactions_were_wrong(db: neumann.sync.Store, tmp_path: Path) -> None
 
 def test_from_python(tmp_path: Path) -> None:
     """The program has its own assertions."""
-    [program] = [block.text for block in blocks(PAGE) if block.section == "From Python"]
-    must(["env", "-C", tmp_path, sys.executable, "-W", "error", "-c", program])
+    [source] = [block.text for block in blocks(PAGE) if block.section == "From Python"]
+    must(["env", "-C", tmp_path, sys.executable, "-W", "error", "-c", source])

@@ -34,8 +34,8 @@ def diff(
     TMPDIR for the log since the last backup, and for the changes.
 
     --format json prints every change as a line with table, key, kind, before, after, writes, index, time,
-    cluster_id and before_postponed_ns. Both before and after are null, or have value, revision, time and
-    expires. Values have the same form as in export.
+    cluster_id, before_postponed_ns and writer. Both before and after are null, or have value, revision, time
+    and expires. Values have the same form as in export.
     """
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     listed: list[tuple[str, ...]] = []

@@ -45,7 +45,7 @@ from neumann.sync.transport import finish
 @click.option("--merge", is_flag=True, help="Undo each field on its own. --writer and --changed imply it.")
 @click.option("--by-value", is_flag=True, help="Accept a row that was written again with the same value.")
 @click.option("--confirm", is_flag=True, help="Write. Without it, this is a preview.")
-@click.option("--skip-conflicts", is_flag=True, help="Keep rows with later writes, and revert the others.")
+@click.option("--skip-conflicts", is_flag=True, help="Keep the later values, and revert the rest.")
 @click.option(
     "--undo-file", metavar="FILE", help="Save the revert's changes here. Default: revert-TIME.jsonl."
 )
@@ -67,22 +67,22 @@ def revert(
     addresses: str | None,
     **given: Any,
 ) -> None:
-    """Undo the changes between two points in time, and keep all later writes.
+    """Undo the changes of a writer or a span of time, and keep all later writes.
 
     The store keeps running. --data-dir may also name a stopped store without peers; then give --repo too.
 
-    Without --confirm this is a preview, which ends with the command to run. Every selected change is undone,
-    good ones too. --where and --only select single changes, as they do for history. --field puts back only
-    that field, and keeps the rest of the row as it is now. To choose changes by hand, save the output of
-    history TABLE --format json, delete the lines of the good ones, and give the file to --input.
+    Without --confirm this is a preview, which ends with the command to run. history lists the writers, and
+    prints a command for each group of changes. With --writer, --from defaults to one day ago. Bounds alone
+    select every change between them, including good ones. To choose by hand, save the output of history
+    --format json, delete the lines of the good changes, and give the file to --input.
 
-    A row that was written again is a conflict, and is never overwritten. With --field, only another value in
-    that field is one. With a conflict, the command writes nothing and exits 9, unless you give
-    --skip-conflicts. The preview warns if that, or the selection, would undo only a part of a transaction.
+    A row that was written again is a conflict. In a merge, or with --field, only another value in a reverted
+    field is one. With a conflict, the command writes nothing and exits 9. --skip-conflicts keeps the later
+    values and reverts the rest. The preview warns if it would undo only a part of a transaction.
 
-    A revert that fits one batch is atomic, unless --field or --by-value meets rows that keep changing. If a
-    revert stops halfway, run it again with the same absolute bounds. It saves its own changes in a new file
-    with mode 0600. Give that to --input to undo the revert.
+    A revert that fits one batch is atomic, unless its rows keep changing. If it stops halfway, run the
+    command in its error. It saves its own changes in a new file with mode 0600, and prints the command that
+    undoes them.
     """
     window = Window(**given)
     if path is not None and (window.since is not None or window.until is not None or window.timeline):
