@@ -9,6 +9,7 @@ _RESULTS_A_JOB results for each job. With one job there is no thread: each file 
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, TypeVar
@@ -16,12 +17,13 @@ from typing import TYPE_CHECKING, TypeVar
 from neumann.backends.activity import note_received
 from neumann.backends.router import parallel_reads
 from neumann.env.files import read_file
-from neumann.env.interfaces import Files
+from neumann.env.interfaces import Files, ReadableFile
 
 if TYPE_CHECKING:
     from concurrent.futures import Future, ThreadPoolExecutor
 
-BYTES_MAX = 256 * 1024 * 1024
+BYTES_MAX = 64 * 1024 * 1024
+"""Downloading and decrypting a file takes up to three times its size."""
 _RESULTS_A_JOB = 16
 """For small work: the first connected threads can continue while the others still connect."""
 T = TypeVar("T")
@@ -34,6 +36,35 @@ def read_each(files: Files, location: str, work: Callable[[Item], T], names: Ite
         return list(prefetcher.each(lambda _, name: work(name), names))
 
 
+class _NoMemory(Exception):
+    """The file does not fit beside the others, so it is read when the caller wants it."""
+
+
+class _Allowance:
+    """Opens files while their sizes add up to at most BYTES_MAX. The announced sizes can't ensure that,
+    because a listing shows the compressed size of an encrypted file."""
+
+    def __init__(self, files: Files) -> None:
+        self._files = files
+        self._sizes: dict[str, int] = {}
+        self._lock = threading.Lock()
+
+    def open(self, path: str) -> ReadableFile:
+        with contextlib.ExitStack() as on_error:
+            file = on_error.enter_context(contextlib.closing(self._files.open(path)))
+            size = file.size()
+            with self._lock:
+                if self._sizes and sum(self._sizes.values()) + size > BYTES_MAX:
+                    raise _NoMemory
+                self._sizes[path] = size
+            on_error.pop_all()
+        return file
+
+    def release(self, path: str) -> None:
+        with self._lock:
+            self._sizes.pop(path, None)
+
+
 class Prefetcher:
     """Only one thread may call it. After `close` it can be used again."""
 
@@ -41,6 +72,7 @@ class Prefetcher:
         assert jobs > 0
         self._files = files
         self._jobs = jobs
+        self._allowance = _Allowance(files)
         self._threads: ThreadPoolExecutor | None = None
         self._waiting: deque[tuple[str, int]] = deque()
         self._fetched: dict[str, tuple[Future[bytes], int]] = {}
@@ -81,8 +113,10 @@ class Prefetcher:
         fetched, _ = self._fetched[path]
         try:
             return fetched.result()
+        except _NoMemory:
+            return read_file(self._files, path)
         finally:
-            del self._fetched[path]
+            self._drop_first()
             self._fill()
 
     def close(self) -> None:
@@ -100,13 +134,15 @@ class Prefetcher:
             if self._fetched and held + size > BYTES_MAX:
                 return
             self._waiting.popleft()
-            self._fetched[path] = self._begin(read_file, path), size
+            self._fetched[path] = self._begin(lambda _, one: read_file(self._allowance, one), path), size
 
     def _drop_first(self) -> None:
-        """Drop the first announced file, because the caller does not want it."""
+        """Drop the first announced file, because the caller has it or does not want it."""
         if self._fetched:
-            fetched, _ = self._fetched.pop(next(iter(self._fetched)))
+            path = next(iter(self._fetched))
+            fetched, _ = self._fetched.pop(path)
             fetched.cancel()
+            fetched.add_done_callback(lambda _: self._allowance.release(path))
         else:
             self._waiting.popleft()
 

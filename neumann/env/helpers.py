@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from socket import socket
     from subprocess import Popen
 
-_HELPERS_MAX = 3
-"""Each needs memory for a job, and the command can't produce jobs fast enough for more."""
+_HELPERS_MAX = 2
+"""Each needs memory for a job, and a restore must fit a container of 512 MiB on a host with many cores."""
 _REMEDY = "run it again; under `taskset -c 0` it uses no helper processes, and less memory"
 
 
@@ -66,7 +66,8 @@ class Helpers:
 
     def close(self) -> None:
         """Kill all helpers."""
-        for process, channel in self._channels.items():
+        while self._channels:
+            process, channel = self._channels.popitem()
             with channel, process:
                 process.kill()
 

@@ -12,6 +12,8 @@ from typing import IO
 from neumann.env.parent_death import on_parent_death
 
 _MEMORY_BYTES = 64 * 1024 * 1024
+_SPILLING_MEMORY_BYTES = 8 * 1024 * 1024
+"""A replay needs the memory, and reading the temporary file costs little."""
 
 
 class _Directory(tempfile.TemporaryDirectory[str]):
@@ -75,12 +77,18 @@ class Spool:
 
     def put(self, name: str, data: bytes) -> None:
         """Add a file that is not kept yet."""
-        while self._memory and self._memory_bytes + len(data) > _MEMORY_BYTES:
-            oldest = next(iter(self._memory))
-            self._memory_bytes -= len(self._memory[oldest])
-            self._spill(oldest, self._memory.pop(oldest))
         self._memory[name] = data
         self._memory_bytes += len(data)
+        while self._is_full():
+            oldest = next(iter(self._memory))
+            self._spill(oldest, self._memory[oldest])
+            if oldest in self._spilled or self._is_full():  # A failed spill raises the limit.
+                self._memory_bytes -= len(self._memory.pop(oldest))
+
+    def _is_full(self) -> bool:
+        if self._spills:
+            return self._memory_bytes > _SPILLING_MEMORY_BYTES
+        return self._memory_bytes > _MEMORY_BYTES and len(self._memory) > 1
 
     def _spill(self, name: str, data: bytes) -> None:
         if not self._spills:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
+import tracemalloc
 from concurrent.futures import wait
 from pathlib import Path
 
@@ -84,6 +86,22 @@ def test_large_files_are_held_one_at_a_time(
     assert [fetching.read(path)[:1] for path, _ in wanted] == [b"%d" % number for number in range(10)]
     assert disk.most_at_once == 1
     fetching.close()
+
+
+def test_files_that_are_larger_than_announced_stay_within_the_limit(wanted: list[tuple[str, int]]) -> None:
+    size = prefetch.BYTES_MAX // 4
+    for path, _ in wanted:
+        os.truncate(path, size)
+    fetching = Prefetcher(RealDisk(), 16)
+    tracemalloc.start()
+    try:
+        fetching.announce(wanted)
+        ended(fetching)
+        assert [fetching.read(path)[:1] for path, _ in wanted] == [b"%d" % number for number in range(10)]
+        assert tracemalloc.get_traced_memory()[1] < prefetch.BYTES_MAX + 2 * size
+    finally:
+        tracemalloc.stop()
+        fetching.close()
 
 
 def test_a_failure_comes_with_its_file(wanted: list[tuple[str, int]]) -> None:

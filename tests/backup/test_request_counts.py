@@ -135,6 +135,7 @@ def test_a_restore_does_not_trust_the_cache(bucket, admin) -> None:
 @pytest.mark.parametrize("spills", [True, False])
 def test_downloads_beyond_the_memory_limit(spills: bool, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("neumann.env.scratch._MEMORY_BYTES", 25)
+    monkeypatch.setattr("neumann.env.scratch._SPILLING_MEMORY_BYTES", 12)
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     spool, files = Spool(spills=spills), {str(n): bytes([n]) * (10 + n) for n in range(5)}
     for name, data in files.items():

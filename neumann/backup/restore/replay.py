@@ -75,6 +75,7 @@ _BATCH_FLUSHES = 2
 BATCH_VALUE_BYTES = 32 * 1024 * 1024
 """A short log may have conditions on large rows. Beyond this size, they are looked up one by one."""
 _CACHE_BYTES = 16 * 1024 * 1024
+_SMALL_BLOCK_BYTES = 128 * 1024
 HELPED_ROWS = 200_000
 """A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
 COUNT = "count_content"
@@ -205,6 +206,9 @@ class Replay:
 
     def _look_ahead(self, frames: LogFrames) -> None:
         """Read the rows that the conditions up to the next flush will look up."""
+        written = self._make_rows()
+        self._helpers.close()  # Conditions leave them little to do, and the batch needs their memory.
+        self._helpers.count = 0
         wanted: set[str] = set()
         rows, log_bytes = self._unflushed_rows, self._unflushed_bytes
         for _, _, header, frame in frames.peek():
@@ -213,7 +217,7 @@ class Replay:
             log_bytes += header.body_bytes
             if _is_flush_due(rows // _BATCH_FLUSHES, log_bytes // _BATCH_FLUSHES):
                 break
-        wanted.difference_update(self._make_rows())
+        wanted.difference_update(written)
         self._lookups = value_bytes = 0
         for row, version in View({}, (), [*self._tables, *self._base]).get_many(wanted):
             self._batch[row] = version
@@ -269,7 +273,7 @@ class Replay:
     def _merge(self, count: int) -> None:
         """Merge the newest tables, which this replay has written."""
         merged, self._refs = self._refs[:count], self._refs[count:]
-        sources = [table.chunks(blocks_per_read=BLOCKS_PER_READ) for table in self._tables[:count]]
+        sources = [table.chunks(blocks_per_read=_blocks_per_read(table)) for table in self._tables[:count]]
         del self._tables[:count]
         runs = merge(sources, drop_tombstones=not self._has_older_rows)
         self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
@@ -398,7 +402,7 @@ def read_content(
         for ref in manifest.tables
     ]
     if sum(ref.rows for ref in manifest.tables) < HELPED_ROWS or not helpers.useful_count(disk):
-        return _summarize([_joined(table.verified_runs()) for table in tables])
+        return _summarize([_verified(table) for table in tables])
     with contextlib.closing(helpers.Helpers(1)) as helper:
         helper.submit(VERIFY, {"tables": [(table.path, table.ref) for table in tables]})
         summary = _summarize([_in_order(table) for table in tables])
@@ -408,7 +412,7 @@ def read_content(
 
 def _in_order(table: Table) -> Iterator[Columns]:
     """The rows of a table that is not verified yet. A merge of rows that are out of order might never end."""
-    for run in table.chunks(blocks_per_read=BLOCKS_PER_READ):
+    for run in table.chunks(blocks_per_read=_blocks_per_read(table)):
         if any(map(ge, run.keys, run.keys[1:])):
             raise Corrupt(f"{table.path}: the rows are out of order")
         yield run
@@ -430,7 +434,13 @@ def count_content(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     return {"rows": content.rows, "content_digest": content.digest.hex()}
 
 
-def _joined(runs: Iterator[Columns]) -> Iterator[Columns]:
-    """Runs as large as a merge needs them."""
-    while some := list(islice(runs, BLOCKS_PER_READ)):
+def _verified(table: Table) -> Iterator[Columns]:
+    """Verified rows, in runs as large as a merge needs them."""
+    blocks = table.verified_runs()
+    while some := list(islice(blocks, _blocks_per_read(table))):
         yield table_format.concatenate(some)
+
+
+def _blocks_per_read(table: Table) -> int:
+    """A merge holds a run of every table file, and a block is at least as large as its largest row."""
+    return BLOCKS_PER_READ if table.mean_block_bytes <= _SMALL_BLOCK_BYTES else 1

@@ -97,6 +97,11 @@ class Table:
         # rows, and as [-1] for keys before them.
         self._fingerprints: list[str | None] = [*repeat(None, len(self._first_keys)), ""]
 
+    @property
+    def mean_block_bytes(self) -> int:
+        """The mean size of an uncompressed block."""
+        return self.ref.raw_bytes // len(self._first_keys)
+
     def peek(self, key: str, mark: str, tries_page_cache: bool = False) -> PeekResult:
         """The row, if no disk read is needed. `mark` is its fingerprint: format.table.fingerprint_of(key).
 

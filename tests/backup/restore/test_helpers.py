@@ -142,8 +142,8 @@ def test_idle_work_and_one_core_take_no_helper(before: str) -> None:
     assert subprocess.check_output([sys.executable, "-c", script]) == b"0\n"
 
 
-@pytest.mark.parametrize(("cores", "count"), [(2, 2), (64, 3)])
-def test_more_cores_take_up_to_three_helpers(cores: int, count: int) -> None:
+@pytest.mark.parametrize(("cores", "count"), [(2, 2), (64, 2)])
+def test_more_cores_take_up_to_two_helpers(cores: int, count: int) -> None:
     script = f"import os; from neumann.env import helpers; os.sched_getaffinity = lambda _: range({cores}); "
     script += "print(helpers.useful_count(helpers.RealDisk()))"
     assert int(subprocess.check_output([sys.executable, "-c", script])) == count
