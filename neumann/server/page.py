@@ -15,7 +15,7 @@ from neumann.server.http import Response
 from neumann.server.request import Request
 from neumann.server.routes import HTML, route
 
-_SCRIPTS = ("common.js", "timeline.js", "data.js", "changes.js", "queues.js", "overview.js")
+_SCRIPTS = ("common.js", "timeline.js", "data.js", "changes.js", "writers.js", "queues.js", "overview.js")
 """They form one module, in this order."""
 
 

@@ -1,10 +1,11 @@
-"""scripts/screenshot: the web console of a shop, a moment after a deployment has zeroed 600 order totals."""
+"""scripts/screenshot: the web console of a shop, a moment after a script has zeroed 600 order totals."""
 
 import argparse
 import math
 import random
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,9 +41,9 @@ class _Shop:
                 del self._orders[key]
                 self._db.delete(_TABLE, key)
 
-    def zero_totals(self) -> None:
+    def zero_totals(self, script: neumann.sync.Store) -> None:
         keys = [key for key, order in self._orders.items() if order["total"]]
-        self._update(keys[:_ZEROED_PER_STEP], total=0)
+        self._write({key: self._orders[key] | {"total": 0} for key in keys[:_ZEROED_PER_STEP]}, script)
 
     def _about(self, mean: float) -> int:
         return round(mean * self._random.uniform(0.5, 1.5))
@@ -61,27 +62,28 @@ class _Shop:
     def _update(self, keys: list[str], **fields: object) -> None:
         self._write({key: self._orders[key] | fields for key in keys})
 
-    def _write(self, orders: dict[str, dict[str, Any]]) -> None:
+    def _write(self, orders: dict[str, dict[str, Any]], db: neumann.sync.Store | None = None) -> None:
         if orders:
             self._orders |= orders
-            self._db.batch([neumann.Put(_TABLE, key, order) for key, order in orders.items()])
+            (db or self._db).batch([neumann.Put(_TABLE, key, order) for key, order in orders.items()])
 
 
 def _live_through_the_incident(cluster: Cluster) -> None:
-    with neumann.sync.connect(cluster.contact, **cluster.access) as db:
+    connect = partial(neumann.sync.connect, cluster.contact, **cluster.access)
+    with connect(writer="gunicorn") as db, connect(writer="reprice.py") as script:
         shop, started_s = _Shop(db), time.monotonic()
         for step in range(_STEPS):
             time.sleep(max(0.0, started_s + step * _STEP_S - time.monotonic()))
             shop.do_business(step)
             if step in _INCIDENT:
-                shop.zero_totals()
+                shop.zero_totals(script)
         db.wait_protected()
 
 
 def _select_the_incident(browser: Browser, url: str) -> None:
     browser.open(f"{url}/#changes")
-    browser.wait("document.querySelector('#changes-tables button')")
-    browser.click("#changes-tables button")
+    browser.wait("document.querySelector('#writers .table button')")
+    browser.click("#writers .table button")
     number = browser.wait("[...groups.rows].findIndex(row => row.innerText.includes('total')) + 1")
     browser.click(f"#groups tr:nth-child({number}) td:nth-child(2)")
     browser.wait("verdict.innerText == 'SAFE' && samples.rows.length")

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 
 import pytest
 
 import neumann.sync
+from neumann.offline.changes.helper_jobs import save_progress
 from tests.server.browser import Browser
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.ports import free_ports
@@ -43,9 +45,16 @@ def show_table(browser: Browser, url: str, table: str) -> None:
     browser.type("#changes-table", table + ENTER)
 
 
+def choose(browser: Browser, column: str, start: str) -> None:
+    """Click a writer or a table in the list of writers."""
+    is_wanted = f"row => row.querySelector('.{column}').innerText.startsWith({start!r})"
+    number = browser.wait(f"[...writers.rows].findIndex({is_wanted}) + 1")
+    browser.click(f"#writers tr:nth-child({number}) .{column} button")
+
+
 def select_group(browser: Browser, kind: str, field: str = "") -> None:
     browser.wait("groups.checkVisibility()")
-    titles = browser.run("return [...groups.rows].map(row => row.cells[0].textContent)")
+    titles = browser.run("return [...groups.rows].map(row => row.cells[0].firstChild.textContent)")
     [number] = [n for n, title in enumerate(titles, 1) if title.startswith(kind) and field in title]
     browser.click(f"#groups tr:nth-child({number}) button")
 
@@ -55,6 +64,28 @@ def run_copied_command(browser: Browser, directory) -> None:
     browser.wait("document.querySelector('#revert .copy').innerText == 'Copied'")
     environ = {**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}"}
     must(["bash", "-c", f"cd {directory} && {browser.clipboard()} --confirm"], environ)
+
+
+def test_the_page_opens_on_the_writers_and_undoes_one(browser, store, tmp_path):
+    db, url = store
+    for table in ("people", "pets"):
+        put_all(db, table, {"lost": 1, "left": 2})
+    with neumann.sync.open(db.transport.inner.config.node.data_dir, writer="<b>$(touch a)") as culprit:
+        culprit.delete("people", "lost")
+        db.delete("people", "left")
+        culprit.delete("pets", "lost")
+    db.wait_protected()
+    open_page(browser, url)
+    choose(browser, "writer", "<b>$(touch a):")
+    browser.wait("groups.rows.length == 2")
+    run_copied_command(browser, tmp_path)
+    assert [row.key for table in ("people", "pets") for row in db.scan(table)] == ["lost", "left", "lost"]
+    assert not (tmp_path / "a").exists()
+    db.wait_protected()
+    browser.click("#all-writers")
+    assert "revert:" in text(browser, "writers")
+    browser.resize(360, 640)
+    browser.wait("document.documentElement.scrollWidth <= 360")
 
 
 def test_a_group_gives_the_command_that_repairs_one_field(browser, store, tmp_path):
@@ -74,7 +105,7 @@ def test_a_group_gives_the_command_that_repairs_one_field(browser, store, tmp_pa
     assert [row.value for row in db.scan("orders")] == [{"total": 70, "paid": True}] * len(keys)
 
 
-def test_a_group_names_the_others_that_its_command_also_selects(browser, store):
+def test_the_command_of_a_group_spares_other_groups_with_the_same_field(browser, store, tmp_path):
     db, url = store
     keys = [f"{number:02}" for number in range(12)]
     put_all(db, "prices", {key: {"price": 1, "sale": False} for key in [*keys, "good"]})
@@ -84,9 +115,10 @@ def test_a_group_names_the_others_that_its_command_also_selects(browser, store):
     db.wait_protected()
     show_table(browser, url, "prices")
     browser.wait("groups.checkVisibility()")
-    titles = browser.run("return [...groups.rows].map(row => row.cells[0].textContent)")
+    titles = browser.run("return [...groups.rows].map(row => row.cells[0].firstChild.textContent)")
     browser.click(f"#groups tr:nth-child({titles.index('updated price') + 1}) button")
-    assert "sale" in text(browser, "selection-warning")
+    run_copied_command(browser, tmp_path)
+    assert (db.get("prices", "00").value["price"], db.get("prices", "good").value["price"]) == (1, 2)
 
 
 def test_a_range_gives_the_command_that_brings_back_an_emptied_table(browser, store, tmp_path):
@@ -117,8 +149,7 @@ def test_stored_text_stays_text_in_the_page_and_in_the_shell(browser, store, tmp
         put_all(db, table, {f"<u>{number}": {field: value} for number in range(3)})
     db.wait_protected()
     open_page(browser, url)
-    browser.wait("document.querySelector('#changes-tables button')")
-    browser.click("#changes-tables button")  # its name sorts first
+    choose(browser, "table", "-<i>")
     select_group(browser, "updated")
     assert all(part in text(browser, "samples") for part in ("<u>0", field, markup))
     assert not browser.run("return document.querySelector('#changes-view :is(img, b, u, i:not(.swatch))')")
@@ -157,6 +188,14 @@ def test_it_needs_the_role_backup_and_a_repository(browser, tmp_path):
             assert named in browser.wait("document.querySelector('#changes-note.trouble')?.innerText")
 
 
+def shows_progress(browser: Browser, scratch) -> bool:
+    """The helper waits for its repository, so this reports progress in its place."""
+    for directory in scratch.iterdir():
+        with suppress(FileNotFoundError):  # That of the list of writers is being removed.
+            save_progress(directory / "progress", "replaying the log", 1, 4, 60.0)
+    return "25%, 3 min" in text(browser, "changes-note")
+
+
 @pytest.mark.parametrize("leaving", ["#changes-note button", "a[href='#data']"])
 def test_cancelling_or_leaving_ends_the_work(browser, tmp_path, monkeypatch, leaving):
     scratch = tmp_path / "scratch"
@@ -167,5 +206,6 @@ def test_cancelling_or_leaving_ends_the_work(browser, tmp_path, monkeypatch, lea
         slow.start("--bootstrap")
         show_table(browser, f"{slow['n1'].admin_url}/#changes", "orders")
         browser.until(lambda: list(scratch.iterdir()))
+        browser.until(lambda: shows_progress(browser, scratch))
         browser.click(leaving)
         browser.until(lambda: not list(scratch.iterdir()))

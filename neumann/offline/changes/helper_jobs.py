@@ -45,7 +45,7 @@ def summarize_changes(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     table, writer = params["table"], params.get("writer")
     steps = NO_STEPS
     if "progress" in params:
-        steps = timed_steps(partial(_save_progress, Path(params["progress"])), _PROGRESS_S)
+        steps = timed_steps(partial(save_progress, Path(params["progress"])), _PROGRESS_S)
     with opened(params["location"], params["key_file"]) as (env, files):
         now_ns = env.clock.wall_ns()
         query = Query(
@@ -75,7 +75,8 @@ def _read(read: Callable[[Query], _Result], query: Query) -> _Result:
         return result._replace(notes=("the log in the repository ends before this range starts",))
 
 
-def _save_progress(path: Path, step: str, done: int, total: int, elapsed_s: float) -> None:
+def save_progress(path: Path, step: str, done: int, total: int, elapsed_s: float) -> None:
+    """Replace the file that GET /admin/changes/progress returns."""
     new = path.with_suffix(".new")
     new.write_text(json.dumps({"step": step, "done": done, "total": total, "elapsed_s": elapsed_s}))
     new.replace(path)

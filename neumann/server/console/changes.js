@@ -1,12 +1,13 @@
-// What happened to a table, and the revert command that undoes a part of it. This view never writes.
+// The changes to a table or by a writer, and the revert command that undoes them. This view never writes.
 
 const KINDS = ["updated", "inserted", "expired", "restored", "deleted"]; // stacked from the bottom
 const NOT_REVERTED = {
   expired: "There is no command for these rows, because they would expire again.",
   restored: "A restore made these changes. To undo it, revert the diff from a time before the restore.",
 };
+const NO_COMMAND = "A command cannot contain these names. Use db.revert in Python.";
 const PLOT = { left: 52, right: 14, top: 10, floor: 160, barMax: 48, barMin: 2 }; // pixels
-const GROUP_FIELDS_SHOWN = 4, LAG_NOTED_S = 5;
+const GROUP_FIELDS_SHOWN = 4, LAG_NOTED_S = 5, PROGRESS_MS = 1000;
 
 let zooms = []; // summaries: the one that was requested, then each range that was zoomed into
 let selection = null; // { first, last } are bucket numbers; a group also has `group`
@@ -17,6 +18,7 @@ const plural = (number, noun, nouns = `${noun}s`) => `${count(number)} ${number 
 const withoutFractions = (text) => text.replace(/(T\d\d:\d\d:\d\d)\.\d+Z/g, "$1Z");
 const changesIn = (buckets, kinds = KINDS) => (
   buckets.reduce((sum, { counts }) => kinds.reduce((more, kind) => more + (counts[kind] ?? 0), sum), 0));
+const tableCell = (className, ...content) => element("td", { className }, ...content);
 const swatch = (kind) => element("i", { className: `swatch ${kind}` });
 
 function dayAndTime(time) {
@@ -43,12 +45,22 @@ function cancelSummary() {
   summaryRequest?.abort();
 }
 
+async function showProgress(target) {
+  // The request for the summary reports a failure.
+  const { step, done, total, elapsed_s: elapsed } = await request("/admin/changes/progress").catch(() => ({}));
+  if (!done) return;
+  const left = duration((1000 * elapsed * (total - done)) / done);
+  put(target, `Now ${step}: ${Math.floor((100 * done) / total)}%, ${left} left. `);
+}
+
 // Resolves to the summary, or to null after showing in `note` why there is none.
 async function requestSummary(query, note) {
   cancelSummary();
   const own = summaryRequest = new AbortController();
   note.className = "quiet";
-  note.replaceChildren("Reading the log in the repository… ", button("Cancel", cancelSummary));
+  const progress = element("span", {}, "Reading the log in the repository… ");
+  const polling = setInterval(showProgress, PROGRESS_MS, progress);
+  note.replaceChildren(progress, button("Cancel", cancelSummary));
   own.signal.onabort = () => put(note, "Cancelled.");
   const parameters = new URLSearchParams(Object.entries(query).filter(([, value]) => value !== ""));
   try {
@@ -61,40 +73,40 @@ async function requestSummary(query, note) {
     put(note, `The changes cannot be shown: ${visible(error.message)}`);
     return null;
   } finally {
+    clearInterval(polling);
     own.signal.onabort = null;
   }
 }
 
-async function openChanges(table) {
+// Without a table and a writer, it opens the list of writers.
+async function openChanges(table, writer) {
   const isCustom = !at("changes-range").value;
   const since = (isCustom ? at("changes-since") : at("changes-range")).value.trim();
   const until = isCustom ? at("changes-until").value.trim() : "";
   at("changes-table").value = table;
-  at("changes-start").hidden = true;
+  at("changes-writer").value = writer;
+  at("all-writers").hidden = !table && !writer;
+  put(at("changes-title"), table || writer ? "Changes" : "Writers");
+  showWriters(null);
   showZooms([]);
-  const requested = requestSummary({ table, since, until }, at("changes-note")), own = summaryRequest;
+  const requested = requestSummary({ table, writer, since, until }, at("changes-note")), own = summaryRequest;
   const summary = await requested;
-  if (own !== summaryRequest) return;
-  at("changes-start").hidden = summary?.changes > 0;
-  if (!summary) return;
+  if (own !== summaryRequest || !summary) return;
   const { lag_entries: lag, recoverable_age_s: age } = status.archive ?? {};
   if (!until && lag && age >= LAG_NOTED_S) {
     summary.notes.push(`the writes of the last ${duration(age * 1000)} are not archived yet, and are missing here; `
       + 'use "Flush WAL archive" in the overview');
   }
-  showZooms([summary]);
+  if (summary.writers) showWriters(summary);
+  else showZooms([summary]);
 }
 
 // A table that has lost all its rows is not listed, so the name is free text.
 async function showChanges() {
   drawChart();
-  try {
-    const tables = (await request("/kv")).tables.filter((name) => !INTERNAL_TABLE.test(name));
-    at("table-names").replaceChildren(...tables.map((name) => new Option(name)));
-    at("changes-tables").replaceChildren(...tables.map((name) => button(visible(name), () => openChanges(name))));
-  } catch (error) {
-    at("changes-tables").replaceChildren(element("span", { className: "trouble" }, error.message));
-  }
+  if (!shownSummary()) openChanges("", "");
+  const { tables } = await request("/kv").catch(() => ({ tables: [] })); // they are only suggestions
+  at("table-names").replaceChildren(...tables.filter((name) => !INTERNAL_TABLE.test(name)).map((name) => new Option(name)));
 }
 
 // --- the summary ---------------------------------------------------------------------------------
@@ -106,23 +118,30 @@ function showZooms(summaries) {
   at("chart-area").hidden = at("groups-card").hidden = at("selection-card").hidden = !summary?.changes;
   at("zoom-out").hidden = zooms.length < 2;
   put(at("changes-total"), summary ? totalText(summary) : "");
-  update(at("changes-notes"), (summary?.notes ?? []).map((note) => (
-    element("li", {}, `Note: ${visible(withoutFractions(note))}`))));
+  showNotes(summary?.notes ?? []);
   if (!summary?.changes) return;
   const { buckets, groups, omitted_groups: omitted } = summary;
   at("kinds").replaceChildren(...KINDS.filter((kind) => changesIn(buckets, [kind])).map((kind) => (
     element("span", {}, swatch(kind), `${count(changesIn(buckets, [kind]))} ${kind}`))));
   at("groups").replaceChildren(...groups.map(groupRow));
   put(at("groups-note"), omitted ? `${plural(omitted, "smaller group")} not shown. Zoom into a range to see more.` : "");
-  drawChart();
+  if (summary.writer) selectWriter();
+  else drawChart();
 }
 
-function totalText({ table, changes, buckets, until }) {
+function showNotes(notes) {
+  update(at("changes-notes"), notes.map((note) => element("li", {}, `Note: ${visible(withoutFractions(note))}`)));
+}
+
+const readUpTo = ({ time }) => (time ? `The log was read up to ${period(time, time)}.` : "");
+const scopeText = ({ table, writer }) => visible(`${table && ` to ${table}`}${writer && ` by ${writer}`}`);
+
+function totalText(summary) {
+  const { changes, buckets, until } = summary;
   const found = changes
-    ? `${plural(changes, "change")} to ${visible(table)}, ${period(buckets[0].start_time, buckets.at(-1).end_time)}.`
-    : `No changes to ${visible(table)} were found in this range.`;
-  const isWhole = zooms.length === 1 && until.time;
-  return isWhole ? `${found} The log was read up to ${period(until.time, until.time)}.` : found;
+    ? `${plural(changes, "change")}${scopeText(summary)}, ${period(buckets[0].start_time, buckets.at(-1).end_time)}.`
+    : `No changes${scopeText(summary)} were found in this range.`;
+  return zooms.length === 1 ? `${found} ${readUpTo(until)}` : found;
 }
 
 // Such as "updated total → 0, status".
@@ -134,12 +153,14 @@ function groupTitle({ kind, fields, usual }) {
 }
 
 function groupRow(group) {
-  const title = groupTitle(group), cell = (className, ...content) => element("td", { className }, ...content);
+  const title = groupTitle(group);
+  const origin = scopeText({ table: shownSummary().table ? "" : group.table, writer: group.writer ?? "" });
   const row = element("tr", { onclick: () => selectGroup(group) },
-    cell("change", element("button", { type: "button", title }, swatch(group.kind), title)),
-    cell("number", count(group.changes)),
-    cell("number", clockTime(group.first_time)),
-    cell("number spare", duration(ms(group.last_time) - ms(group.first_time))));
+    tableCell("change", element("button", { type: "button", title }, swatch(group.kind), title),
+      element("div", { className: "quiet origin" }, origin)),
+    tableCell("number", count(group.changes)),
+    tableCell("number", clockTime(group.first_time)),
+    tableCell("number spare", duration(ms(group.last_time) - ms(group.first_time))));
   return Object.assign(row, { group });
 }
 
@@ -166,18 +187,20 @@ function selectGroup(group) {
   put(at("selection-facts"), `${plural(changes, "change")} in ${plural(entries, "log entry", "log entries")}, `
     + `${period(group.first_time, group.last_time)}.`);
   const isRevertible = group.revert_options.length > 0;
-  put(at("selection-warning"), isRevertible ? `${overlapWarning(group)} ${splitWarning(others)}`.trim() : NOT_REVERTED[kind]);
+  const older = group.may_be_older ? "These changes begin at the start of the range, so there may be older ones." : "";
+  put(at("selection-warning"), isRevertible ? `${older} ${splitWarning(others)}`.trim() : NOT_REVERTED[kind] ?? NO_COMMAND);
   showRevert(group.revert_options);
   showSamples(group.samples, changes);
 }
 
-// The options select by kind, field and value, so they can match other groups between the same bounds.
-function overlapWarning(group) {
-  const sharesFields = ({ fields }) => !group.fields.length || fields.some((name) => group.fields.includes(name));
-  const titles = shownSummary().groups.filter((other) => other !== group && other.kind === group.kind
-    && other.until > group.since && other.since < group.until && sharesFields(other)).map(groupTitle);
-  return titles.length ? `This command may also revert good changes of other groups: ${[...new Set(titles)].join("; ")}. `
-    + "Check its preview." : "";
+function selectWriter() {
+  const { writer, buckets, changes, samples, revert_options: options } = shownSummary();
+  select({ first: 0, last: buckets.length - 1 });
+  put(at("selection-title"), `All changes by ${visible(writer)}`);
+  put(at("selection-facts"), `${plural(changes, "change")}. To revert only some, select a group.`);
+  put(at("selection-warning"), "");
+  showRevert(options);
+  showSamples(samples, changes);
 }
 
 function splitWarning(tables) {
@@ -186,22 +209,22 @@ function splitWarning(tables) {
 }
 
 async function selectRange(first, last) {
-  const { table, buckets: all } = shownSummary(), buckets = all.slice(first, last + 1);
+  const { table, writer, buckets: all } = shownSummary(), buckets = all.slice(first, last + 1);
   const filled = buckets.filter((bucket) => changesIn([bucket]));
   select({ first, last });
   put(at("selection-title"), period(buckets[0].start_time, buckets.at(-1).end_time));
   const kinds = KINDS.filter((kind) => changesIn(buckets, [kind]));
   const counts = kinds.map((kind) => `${count(changesIn(buckets, [kind]))} ${kind}`).join(", ");
   put(at("selection-facts"), filled.length ? `${counts}.` : "No changes in this range.");
-  const warning = "This command reverts every change to the table in this range, including good ones. "
+  const warning = `This command reverts every change${scopeText({ table, writer })} in this range, including good ones. `
     + "To revert less, zoom in and select a group.";
   put(at("selection-warning"), filled.length ? warning : "");
   if (!filled.length) return showRevert([]);
   const since = Math.min(...filled.map((each) => each.since)), until = Math.max(...filled.map((each) => each.until));
-  showRevert(["--from", `${since}`, "--to", `${until}`, "--table", table]);
-  const summary = await requestSummary({ table, since, until }, at("samples-note"));
+  showRevert(["--from", `${since}`, "--to", `${until}`, ...(table ? ["--table", table] : []), ...(writer ? ["--writer", writer] : [])]);
+  const summary = await requestSummary({ table, writer, since, until }, at("samples-note"));
   if (!summary) return;
-  const others = [...new Set(summary.groups.flatMap((group) => group.other_tables))];
+  const others = table ? [...new Set(summary.groups.flatMap((group) => group.other_tables))] : [];
   put(at("selection-warning"), `${warning} ${splitWarning(others)}`.trim());
   showSamples(summary.samples, summary.changes);
   at("zoom-in").hidden = false;
@@ -211,9 +234,9 @@ async function selectRange(first, last) {
 function showRevert(options) {
   const words = ["neumann-admin", "revert", ...options, ...(status.data_dir ? ["--data-dir", status.data_dir] : [])];
   const hasNul = words.some((word) => word.includes("\0")); // a shell would cut the name short
-  if (hasNul) put(at("selection-warning"), "A command cannot contain these names. Use db.revert in Python.");
+  if (hasNul) put(at("selection-warning"), NO_COMMAND);
   at("revert").hidden = !options.length || hasNul;
-  const parts = words.flatMap((word) => [" ", element("span", {}, quoted(word))]); // no line break inside --field
+  const parts = words.flatMap((word) => [" ", element("span", {}, quoted(word))]); // no line break inside an option
   at("revert-command").replaceChildren(...(at("revert").hidden ? [] : parts.slice(1)));
 }
 
@@ -239,8 +262,9 @@ function sampleChange({ kind, differences, omitted_differences: omitted, is_expi
 function showSamples(samples, total) {
   at("samples-table").hidden = !samples.length;
   put(at("samples-title"), samples.length < total ? `Change (${samples.length} of ${count(total)})` : "Change");
+  const name = ({ table, key }) => cellText(shownSummary().table ? key : `${table}/${key}`);
   fill(at("samples"), samples.map((sample) => (
-    [[cellText(sample.key), "mono key"], [sampleChange(sample), "mono"], [clockTime(sample.time), "number spare"]])));
+    [[name(sample), "mono key"], [sampleChange(sample), "mono"], [clockTime(sample.time), "number spare"]])));
 }
 
 // --- the chart -----------------------------------------------------------------------------------
@@ -325,11 +349,12 @@ at("chart").onpointercancel = () => {
 };
 at("changes-form").onsubmit = (event) => {
   event.preventDefault();
-  openChanges(at("changes-table").value);
+  openChanges(at("changes-table").value, at("changes-writer").value);
 };
 at("changes-range").onchange = ({ target }) => {
   at("changes-bounds").hidden = Boolean(target.value);
-  if (target.value && at("changes-table").value) at("changes-form").requestSubmit();
+  if (target.value) at("changes-form").requestSubmit();
 };
+at("all-writers").onclick = () => openChanges("", "");
 at("zoom-out").onclick = () => showZooms(zooms.slice(0, -1));
 addEventListener("resize", drawChart);

@@ -1,0 +1,19 @@
+// Who wrote to which tables. The view of changes opens on this list.
+
+function showWriters(list) {
+  at("writers-area").hidden = !list?.writers.length;
+  at("writers").replaceChildren(...(list?.writers ?? []).flatMap(writerRows));
+  if (!list) return;
+  put(at("changes-total"), `${list.writers.length ? "" : "No writes were found in this range."} ${readUpTo(list.until)}`.trim());
+  showNotes(list.notes);
+}
+
+function writerRows({ writer, title, first_time: first, last_time: last, lines }) {
+  const name = writer === null ? visible(title) : button(visible(title), () => openChanges("", writer));
+  return lines.map(({ tables: [table, ...others], puts, deletes }, number) => element("tr", {},
+    tableCell("writer", number ? "" : name),
+    tableCell("spare", number ? "" : period(first, last)),
+    tableCell("table", button(visible(table), () => openChanges(table, "")), others.length ? ` and ${count(others.length)} more` : ""),
+    tableCell("number", count(puts)),
+    tableCell("number", count(deletes))));
+}
