@@ -3,18 +3,25 @@
 import json
 import re
 import shlex
+import subprocess
 import time
 
 import pytest
 
 import neumann
 from neumann import Delete, Extend, Put
+from neumann.backup.files.access import opened
 from neumann.client.rows import batch_of
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput
 from neumann.format import command
 from neumann.format.frame import Kind
 from neumann.format.naming import Writer, encode_naming
+from neumann.offline.changes.filters import Filter
+from neumann.offline.changes.log_window import Query
+from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.steps import timed_steps
+from neumann.offline.changes.summary import summarize
 from tests.support.histories import SECOND, Cluster
 
 
@@ -177,3 +184,39 @@ def test_the_command_of_a_line_selects_what_the_line_counts(log, history, words)
         assert len(changes) == int(count)
         selected += changes
     assert sorted(selected) == sorted(history(*words, "--format=json").out.splitlines())
+
+
+@pytest.mark.parametrize("fault", ["expired", "corrupt"])
+def test_a_session_whose_name_is_lost_is_selected_by_its_number(log, fault):
+    old = log.cluster.session = log.open("job.py")
+    log.cluster.snapshot(f"{log.location}/snapshots")
+    [segment] = (log.location / "wal").glob("*.wal")
+    since = log.cluster.snapshot(f"{log.location}/snapshots").point.index
+    if fault == "expired":
+        segment.unlink()
+    else:
+        segment.write_bytes(segment.read_bytes().replace(b"job.py", b"bad.py"))
+    log.write(old, Put("t", "a", 1))
+    log.write(log.open("job.py"), Put("t", "b", 1))
+    changes = log.repo().history(writer="job.py", since=since)
+    assert keys(changes) == "b" and f"unnamed:{old}" in changes.warnings[0]
+    assert keys(log.repo().history(writer=f"unnamed:{old}", since=since)) == "a"
+
+
+def test_each_pass_over_the_log_reports_its_progress(log):
+    log.write(log.open("job.py"), Put("t", "a", 1))
+    shares = {}
+    steps = timed_steps(lambda title, done, total, _: shares.update({title: done / total}), interval_s=0)
+    with opened(log.repo().location, "") as (env, files):
+        summarize(env, files, Query(Selection(None), Filter(writer="job.py")), steps)
+    assert list(shares.values()) == [1, 1, 1]
+
+
+def test_the_shell_gets_stored_text_as_it_is(log, history, tmp_path):
+    field, value = "`touch a`'\\\n\x1b\u202e", "$(touch b)"
+    for text in ("good", value):
+        log.write(0, *(Put("t", key, {field: text}) for key in "ab"))
+    [(condition, offered)] = re.findall(r"updated (.*)\n(.*)", history("t").out)
+    words = subprocess.check_output(["bash", "-c", f"printf '%s\\0' {condition} {offered}"], cwd=tmp_path)
+    assert {field, f'{field}="{value}"'} <= set(words.decode().split("\0"))
+    assert not list(tmp_path.glob("[ab]"))

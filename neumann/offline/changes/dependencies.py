@@ -32,7 +32,7 @@ def needed_entries(
     for index, entry in _newest_first(catalog, parts):
         steps = steps_of(entry)
         writes = [step for step in steps if step[0] != CHECK]
-        if index > start_index:
+        if index > start_index and selection.has_session(command.session_in(entry)):
             rows.update(_observed_rows(entry, writes, selection))
         if rows and not rows.isdisjoint([_identity(address) for _, address, _, _ in writes]):
             entries.add(index)

@@ -21,7 +21,7 @@ from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.log_window import LogWindow, Query, find_window
 from neumann.offline.changes.names import Names
 from neumann.offline.changes.result import Extent, RowChanges
-from neumann.offline.changes.runs import Runs, count_runs, select_runs, warn_of_unreadable_names
+from neumann.offline.changes.runs import count_runs, select_runs, warn_of_unreadable_names
 from neumann.offline.changes.selection import RowName, Selection, Write, written_rows
 from neumann.offline.changes.skipping import spans_of_row
 from neumann.offline.changes.spans import Span, replay_spans
@@ -98,7 +98,7 @@ class _Reading:
     def read_all(self) -> None:
         start, restore, first, last, span, _ = self._window
         selection = self._query.selection
-        tracer = _Tracer(selection, self._query.filter, self._consume, self._names, runs=None)
+        tracer = _Tracer(selection, self._query.filter, self._consume, self._names)
         if restore is not None:
             for row, before, after in _undone_rows(self._planner, self._reader, start, first, selection):
                 if _differ(before, after):
@@ -111,7 +111,7 @@ class _Reading:
         self.notes += selection.notes(last_rows)
 
     def read_writers(self) -> None:
-        """The log alone shows when and where the writers wrote, so only that part is replayed."""
+        """The log alone shows when the writers wrote, so only that part is replayed."""
         window, query = self._window, self._query
         runs, self.warnings = select_runs(
             count_runs(window, self._names, self._steps.counting),
@@ -120,16 +120,16 @@ class _Reading:
             window.start.path.cut.index,
         )
         self.warnings += warn_of_unreadable_names(self._names)
-        tables = {table for attempts in runs.values() for table in attempts.tables}
-        for table in sorted(set(query.selection.tables or ()) - tables):
-            self.notes.append(f"the selected writers did not write the table {table!r} in this window")
+        for table in query.selection.tables or ():
+            if not any(attempts.may_change(table) for attempts in runs.values()):
+                self.notes.append(f"the selected writers did not write the table {table!r} in this window")
         if not runs:
             return
         lineage = window.last.path.cut.history
         first = self._planner.at(lineage, min(attempts.since for attempts in runs.values()))
         last = self._planner.at(lineage, max(attempts.until for attempts in runs.values()))
-        selection = query.selection.within(tables)
-        tracer = _Tracer(selection, query.filter, self._consume, self._names, runs)
+        selection = query.selection.written_by(self._names.sessions_of(runs))
+        tracer = _Tracer(selection, query.filter, self._consume, self._names)
         self._replay([Span.between(first, last)], selection, tracer)
         if not tracer.accepted and not tracer.rejected:
             self.notes.append("the selected writers changed none of the selected rows in this window")
@@ -145,32 +145,31 @@ class _Reading:
 
 
 class _Tracer:
-    """Turns entries into changes, and passes on those that the filter accepts. `runs` limits the writers."""
+    """Turns entries into changes, and passes on those that the filter accepts."""
 
-    def __init__(
-        self, selection: Selection, wanted: Filter, consume: Consumer, names: Names, runs: Runs | None
-    ) -> None:
+    def __init__(self, selection: Selection, wanted: Filter, consume: Consumer, names: Names) -> None:
         self.accepted = 0
         self.rejected = 0
         self._selection = selection
         self._filter = wanted
         self._names = names
-        self._runs = runs
         self._consume = consume
         self._records = _ExpiryRecords()
 
     def observe(self, entry: AppliedEntry) -> None:
-        written = written_rows(entry)
         # The history of one row skips parts of the log, so it does not see every record.
         may_expire = self._selection.key is not None or self._records.may_exist(entry)
+        if not self._selection.has_session(entry.session):
+            return
+        written = written_rows(entry)
         rows = sorted(self._selection.among(written))
         if not rows:
             return
-        is_expiry = not entry.session and Write.EXPIRE in written.values()
-        writer = None if is_expiry else self._names.writer_of(entry.session, entry.history.timeline)
-        if self._runs is not None and writer not in self._runs:
+        writer = None
+        if entry.session or Write.EXPIRE not in written.values():
+            writer = str(self._names.writer_of(entry.session, entry.history.timeline))
+        elif self._filter.writers:
             return
-        name = None if writer is None else str(writer)
         earlier = entry.before_many(Wanted(row_key(*rows[0]), row_key(*rows[-1]), len(rows)))
         changes = []
         for row in rows:
@@ -183,7 +182,7 @@ class _Tracer:
                 after = RowState(*entry.written[row_key(table, key)]) if write is Write.PUT else RowState()
             if _differ(before, after):
                 kind = "expired" if write is Write.EXPIRE else kind_between(before, after)
-                changes.append(Change(table, key, before, after, kind, 1, entry.index, entry.time_ns, name))
+                changes.append(Change(table, key, before, after, kind, 1, entry.index, entry.time_ns, writer))
         if changes:
             self.offer(changes, [table for table, _ in written])
 

@@ -2,37 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any
 
-from neumann.backup.archive.catalog import NO_END, Catalog, SegmentFile
+from neumann.backup.archive.catalog import NO_END, Catalog, LogPart, SegmentFile
+from neumann.backup.restore.log_frames import frames_in
 from neumann.errors import ColdObject, Corrupt
-from neumann.format import frame as frame_format
 from neumann.format.command import decode_body, session_in
-from neumann.format.frame import CorruptFrame, Kind
+from neumann.format.frame import HEADER_BYTES, Kind
 from neumann.format.ids import Timeline
 from neumann.format.naming import UNNAMED, Writer, read_naming
-from neumann.format.segment import SEGMENT_HEADER_BYTES
 
 
-def commands_in(
-    catalog: Catalog, segment: SegmentFile, after_index: int, through_index: int
-) -> Iterator[tuple[int, int, Any]]:
+def commands_in(catalog: Catalog, part: LogPart) -> Iterator[tuple[int, int, Any]]:
     """Yield the index, the time and the decoded command of these entries, even if they had no effect."""
-    data = catalog.read(segment)
-    offset = SEGMENT_HEADER_BYTES
-    reached = segment.previous.index
-    while reached < through_index:
-        try:
-            frame = frame_format.decode(data, offset)
-        except CorruptFrame as error:
-            raise Corrupt(f"{segment.path}: {error.message}") from error
-        header = frame.header
-        offset += len(frame.data)
-        reached = header.last_index
-        if header.kind is Kind.DATA and reached > after_index:
-            for index, command in enumerate(decode_body(frame.body) or (), header.first_index):
-                if after_index < index <= through_index:
+    for _, _, header, frame in frames_in(catalog.read(part.segment), part):
+        if header.kind is Kind.DATA:
+            for index, command in enumerate(decode_body(frame[HEADER_BYTES:]) or (), header.first_index):
+                if part.after_index < index <= part.through_index:
                     yield index, header.time_ns, command
 
 
@@ -62,6 +49,10 @@ class Names:
             self.add(session, Writer(UNNAMED, session))
         return self._writers[session]
 
+    def sessions_of(self, writers: Container[Writer]) -> set[int]:
+        """Return the sessions of these writers, among those that were looked up or added."""
+        return {session for session, writer in self._writers.items() if writer in writers}
+
     def _search(self, session: int, timeline: Timeline) -> bool:
         """Read from the opening of a session to its name or its first use, which follow within moments.
         Return False if a part of that log is missing."""
@@ -85,7 +76,9 @@ class Names:
         """Keep the names in a segment, and return the sessions that it uses."""
         if segment.path not in self._used:
             used = set()
-            for _, _, command in commands_in(self._catalog, segment, 0, last_index):
+            for _, _, command in commands_in(
+                self._catalog, LogPart(segment, 0, segment.previous.index, last_index)
+            ):
                 if session := session_in(command):
                     used.add(session)
                 elif naming := read_naming(command):

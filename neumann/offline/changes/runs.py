@@ -46,6 +46,9 @@ class Attempts:
     def tables(self) -> set[str]:
         return {*self.puts, *self.deletes}
 
+    def may_change(self, table: str) -> bool:
+        return not self.tables.isdisjoint((table, EXPIRY_TABLE))
+
     def __add__(self, other: Attempts) -> Attempts:
         return Attempts(
             min(self.since, other.since),
@@ -79,20 +82,20 @@ def _count_sessions(
     total = sum(part.through_index - part.after_index for part in parts)
     done = 0
     window.last.catalog.prefetch(part.segment for part in parts)
-    for segment, _, after_index, through_index in parts:
-        for index, time_ns, command in commands_in(window.last.catalog, segment, after_index, through_index):
+    for part in parts:
+        for index, time_ns, command in commands_in(window.last.catalog, part):
             session, writes = _writes_of(command)
             if not writes:
                 if not session and (naming := read_naming(command)):
                     names.add(*naming)
                 continue
             if session not in sessions:
-                sessions[session] = segment.timeline, Attempts(index - 1, index, time_ns, time_ns)
+                sessions[session] = part.segment.timeline, Attempts(index - 1, index, time_ns, time_ns)
             _, attempts = sessions[session]
             attempts.until, attempts.last_ns = index, time_ns
             for op, table in writes:
                 (attempts.puts if op == PUT else attempts.deletes)[table] += 1
-        done += through_index - after_index
+        done += part.through_index - part.after_index
         if progress is not None:
             progress(done, total)
     return sessions
@@ -111,17 +114,20 @@ def _writes_of(command: Any) -> tuple[int, list[tuple[int, str]]]:
                 continue
             if not is_internal_table(table):
                 writes.append((op, table))
-            elif table == EXPIRY_TABLE and (extended := _extended_table(value)):
-                writes.append((PUT, extended))
+            elif table == EXPIRY_TABLE and (owner := _table_of_record(value)):
+                writes.append((op, owner))
         return int(session), writes
     except (AttributeError, TypeError, ValueError):  # It cannot be decoded, so it changed nothing (R3).
         return 0, []
 
 
-def _extended_table(packed: bytes | None) -> str | None:
-    """`Extend` changes a user's row by writing only its expiry record, which then has the row's revision."""
-    record = read_expiry_record(packed)
-    return record.table if record and record.revision and not is_internal_table(record.table) else None
+def _table_of_record(packed: bytes | None) -> str | None:
+    """Return the table under which a write of an expiry record counts, unless the put of its row does.
+
+    `Extend` writes only the record, with the row's revision. A removal does not name its row."""
+    if (record := read_expiry_record(packed)) is None:
+        return EXPIRY_TABLE
+    return record.table if record.revision and not is_internal_table(record.table) else None
 
 
 def select_runs(
@@ -136,7 +142,7 @@ def select_runs(
         matches = [writer for writer in runs if name in (str(writer), program_of(str(writer)))]
         if not matches:
             raise _unknown(name, runs, start_index)
-        matches = [one for one in matches if tables is None or not runs[one].tables.isdisjoint(tables)]
+        matches = [one for one in matches if tables is None or any(map(runs[one].may_change, tables))]
         if len(matches) > 1:
             warnings.append(f"{name} matches {len(matches):,} runs, and all are selected: {_listed(matches)}")
         selected |= {writer: runs[writer] for writer in matches}

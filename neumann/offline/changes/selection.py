@@ -75,6 +75,7 @@ class Selection:
         self.key = None if key is None else text("key", key)
         if key is not None and len(self.tables or ()) != 1:
             raise BadInput("a key needs exactly one table", remedy="name the table of that row")
+        self.sessions: set[int] | None = None
         self._prefix = text("prefix", prefix)
         self._seen: set[str] = set()
         if self.tables is None:
@@ -91,10 +92,15 @@ class Selection:
         assert self.key is not None
         return self.tables[0], self.key
 
-    def within(self, tables: Iterable[str]) -> Selection:
-        """Return the part of this selection that is in these tables."""
-        kept = [table for table in tables if self.tables is None or table in self.tables]
-        return Selection(kept, self._prefix, self.key)
+    def written_by(self, sessions: set[int]) -> Selection:
+        """Return this selection, limited to the writes of these sessions."""
+        part = Selection(self.tables, self._prefix, self.key)
+        part.sessions = sessions
+        return part
+
+    def has_session(self, session: int) -> bool:
+        """Whether the writes of this session are selected. 0 stands for those without one."""
+        return self.sessions is None or session in self.sessions
 
     def is_concerned(self, written: Rows) -> bool:
         """Whether these writes may include a selected row or its expiry."""

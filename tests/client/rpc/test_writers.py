@@ -1,5 +1,7 @@
 """Every client names its sessions in the log."""
 
+import asyncio
+import signal
 import subprocess
 import sys
 
@@ -10,6 +12,10 @@ import neumann.sync
 from neumann.errors import BadInput
 from neumann.format import command
 from neumann.format.naming import Writer, encode_naming, name_like, read_naming
+from tests.client.rpc.test_blocking_client import evict_sessions
+from tests.support.apps import until
+from tests.support.cluster import BIN
+from tests.support.ports import free_ports
 
 _PRINT_NAME = "from neumann.env.identity import program_name; print(program_name())"
 
@@ -51,3 +57,56 @@ def test_an_invalid_name_is_refused_before_anything_is_created(tmp_path, name):
 def test_a_low_limit_on_keys_does_not_stop_the_writes(tmp_path):
     with neumann.sync.open(tmp_path / "data", shared=True, key_bytes_max=16, writer="x" * 20) as db:
         assert db.put("t", "k", 1) == db.get("t", "k").revision
+
+
+_JOB = """
+import os, time, neumann.sync
+
+db = neumann.sync.open("data", protect="repo", timeout_s=60)
+db.put("t", "small", 1)
+db.put("t", "large", bytes(300_000))  # It goes through the event loop, which has another session.
+if not os.fork():
+    db.put("t", "child", 1)
+    os._exit(0)
+os.wait()
+db.put("t", "parent", 1)
+db.close()
+with db:
+    db.put("t", "reopened", 1, expires_in=0.01)
+    while db.get("t", "reopened"):
+        time.sleep(0.01)
+"""
+
+
+def test_a_run_is_one_opening_in_one_process(tmp_path):
+    (tmp_path / "job.py").write_text(_JOB)
+    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", writer="reader", timeout_s=60) as db:
+        node_process = (tmp_path / "data" / "lock").read_bytes()
+        subprocess.run([sys.executable, "job.py"], cwd=tmp_path, check=True)
+        assert (tmp_path / "data" / "lock").read_bytes() == node_process, "a name is not a setting"
+        db.wait_protected()
+    changes = neumann.Repository(tmp_path / "repo").history("t")
+    small, large, child, parent, reopened, expired = (change.writer for change in changes)
+    assert small == large == parent and len({parent, child, reopened}) == 3
+    assert all(writer.startswith("job.py:") for writer in (parent, child, reopened))
+    assert expired is None
+
+
+def test_an_import_is_one_run_even_if_its_session_expires(tmp_path):
+    rows = tmp_path / "rows.csv"
+    rows.write_text("key,n\n" + "".join(f"{number},1\n" for number in range(60)))
+    words = ["import", rows, "--table=t", "--batch=1", "--overwrite", "--data-dir", tmp_path / "data"]
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with (
+        neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", listen=address, timeout_s=60) as db,
+        subprocess.Popen([BIN / "neumann-admin", *words]) as importing,
+    ):
+        until(lambda: db.get("t", "0"), "the import has begun")
+        importing.send_signal(signal.SIGSTOP)
+        try:
+            asyncio.run(evict_sessions(address))
+        finally:
+            importing.send_signal(signal.SIGCONT)
+        assert importing.wait() == 0
+    changes = list(neumann.Repository(tmp_path / "repo").history(writer="import"))
+    assert len(changes) == 60 and len({change.writer for change in changes}) == 1

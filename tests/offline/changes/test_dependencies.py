@@ -96,7 +96,8 @@ class Traffic:
         elif dice < 0.27 and recorded and self.session:
             self.send(Delete(EXPIRY_TABLE, expiry_key(*recorded[0])), self._operation(rng.choice(ROWS)))
         else:
-            self.send(*map(self._operation, rng.sample(ROWS, rng.choice((1, 1, 2, 3)))))
+            rows = rng.sample(ROWS, rng.choice((1, 1, 2, 3)))
+            self.send(*map(self._operation, rows), has_session=dice < 0.85)
 
     def _operation(self, row):
         rng = self.rng
@@ -143,6 +144,10 @@ def test_both_ways_agree(tmp_path, monkeypatch, seed):
                 full = method(*arguments)
             assert answer(partial) == answer(full), arguments
             assert len(partial.notes) <= len(full.notes)
+        everything = list(repo.history(["t", "u"], None, since, until))
+        for writer in {change.writer for change in everything} - {None}:
+            expected = [change for change in everything if change.writer == writer]
+            assert list(repo.history(since=since, until=until, writer=writer)) == expected
 
 
 def test_a_table_that_only_other_entries_wrote_is_not_reported_as_missing(tmp_path):
@@ -166,10 +171,11 @@ def test_a_small_question_downloads_little_of_the_backup(tmp_path, monkeypatch):
         traffic.cluster.rows[order] = command.pack_value(traffic.rng.randbytes(20_000)), 1
     traffic.back_up()
     mistake, *others = orders
+    traffic.send(Delete("orders", "absent"), has_session=False)
     for order in others:
         traffic.send(Put(*order, "reserved", if_revision=1, expires_in=60))
         traffic.send(Put(*order, "paid"))
-    traffic.send(Put(*mistake, "wrong", if_revision=1))
+    traffic.send(Put(*mistake, "wrong", if_revision=1), has_session=False)
     traffic.expire(others)
     since = traffic.commit() - 2
     traffic.cluster.seal()
@@ -177,6 +183,7 @@ def test_a_small_question_downloads_little_of_the_backup(tmp_path, monkeypatch):
         for name, value in bucket.environ.items():
             monkeypatch.setenv(name, value)
         repo = neumann.Repository(LOCATION)
-        for changes in repo.diff(since), repo.history(*mistake, since=traffic.session):
+        by_writer = repo.history(since=traffic.session, writer="unnamed")
+        for changes in repo.diff(since), repo.history(*mistake, since=traffic.session), by_writer:
             assert [(change.key, len(change.before.value)) for change in changes] == [("0000", 20_000)]
     assert bucket.sent_bytes < len(orders) * 20_000 / 5
