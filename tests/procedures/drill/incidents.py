@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import random
 import re
+import shlex
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -20,7 +21,7 @@ _ROWS = 730
 _ZEROED_ROWS = 600
 _BATCH_ROWS = 150
 _STEP_PAUSE_S = 0.1
-_BATCH_GROUP = re.compile(r"--from (\d+) --to (\d+) +(.+) \(in \w+ batch(?:es)?\)")
+_BATCH_LINE = re.compile(r"--to \d+ +(.+) \(in \w+ batch(?:es)?\)\n +neumann-admin revert (.+ --changed \w+)")
 
 
 def run(stage: Stage, db: neumann.sync.Store) -> None:
@@ -28,10 +29,11 @@ def run(stage: Stage, db: neumann.sync.Store) -> None:
     with shop.trading():
         stage.say("a deployment sets the total of orders to 0")
         shop.zero_totals()
-        _repair(stage, "orders", "updated total=0", "--where", "total=0", "--field", "total")
+        _repair(stage, "orders", [*_line_of(stage, "orders", "updated total=0"), "--where", "total=0"])
         stage.say("a job deletes all customers")
-        shop.delete_customers()
-        _repair(stage, "customers", "deleted", "--only", "deleted")
+        with neumann.sync.connect(stage.cluster.contact, writer="cleanup.py", **stage.cluster.access) as job:
+            shop.delete_customers(job)
+        _repair(stage, "customers", _writer_of_deletes(stage, "customers"))
     for table, expected in shop.expected.items():
         found = {row.key: row.value for row in db.scan(table)}
         if wrong := [key for key in expected | found if expected.get(key) != found.get(key)]:
@@ -42,16 +44,30 @@ def run(stage: Stage, db: neumann.sync.Store) -> None:
         db.delete_all(table)  # The record knows only the cities.
 
 
-def _repair(stage: Stage, table: str, symptom: str, *selection: str) -> None:
-    """Run three commands: the summary, the preview, and the revert."""
-    member = stage.cluster.members[0]
-    summary = member.must_admin("history", table)
-    # A machine that stalls splits an incident into several groups.
-    groups = [group for group in _BATCH_GROUP.finditer(summary) if group[3] == symptom]
-    if not groups:
+def _line_of(stage: Stage, table: str, symptom: str) -> list[str]:
+    """A bug inside the application has no writer of its own, so take the command of its line."""
+    summary = stage.cluster.members[0].must_admin("history", table)
+    # A machine that stalls splits an incident into several lines.
+    lines = [shlex.split(options) for change, options in _BATCH_LINE.findall(summary) if change == symptom]
+    if not lines:
         raise DrillFailed(f"the history of {table} does not show the incident:\n{summary}")
-    revert = ["revert", "--from", groups[0][1], "--to", groups[-1][2], "--table", table, *selection]
-    stage.say(f"neumann-admin {' '.join(revert)}")
+    start, end_and_selection = lines[0][:2], lines[-1][2:]
+    return start + end_and_selection
+
+
+def _writer_of_deletes(stage: Stage, table: str) -> list[str]:
+    """Find the run that only deleted from this table."""
+    writers = stage.cluster.members[0].must_admin("history")
+    if found := re.search(rf"^(\S+:\d+) .* {table} +0 +[\d,]+$", writers, re.MULTILINE):
+        return ["--writer", found[1]]
+    raise DrillFailed(f"the list of writers does not show the incident:\n{writers}")
+
+
+def _repair(stage: Stage, table: str, options: list[str]) -> None:
+    """Run the preview, and then the revert."""
+    member = stage.cluster.members[0]
+    revert = ["revert", *options]
+    stage.say(f"neumann-admin {shlex.join(revert)}")
     if "--skip-conflicts" in member.must_admin(*revert):
         revert.append("--skip-conflicts")
     member.must_admin(*revert, "--confirm", "--undo-file", stage.root / f"revert-{table}.jsonl")
@@ -101,11 +117,11 @@ class Shop:
         self._correct_totals()
         self._trade(random.randint(5, 20))
 
-    def delete_customers(self) -> None:
+    def delete_customers(self, job: neumann.sync.Store) -> None:
         """Ordinary deletes come just before and just after the incident."""
         self._trade(random.randint(5, 20))
         with self._lock:
-            self._db.delete_all("customers")
+            job.delete_all("customers")
             self._present["customers"] = self._insert("customers", 3)
         self._trade(random.randint(5, 20))
 
