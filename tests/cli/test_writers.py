@@ -115,6 +115,7 @@ def test_the_list_counts_attempts_and_the_summary_counts_changes(log, history):
     revision = log.write(job, Put("t", "a", 1, expires_in=9000), Delete("u", "absent"))
     log.write(job, Put("t", "a", 2, if_absent=True))
     log.write(renewal, Extend("t", "a", revision, 90_000))
+    log.write(0, Delete("locks", "a"), Delete(command.EXPIRY_TABLE, command.expiry_key("locks", "a")))
     log.append(command.encode(("not", "a", "command")))
     runs = map(json.loads, history("--format=json").out.splitlines())
     assert [(run["writer"], run["attempted_puts"], run["attempted_deletes"]) for run in runs] == [

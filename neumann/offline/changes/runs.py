@@ -15,9 +15,12 @@ from typing import Any
 from neumann.errors import BadInput
 from neumann.format.command import (
     BATCH,
+    CHECK,
     DELETE,
     EXPIRY_TABLE,
     PUT,
+    Operation,
+    expiry_key,
     is_expiry,
     is_internal_table,
     read_expiry_record,
@@ -109,25 +112,35 @@ def _writes_of(command: Any) -> tuple[int, list[tuple[int, str]]]:
         if not session and is_expiry(command):
             return 0, []
         rows = value if op == BATCH else [(op, table, key, condition, value)]
-        for op, table, _, _, value in rows:
-            if op not in (PUT, DELETE):
-                continue
-            if not is_internal_table(table):
+        has_records = False
+        for op, table, _, _, _ in rows:
+            if op in (PUT, DELETE) and not is_internal_table(table):
                 writes.append((op, table))
-            elif table == EXPIRY_TABLE and (owner := _table_of_record(value)):
-                writes.append((op, owner))
+            has_records |= table == EXPIRY_TABLE and op != CHECK
+        if has_records:
+            writes += _writes_of_records(rows)
         return int(session), writes
     except (AttributeError, TypeError, ValueError):  # It cannot be decoded, so it changed nothing (R3).
         return 0, []
 
 
-def _table_of_record(packed: bytes | None) -> str | None:
-    """Return the table under which a write of an expiry record counts, unless the put of its row does.
+def _writes_of_records(rows: Sequence[Operation]) -> list[tuple[int, str]]:
+    """Return the writes of expiry records that change a row which the batch does not write.
 
-    `Extend` writes only the record, with the row's revision. A removal does not name its row."""
-    if (record := read_expiry_record(packed)) is None:
-        return EXPIRY_TABLE
-    return record.table if record.revision and not is_internal_table(record.table) else None
+    `Extend` puts a record with the row's revision. A removal does not name its row, so it counts as a write
+    to the table of records. The release of a lock deletes both."""
+    writes = []
+    removed = set()
+    for op, table, key, _, packed in rows:
+        if table != EXPIRY_TABLE or op == CHECK:
+            continue
+        if (record := read_expiry_record(packed)) is None:
+            removed.add(key)
+        elif record.revision and not is_internal_table(record.table):
+            writes.append((PUT, record.table))
+    if removed:
+        removed -= {expiry_key(table, key) for op, table, key, _, _ in rows if op == DELETE}
+    return writes + [(DELETE, EXPIRY_TABLE)] * len(removed)
 
 
 def select_runs(

@@ -134,7 +134,7 @@ def revert_options(group: Group) -> list[str]:
     There are none for expiries, whose rows would expire again, for a restore, which is undone by reverting a
     diff, or for a field that --changed cannot name."""
     table, writer, kind, fields = group.likeness
-    if writer is None or any(not field or "\0" in field for field in fields):
+    if writer is None or kind == "expired" or any(not field or "\0" in field for field in fields):
         return []
     words = _scope(group.since, group.until, [table], [writer])
     if kind != "updated":
