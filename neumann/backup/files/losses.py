@@ -83,7 +83,9 @@ def record_losses(
         if (loss := _loss_of(repository, problem)) is not None:
             known[loss] = before.messages.get(loss) or problem.message.replace(f"{repository.location}/", "")
     lost = before.backups.difference(intact).union(backups)
-    now = Losses(dict(sorted(known.items())), lost, _lost_spans(repository, lost) if lost else {})
+    listed = repository.backups(with_records=False) if lost else []
+    lost &= {backup.id for backup in listed}  # some may have expired
+    now = Losses(dict(sorted(known.items())), lost, _lost_spans(repository, listed, lost) if lost else {})
     if now != before and now == Losses():
         repository.remove_record(LOG, _NAME)
     elif now != before:
@@ -153,9 +155,10 @@ def _bases(catalog: Catalog, backups: Sequence[Backup], lost: Collection[str]) -
     return intact + empty_snapshots(catalog, complete, 1)
 
 
-def _lost_spans(repository: RepositoryFiles, lost: Collection[str]) -> dict[str, tuple[int, int]]:
+def _lost_spans(
+    repository: RepositoryFiles, backups: Sequence[Backup], lost: Collection[str]
+) -> dict[str, tuple[int, int]]:
     """See `Losses`. A span ends with its log, or at the next backup of its timeline."""
-    backups = repository.backups(with_records=False)
     catalog = with_histories(open_log(repository), backups)
     manifests = [backup.manifest for backup in backups if backup.manifest is not None]
     before = all_windows(catalog, [Snapshot(manifest, "", "snapshot") for manifest in manifests])
