@@ -1,0 +1,18 @@
+"""A slice of `scripts/campaign sim-protection --lasting`."""
+
+import pytest
+
+from tests.campaigns.protection.lasting import FAULTS, Lasting
+from tests.campaigns.protection.scenario import new_key_file, simulate
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_seed(seed, tmp_path):
+    counts = simulate(seed, new_key_file(tmp_path) if seed % 2 else "", kind=Lasting).counts
+    assert counts["backups restored"] and counts["times restored"]
+
+
+@pytest.mark.parametrize("seed", [0, 2], ids=["directory", "bucket"])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_fault_alone(fault, seed):
+    assert simulate(seed, faults=[fault], kind=Lasting).counts[fault]
