@@ -3,7 +3,7 @@ apiVersion: batch/v1
 kind: CronJob
 metadata: {name: neumann-offsite}
 spec:
-  suspend: true # until its secret exists
+  suspend: true # until the first copy, which is started by hand, has finished
   schedule: "0 3 * * 0"
   concurrencyPolicy: Forbid
   jobTemplate:
