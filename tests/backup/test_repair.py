@@ -222,3 +222,13 @@ def test_wrong_reads_make_a_copy_delete_nothing(months, is_shared):
     storage.garbled.clear()
     assert copy(months.repository(), target, lambda: T0).ok
     assert verify(target, CHECKSUMS).ok and not read_losses(target).backups
+
+
+def test_a_copy_from_the_second_site_repairs_the_first(months):
+    _, second = in_memory(months)
+    first = months.repository()
+    oldest = first.backups()[-1]
+    flip(Path(oldest.published.path, min(oldest.tables)), 20)
+    assert not verify(first, ONE_BACKUP._replace(backup=oldest.id)).ok
+    assert copy(second, first, lambda: T0).ok
+    assert verify(first, CHECKSUMS).ok and not read_losses(first).backups

@@ -5,6 +5,7 @@ The sections share one cluster (site.py), because each of them ends with a clust
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from collections.abc import Iterator
@@ -16,7 +17,9 @@ import pytest
 import neumann.sync
 from neumann.cli.commands import group
 from neumann.errors import Unavailable, WrongHistory
+from tests.backup.corrupting import corrupt
 from tests.support import programs
+from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
 from tests.support.site import Site, dialogue
 
@@ -25,6 +28,7 @@ DEPLOY, UPGRADE, TOOLS = (DOCS / f"guides/{name}.md" for name in ("deploy", "upg
 SECTIONS = {
     "Look first",
     "The archive fails",
+    "The repository is corrupt",
     "Undo a mistake",
     "Restore to a point in time",
     "One disk is lost",
@@ -117,6 +121,25 @@ def test_the_page(site: Site) -> None:
     site.section("All nodes are lost")
     assert site.rows(site.new_cluster) == {**before, "last": 1}
     assert not site.problems, "\n\n".join(site.problems)
+
+
+def test_the_repository_is_corrupt(site: Site) -> None:
+    site.cluster = Cluster(site.root, ["n1"], {"backup": {"protect": str(site.repository)}})
+    site.repository.mkdir(parents=True)
+    site.cluster.start("--bootstrap")
+    wait_backed_up(site)
+    site.put("berlin", 0)
+    for _ in range(2):
+        site.cluster["n1"].must_admin("backup")
+    shared = next(site.repository.rglob("*.table"))
+    intact, before = shared.read_bytes(), shared.stat()
+    corrupt(shared)
+    os.utime(shared, ns=(before.st_atime_ns, before.st_mtime_ns))  # or the leader would notice it first
+    site.section("The repository is corrupt")
+    assert not site.problems, "\n\n".join(site.problems)
+    assert {path.read_bytes() for path in site.repository.rglob(shared.name)} == {intact}
+    assert not any(backup.problem for backup in neumann.Repository(site.repository).list().backups)
+    site.cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
 
 
 def test_two_timelines_conflict(site: Site, capsys: pytest.CaptureFixture[str]) -> None:

@@ -24,7 +24,7 @@ _ABSOLUTE = re.compile(r"(?<![\w/.%$*})-])/(?!/)[\w/.*-]*")  # a path from the r
 _PROMPT = re.compile(r"^((?:\w+ )*\w+)\$ ", re.MULTILINE)
 _SYSTEMCTL = re.compile(r"systemctl (start|stop|restart) neumann")
 _READER_ENDED = 141  # `tar -t ... | head`: tar gets SIGPIPE
-_FAILS = re.compile(r"DOWN |(?!cluster:|protection:|backups:)[\w-]+: |Unknown options")
+_FAILS = re.compile(r"DOWN |PROBLEM |(?!cluster:|protection:|backups:)[\w-]+: |Unknown options")
 _UNITS = {"B", "KB", "MB", "GB", "s"}
 
 
