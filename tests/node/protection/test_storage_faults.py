@@ -102,11 +102,11 @@ class Forgetful(MemoryBackend):
 
     denials = None
 
-    def _get(self, key):
+    def _get(self, key, *part):
         if key.endswith(".part") and self.denials:
             self.denials.pop()
             raise FileNotFoundError(key)
-        return super()._get(key)
+        return super()._get(key, *part)
 
 
 @pytest.mark.parametrize("times", [1, 99])
