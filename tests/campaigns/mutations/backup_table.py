@@ -181,7 +181,7 @@ BUGS = (
         SCHEDULE,
         "0 < self._log_bytes_max() < view.findings.log_bytes",
         "0 < self._log_bytes_max() < len(view.findings.segments)",
-        "tests/node/protection/test_log_size.py::test_the_log_that_makes_a_backup_due",
+        "node/protection/test_log_size.py::test_the_log_that_makes_a_backup_due",
     ),
     Bug(
         "the leader expires with the default limits",
