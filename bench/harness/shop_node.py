@@ -15,6 +15,7 @@ from pathlib import Path
 import neumann
 import neumann.sync
 from bench.harness.grown_store import TIMEOUT_S
+from bench.harness.load import LoadFailed
 from bench.memory import mib
 from neumann.env.lock import lock_holder
 from neumann.format.names import Paths
@@ -26,6 +27,7 @@ _FLUSHES = 5
 _FLUSH_ROWS = 9000
 """Just too few for an automatic snapshot."""
 _ALONE_S = 2.0
+_POLL_S = 0.2
 _PAUSE_S = 0.001
 
 
@@ -57,15 +59,24 @@ def _memory(data: Path, rows: int) -> dict[str, float]:
         node = lock_holder(Paths(str(data)).lock)
         idle_mib = mib(node, "VmRSS")
         db.count(shop.ORDERS, {"customer": shop.order(0)["customer"]})
+        while _metric(address, 'indexes{state="building"}'):
+            time.sleep(_POLL_S)
+        if not _metric(address, 'indexes{state="ready"}'):
+            raise LoadFailed("the node has built no index")
         index_mib = mib(node, "VmRSS") - idle_mib
-        with closing(HTTPConnection(address)) as connection:
-            connection.request("GET", "/metrics")
-            [estimate] = re.findall(rb"(?m)^neumann_index_bytes (.*)", connection.getresponse().read())
+        estimate = _metric(address, "index_bytes")
     return {
         "node_idle_mib": idle_mib,
-        "index_bytes_per_row": float(estimate) / rows,
+        "index_bytes_per_row": estimate / rows,
         "index_resident_bytes_per_row": index_mib * 2**20 / rows,
     }
+
+
+def _metric(address: str, name: str) -> float:
+    with closing(HTTPConnection(address)) as connection:
+        connection.request("GET", "/metrics")
+        [value] = re.findall(f"(?m)^neumann_{re.escape(name)} (.*)", connection.getresponse().read().decode())
+    return float(value)
 
 
 def _puts_during(db: neumann.sync.Store, work: Callable[[], object]) -> list[float]:

@@ -24,7 +24,7 @@ Order = dict[str, Any]
 ORDERS, SESSIONS, MAIL = "orders", "sessions", "mail"
 CLIENTS = 8
 WRITES_PER_VISIT = 10
-UPDATES_PER_VISIT = 5
+_UPDATES_PER_VISIT = 5
 SESSION_LIFETIMES_S = (2, 14 * 86_400)
 _BATCH_ROWS = 1000
 _EXPIRY_TIMEOUT_S = 120
@@ -84,7 +84,7 @@ class Visit(NamedTuple):
 def visit(number: int, rows: int) -> Visit:
     """The visit with this number, in a shop that was loaded with `rows` orders."""
     rng = random.Random(number)
-    updated = [key(rng.randrange(rows)) for _ in range(UPDATES_PER_VISIT)]
+    updated = [key(rng.randrange(rows)) for _ in range(_UPDATES_PER_VISIT)]
     session = {"user": updated[0], "csrf": rng.randbytes(32).hex(), "agent": _NOTES[number % 64]}
     return Visit(
         updated,
