@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
 from neumann.backends.activity import note_received
+from neumann.backends.outages import abandoned
 from neumann.backends.router import parallel_reads
 from neumann.env.files import read_file
 from neumann.env.interfaces import Files, ReadableFile
@@ -74,6 +75,7 @@ class Prefetcher:
         self._jobs = jobs
         self._allowance = _Allowance(files)
         self._threads: ThreadPoolExecutor | None = None
+        self._closing = threading.Event()
         self._waiting: deque[tuple[str, int]] = deque()
         self._fetched: dict[str, tuple[Future[bytes], int]] = {}
 
@@ -123,7 +125,9 @@ class Prefetcher:
         """Forget what was announced, and end the threads."""
         self._forget()
         if self._threads is not None:
+            self._closing.set()
             self._threads.shutdown(wait=True, cancel_futures=True)
+            self._closing.clear()
             self._threads = None
 
     def _fill(self) -> None:
@@ -155,7 +159,9 @@ class Prefetcher:
         from concurrent import futures  # a local restore has one job, and no thread
 
         with contextlib.suppress(RuntimeError):  # executors refuse work once the main thread has returned
-            self._threads = self._threads or futures.ThreadPoolExecutor(self._jobs, "fetch")
+            self._threads = self._threads or futures.ThreadPoolExecutor(
+                self._jobs, "fetch", abandoned.set, (self._closing,)
+            )
             return self._threads.submit(work, self._files, path)
         result: Future[T] = futures.Future()
         try:

@@ -16,6 +16,7 @@ from neumann.backends import bad_sectors
 from neumann.backends.base import Backend, Entry
 from neumann.backends.directory import DirectoryBackend
 from neumann.backends.location import SCHEMES, normalize, parse
+from neumann.backends.outages import OUTAGE_S, Retries
 from neumann.env.disk import RealDisk, inherit_owner
 from neumann.env.interfaces import Disk, Files, FileStat, ReadableFile
 from neumann.errors import AccessDenied, BadInput, WrongKey
@@ -33,6 +34,7 @@ class Backends:
     def __init__(self, disk: Disk, token: bytes = b"", *, profile: str = "") -> None:
         self.profile = profile
         self.disk = disk
+        self._retries = Retries()
         created = inherit_owner if isinstance(disk, RealDisk) else lambda path: None
         self._roots: dict[str, Backend] = {"/": DirectoryBackend(disk, "/", token, created)}
         self._mounted: dict[str, Backend] = {}
@@ -96,6 +98,10 @@ class Backends:
         """The key file with which this repository was opened, or ""."""
         key_file, _ = self._encrypted.get(location, ("", None))
         return key_file
+
+    def outlast_outages(self) -> None:
+        """From now on, retry the transient errors of an object store for a minute. See outages.py."""
+        self._retries.limit_s = OUTAGE_S
 
     def mount(self, backend: Backend) -> None:
         """Serve everything at and below the backend's location from it."""
@@ -205,7 +211,8 @@ class Backends:
         with self._lock:
             if root not in self._roots:
                 connect = importlib.import_module(module).connect
-                self._roots[root] = connect(root, self.profile) if self.profile else connect(root)
+                options = (self.profile, self._retries) if module in SCHEMES.values() else ()
+                self._roots[root] = connect(root, *options)
             return self._roots[root], key
 
 

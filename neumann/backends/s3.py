@@ -21,6 +21,7 @@ import itertools
 import logging
 import re
 import shlex
+import ssl
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -41,6 +42,7 @@ from neumann.backends.base import (
     taken,
 )
 from neumann.backends.location import parse
+from neumann.backends.outages import Retries, Transient
 from neumann.backends.s3_client import CONNECTIONS_MAX, Client
 from neumann.backends.s3_secrets import without_password
 from neumann.env.interfaces import ReadableFile
@@ -52,6 +54,8 @@ PART_BYTES = 16 * 1024 * 1024
 _TRIES = 4
 _DELETES_MAX = 1000
 _ON_EXISTING = frozenset({"get_object", "head_object", "delete_object"})
+_OPTIONAL = frozenset({"abort_multipart_upload", "delete_objects", "list_multipart_uploads"})
+"""Their callers can do without them, so they do not wait for the end of an outage."""
 _CHANGED = frozenset({"412", "PreconditionFailed"})
 _CONFLICT = frozenset({"409", "ConditionalRequestConflict"})
 _UNSUPPORTED = frozenset({"501", "NotImplemented"})
@@ -97,17 +101,18 @@ class _Learned:
     """The paths that were found in an archive tier of Intelligent-Tiering."""
 
 
-def connect(root: str, profile: str = "") -> Backend:
+def connect(root: str, profile: str = "", retries: Retries | None = None) -> Backend:
     """The backend of `s3://bucket`, with a profile of the `aws` command if one is named."""
-    return S3Backend(root, profile)
+    return S3Backend(root, profile, retries)
 
 
 class S3Backend(Backend):
-    def __init__(self, location: str, profile: str = "") -> None:
+    def __init__(self, location: str, profile: str = "", retries: Retries | None = None) -> None:
         super().__init__(location)
         self._root = parse(location).root
         self._bucket = self._root.partition("://")[2]
         self._client = Client(_TRIES, profile)
+        self._retries = retries or Retries()
         self._learned = _Learned()
 
     def close(self) -> None:
@@ -237,7 +242,10 @@ class S3Backend(Backend):
             more = {"ContinuationToken": page["NextContinuationToken"]}
 
     def _get(self, key: str, span: range | None = None) -> Stored:
-        """botocore retries a request, but not if the connection ends within the response body."""
+        return self._retries.run(self._root, lambda: self._download(key, span))
+
+    def _download(self, key: str, span: range | None) -> Stored:
+        """botocore retries a request, but not if the connection fails within the response body."""
         errors = self._client.get()[0]
         options = {"Range": f"bytes={span[0]}-{span[-1]}"} if span else {}
         for tries_left in reversed(range(_TRIES)):
@@ -249,9 +257,9 @@ class S3Backend(Backend):
                 if span and not size and response["ResponseMetadata"]["HTTPStatusCode"] == 200:
                     data = data[span.start : span.stop]  # HTTP allows a proxy to ignore the range
                 return Stored(data, response.get("ETag", ""))
-            except (errors.HTTPClientError, errors.IncompleteReadError) as error:
+            except _connection_errors(errors) as error:
                 if not tries_left:
-                    raise _failed(self.path(key), self._client.secrets.redact(error)) from None
+                    raise _failed(self.path(key), self._client.secrets.redact(error), Transient) from None
         raise AssertionError("unreachable")
 
     # --- writing ---------------------------------------------------------------------------------
@@ -394,6 +402,10 @@ class S3Backend(Backend):
         raise AssertionError("unreachable")
 
     def _request(self, operation: str, key: str, **options: object) -> dict[str, Any]:
+        retries = Retries() if operation in _OPTIONAL else self._retries
+        return retries.run(self._root, lambda: self._send(operation, key, options))
+
+    def _send(self, operation: str, key: str, options: dict[str, object]) -> dict[str, Any]:
         with self._translated(operation, key, is_conditional="IfMatch" in options):
             reply: dict[str, Any] = getattr(self._client.get()[1], operation)(Bucket=self._bucket, **options)
         if not _is_from_store(operation, reply):
@@ -410,7 +422,6 @@ class S3Backend(Backend):
         secrets = self._client.secrets
         errors, path = self._client.get()[0], self.path(key)
         from botocore.parsers import ResponseParserError  # `get` has reported it if botocore is missing
-        from urllib3.exceptions import HTTPError  # older botocore lets it escape from a short error body
 
         try:
             with secrets.kept_out_of_logs():
@@ -442,9 +453,10 @@ class S3Backend(Backend):
             if code == "NoSuchBucket":
                 remedy = "check its name and the endpoint"
                 raise NotFound(f"{self._root} does not exist", remedy=remedy) from error
-            kind = _BareNotFound if status == 404 else Unavailable
-            raise _failed(path, secrets.redact(error), kind) from None
-        except (errors.BotoCoreError, HTTPError) as error:
+            raise _failed(path, secrets.redact(error), _kind_of(operation, status or 0, code)) from None
+        except _connection_errors(errors) as error:
+            raise _failed(path, secrets.redact(error), Transient) from None
+        except errors.BotoCoreError as error:
             raise _failed(path, secrets.redact(error)) from None
         except (ResponseParserError, RecursionError):  # botocore recurses on endless redirects
             raise _failed(path, f"the reply to {operation} is not that of S3") from None
@@ -492,6 +504,21 @@ class _MultipartUpload:
 
     def _object_request(self, operation: str, **options: object) -> dict[str, Any]:
         return self._backend._object_request(operation, self._key, UploadId=self._id, **options)
+
+
+def _connection_errors(errors: Any) -> tuple[type[Exception], ...]:
+    """botocore lets the errors of lower layers escape from a body, such as that of a broken TLS record."""
+    from urllib3.exceptions import HTTPError
+
+    return errors.ConnectionError, errors.HTTPClientError, errors.IncompleteReadError, HTTPError, ssl.SSLError
+
+
+def _kind_of(operation: str, status: int, code: str) -> type[Unavailable]:
+    """The class of an error reply that has no special meaning."""
+    if status == 404:  # a listing gets it from a proxy whose store is down
+        return Transient if operation == "list_objects_v2" else _BareNotFound
+    is_transient = status >= 500 or status in (408, 429) or code == "RequestTimeout"
+    return Transient if is_transient else Unavailable
 
 
 def _receive(body: Any) -> bytes:

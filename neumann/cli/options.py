@@ -192,6 +192,7 @@ def open_repository(
             remedy="give --repo R, or --data-dir of a protected store that is open, or set [backup] repo",
         )
     with open_backends(profile) as files:
+        files.outlast_outages()
         if create:
             files.backend(name).make_directory()
         yield access.open_repository(file_env(files), name, call.key_file)
@@ -205,6 +206,7 @@ def open_archive(call: Call, repo: str) -> Iterator[tuple[Backends, RepositoryFi
             yield repository.files, repository
     else:
         with open_backends() as files:
+            files.outlast_outages()
             yield files, None
 
 

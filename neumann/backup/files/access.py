@@ -37,6 +37,7 @@ def opened(location: str, key_file: str = "", profile: str = "") -> Iterator[tup
 @contextlib.contextmanager
 def opened_in(env: Env, location: str, key_file: str) -> Iterator[RepositoryFiles]:
     """Like `opened`, with an Env that nothing else uses meanwhile: its connections end with the block."""
+    backends_of(env).outlast_outages()
     try:
         yield open_repository(env, location, key_file)
     except OSError as error:

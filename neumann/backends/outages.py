@@ -1,0 +1,65 @@
+"""Lets a restore, a copy or another command outlast a short outage of an object store, such as its restart.
+
+botocore's own retries may end within half a second. That suits a node, which repeats its work anyway and must
+report a failure soon. It also suits a store that has never answered, whose address is probably wrong.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import TypeVar
+
+from neumann.backends.activity import note_received
+from neumann.errors import Unavailable
+
+OUTAGE_S = 60.0
+_FIRST_PAUSE_S, _PAUSE_S_MAX = 0.25, 4.0
+_LOG_INTERVAL_S = 10.0
+_log = logging.getLogger("neumann.s3")
+T = TypeVar("T")
+
+abandoned: ContextVar[threading.Event] = ContextVar("abandoned")
+"""In a worker thread, the event that ends its retries because its result is no longer wanted."""
+
+
+class Transient(Unavailable):
+    """A failure that may pass. The callers of `Retries.run` get a plain Unavailable instead."""
+
+
+class Retries:
+    """Repeats failed requests for `limit_s`, which is 0 by default. Any number of threads may share it."""
+
+    def __init__(self) -> None:
+        self.limit_s = 0.0
+        self._answering: set[str] = set()
+        self._next_log_s = 0.0
+
+    def run(self, store: str, request: Callable[[], T]) -> T:
+        """Make a request to a store, and repeat it while it raises Transient."""
+        deadline_s, pause_s = None, _FIRST_PAUSE_S
+        while True:
+            try:
+                result = request()
+            except Transient as error:
+                deadline_s = deadline_s or time.monotonic() + self.limit_s
+                left_s = deadline_s - time.monotonic()
+                if left_s <= 0:  # the queued requests must not each wait as long again
+                    self._answering.discard(store)
+                if store not in self._answering or not self._pause(error, pause_s, left_s):
+                    raise Unavailable(error.message, remedy=error.remedy) from None
+                pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+            else:
+                self._answering.add(store)
+                return result
+
+    def _pause(self, error: Transient, pause_s: float, left_s: float) -> bool:
+        """Wait for the next attempt. False if the request was abandoned meanwhile."""
+        if (now_s := time.monotonic()) >= self._next_log_s:
+            self._next_log_s = now_s + _LOG_INTERVAL_S
+            _log.warning("%s; retrying for up to %.0f s", error.message, left_s)
+        note_received()  # an application that waits for this restore must not give up before it does
+        return not abandoned.get(threading.Event()).wait(min(pause_s, left_s))
