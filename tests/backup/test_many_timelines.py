@@ -140,7 +140,11 @@ def delete_a_backup(root: Path) -> None:
     manage.delete(opened(root), "latest", time.time_ns())
 
 
-@pytest.mark.parametrize("command", [mistype_a_name, delete_a_backup])
+def check_quickly(root: Path) -> None:
+    assert verify.verify(opened(root), verify.QUICK).ok
+
+
+@pytest.mark.parametrize("command", [mistype_a_name, delete_a_backup, check_quickly])
 def test_the_work_of_a_command_is_linear_in_the_number_of_timelines(tmp_path, command):
     calls = []
     for expired in (100, 400):

@@ -336,9 +336,9 @@ def left_out_since(catalog: Catalog, latest: History, lineage: Lineage) -> int |
     if lineage.history == latest:
         return None
     after_index, since_ns = lineage.history.base.index, lineage.made_ns
-    for record in latest.records:
-        if record.parent == lineage.timeline:
-            after_index, since_ns = record.fork_index, record.fork_time_ns
+    depth = len(lineage.history.records)
+    if depth < len(latest.records) and (child := latest.records[depth]).parent == lineage.timeline:
+        after_index, since_ns = child.fork_index, child.fork_time_ns
     left_out = writes_in(catalog, Span(lineage.timeline, after_index), counts_expiry=True)
     return since_ns if left_out is Writes.SOME else None
 
