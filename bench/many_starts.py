@@ -1,4 +1,7 @@
-"""Requests and CPU time of a job without a volume, with 1,000 timelines in its repository and with 10."""
+"""Requests and CPU time of a job without a volume, with 1,000 timelines in its repository and with 10.
+
+Also the memory of its largest process, after a year of hourly runs and after 30 runs.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,10 @@ from bench.harness.measured import Measured, Round, progress, tell
 from bench.harness.stage import OURS, Stage
 from tests.support.bucket import LOCATION, Bucket, serving
 from tests.support.cluster import BIN
-from tests.support.many_starts import run_job, write_starts
+from tests.support.many_starts import peak_of_job, run_job, write_starts
 
 _TIMELINES = {"few": 10, "many": 1000}
+_KEPT_RUNS, _RUNS_OF_A_YEAR = 30, 8760
 _EXPIRY = "records/log/expiry.json"
 _MEANINGS = {
     "s3_requests": "the requests to S3 with 1,000 timelines as with 10, without pages of listings",
@@ -23,6 +27,7 @@ _MEANINGS = {
     "directory_cpu_s": "the CPU time, in a directory",
     "expiring_requests": "the requests in the one run a day that also expires",
     "expiring_cpu_s": "the CPU time in that run",
+    "memory_mib": "the memory after 8,760 starts as after 30",
 }
 
 
@@ -35,8 +40,8 @@ def measure(stage: Stage) -> Measured:
         _fill_caches(root / size)
     rounds: list[Round] = []
     for number in range(1, stage.rounds + 1):
-        few = _measure_copies(root / "few")
-        many = _measure_copies(root / "many")
+        few = _measure_copies(root / "few") | {"memory_mib": _memory_mib(root / "aged", _KEPT_RUNS)}
+        many = _measure_copies(root / "many") | {"memory_mib": _memory_mib(root / "aged", _RUNS_OF_A_YEAR)}
         figures = {f"few_{name}": value for name, value in few.items()}
         figures |= {f"many_{name}": value for name, value in many.items()}
         figures |= {f"{name}_ratio": many[name] / few[name] for name in _MEANINGS}
@@ -83,6 +88,13 @@ def _run(repository: Path, bucket: Bucket | None = None) -> float:
     if _checks(repository) == checks or not (repository / _EXPIRY).exists():
         raise LoadFailed("a run ended before it had verified its backup and expired: the machine is too busy")
     return _children_cpu_s() - before_s
+
+
+def _memory_mib(root: Path, runs: int) -> float:
+    write_starts(root / "repo", _KEPT_RUNS, expired=runs - _KEPT_RUNS)
+    peak_kib = peak_of_job(root / "data", str(root / "repo"))
+    shutil.rmtree(root)
+    return peak_kib / 1024
 
 
 def _checks(repository: Path) -> set[Path]:
