@@ -10,6 +10,7 @@ reordered or cut off. Chunks have a fixed size, which allows reads at any offset
 
 from __future__ import annotations
 
+import io
 import os
 import posixpath
 from collections.abc import Callable, Iterable
@@ -35,6 +36,7 @@ _MAGIC = b"NMNENC01"
 _HEADER_BYTES = len(_MAGIC) + 32
 _TAG_BYTES = 16
 _SEALED_BYTES = CHUNK_BYTES + _TAG_BYTES
+_PIECE_BYTES = 128 * CHUNK_BYTES
 _FIRST_READ_CHUNKS = 4
 """The first read of an object fetches this many chunks, so a typical segment takes one request."""
 
@@ -309,8 +311,18 @@ class _Decompressed:
 
     def pread(self, length: int, offset: int) -> bytes:
         if min(offset + length, self.size()) > len(self._data):
-            self._data = lz4.frame.decompress(self._file.pread(self._file.size(), 0))
+            self._data = self._decompress()
         return self._data[offset : offset + length]
+
+    def _decompress(self) -> bytes:
+        """In pieces, because downloading, decrypting and decompressing each make copies."""
+        decompressor, plain = lz4.frame.LZ4FrameDecompressor(), io.BytesIO()
+        for offset in range(0, self._file.size(), _PIECE_BYTES):
+            plain.write(decompressor.decompress(self._file.pread(_PIECE_BYTES, offset), _PIECE_BYTES))
+            while not (decompressor.eof or decompressor.needs_input):
+                plain.write(decompressor.decompress(b"", _PIECE_BYTES))
+        assert decompressor.eof, "an authenticated file is complete"
+        return plain.getvalue()
 
     def close(self) -> None:
         self._file.close()

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future, ThreadPoolExecutor
 
 BYTES_MAX = 64 * 1024 * 1024
-"""Downloading and decrypting a file takes up to three times its size."""
+"""Downloading a file takes up to twice its size."""
 _RESULTS_A_JOB = 16
 """For small work: the first connected threads can continue while the others still connect."""
 T = TypeVar("T")
@@ -114,9 +114,9 @@ class Prefetcher:
             self._drop_first()
         fetched, _ = self._fetched[path]
         try:
-            return fetched.result()
-        except _NoMemory:
-            return read_file(self._files, path)
+            # Raising it here would make a reference cycle that keeps the callers' buffers.
+            is_postponed = isinstance(fetched.exception(), _NoMemory)
+            return read_file(self._files, path) if is_postponed else fetched.result()
         finally:
             self._drop_first()
             self._fill()

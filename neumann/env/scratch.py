@@ -6,12 +6,14 @@ import os
 import shutil
 import tempfile
 import weakref
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import IO
 
 from neumann.env.parent_death import on_parent_death
 
 _MEMORY_BYTES = 64 * 1024 * 1024
+_PIECE_BYTES = 4 * 1024 * 1024
 _SPILLING_MEMORY_BYTES = 8 * 1024 * 1024
 """A replay needs the memory, and reading the temporary file costs little."""
 
@@ -74,6 +76,15 @@ class Spool:
         if name in self._spilled and self._file is not None:
             return os.pread(self._file.fileno(), *self._spilled[name])
         return self._memory.get(name)
+
+    def pieces(self, name: str) -> Iterator[bytes]:
+        """A file that is kept, without loading all of it into memory."""
+        if name not in self._spilled or self._file is None:
+            yield self._memory[name]
+            return
+        size, offset = self._spilled[name]
+        for done in range(0, size, _PIECE_BYTES):
+            yield os.pread(self._file.fileno(), min(_PIECE_BYTES, size - done), offset + done)
 
     def put(self, name: str, data: bytes) -> None:
         """Add a file that is not kept yet."""

@@ -109,7 +109,10 @@ def main(channel: int, *, is_idle: bool = False) -> None:
     is_first = True
     source, sink = os.fdopen(channel, "rb"), os.fdopen(os.dup(channel), "wb")
     while request := read_message(source):
-        answer = _encode(_answer(request, is_background=is_idle))
+        job, params = _unpack(request)
+        del request  # A replay sends many megabytes.
+        answer = _encode(_answer(job, params, is_background=is_idle))
+        del params
         try:
             sink.write(answer)
             sink.flush()
@@ -124,7 +127,7 @@ def main(channel: int, *, is_idle: bool = False) -> None:
 def run_here(job: str, params: Mapping[str, object]) -> dict[str, Any]:
     """Run a job in this process, with the values and errors that it would have in a helper."""
     request = encode_job(job, params)[LENGTH_BYTES:]
-    return decode_result(_encode(_answer(request))[LENGTH_BYTES:])
+    return decode_result(_encode(_answer(*_unpack(request)))[LENGTH_BYTES:])
 
 
 def function_of(job: str) -> JobFunction:
@@ -139,8 +142,7 @@ def function_of(job: str) -> JobFunction:
     return function
 
 
-def _answer(request: bytes, *, is_background: bool = False) -> tuple[Any, Any]:
-    job, params = _unpack(request)
+def _answer(job: str, params: Mapping[str, Any], *, is_background: bool = False) -> tuple[Any, Any]:
     try:
         function = function_of(job)
         if is_background:

@@ -142,6 +142,7 @@ def test_downloads_beyond_the_memory_limit(spills: bool, tmp_path: Path, monkeyp
         spool.put(name, data)
     kept = {name: spool.get(name) for name in files if name in spool}
     assert kept == (files if spills else {"4": files["4"]}) and not list(tmp_path.iterdir())
+    assert {name: b"".join(spool.pieces(name)) for name in kept} == kept
 
 
 def test_encryption_adds_only_a_few_requests(original: Path, tmp_path: Path, monkeypatch) -> None:

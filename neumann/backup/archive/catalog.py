@@ -348,6 +348,11 @@ class Catalog:
             raise self._unreadable[segment.path]
         return self._parts.get(segment.path) or self.read_path(segment.path)
 
+    def read_pieces(self, segment: SegmentFile) -> Iterator[bytes]:
+        """The bytes of `read`. An earlier download comes in pieces, which saves memory."""
+        is_spooled = segment.path in self._spool and segment.path not in self._parts
+        return self._spool.pieces(segment.path) if is_spooled else iter([self.read(segment)])
+
     def headers(self, segment: SegmentFile) -> list[FrameHeader]:
         """The headers of a segment's intact frames."""
         last = self.scan(segment, bodies=True).last.index if segment.path in self._parts else NO_END

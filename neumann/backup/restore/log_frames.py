@@ -21,7 +21,7 @@ class LogFrames:
     def __init__(self, catalog: Catalog, parts: Sequence[LogPart]) -> None:
         catalog.prefetch(part.segment for part in parts)
         self.ahead: deque[LogFrame] = deque()
-        self._unread = (frame for part in parts for frame in frames_in(catalog.read(part.segment), part))
+        self._unread = (frame for part in parts for frame in frames_in(catalog, part))
 
     def __iter__(self) -> Iterator[LogFrame]:
         for frame in self._unread:
@@ -36,20 +36,26 @@ class LogFrames:
             yield frame
 
 
-def frames_in(data: bytes, part: LogPart) -> Iterator[LogFrame]:
-    """Yield the frames of one part, from the bytes of its file."""
-    offset, index = SEGMENT_HEADER_BYTES, part.after_index
+def frames_in(catalog: Catalog, part: LogPart) -> Iterator[LogFrame]:
+    """Yield the frames of one part."""
+    pieces = catalog.read_pieces(part.segment)
+    data, index = next(pieces, b""), part.after_index
+    offset = position = SEGMENT_HEADER_BYTES  # of the next frame: in the file, and in `data`
     while index < part.through_index:
         try:
-            header = decode_header(data, offset)
+            header = decode_header(data, position)
         except CorruptFrame as error:
-            raise Corrupt(f"{part.segment.path}: {error.message}") from error
-        index, end = header.last_index, offset + HEADER_BYTES + header.body_bytes
+            raise Corrupt(f"{part.segment.path}, offset {offset}: invalid frame header") from error
+        index, size = header.last_index, HEADER_BYTES + header.body_bytes
+        # The next header is needed too.
+        while position + size + HEADER_BYTES > len(data) and (piece := next(pieces, b"")):
+            data, position = data[position:] + piece, 0
         if index > part.after_index:
-            if end > len(data) or crc32c(data[offset + HEADER_BYTES : end]) != header.body_crc:
+            frame = data[position : position + size]
+            if len(frame) < size or crc32c(frame[HEADER_BYTES:]) != header.body_crc:
                 raise Corrupt(
                     f"{part.segment.path}, offset {offset}: entries {header.first_index}..{index} fail "
                     "their checksum"
                 )
-            yield part, offset, header, data[offset:end]
-        offset = end
+            yield part, offset, header, frame
+        offset, position = offset + size, position + size

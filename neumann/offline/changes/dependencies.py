@@ -72,7 +72,7 @@ def _identity(address: str) -> str:
 def _newest_first(catalog: Catalog, parts: Sequence[LogPart]) -> Iterator[tuple[int, Command]]:
     catalog.prefetch(part.segment for part in reversed(parts))
     for part in reversed(parts):
-        for _, _, header, frame in reversed(list(frames_in(catalog.read(part.segment), part))):
+        for _, _, header, frame in reversed(list(frames_in(catalog, part))):
             if header.kind is Kind.DATA:
                 indexes = range(header.first_index, min(header.last_index, part.through_index) + 1)
                 commands = command.decode_body(frame[HEADER_BYTES:]) or ()

@@ -16,7 +16,7 @@ from neumann.format.naming import UNNAMED, Writer, read_naming
 
 def commands_in(catalog: Catalog, part: LogPart) -> Iterator[tuple[int, int, Any]]:
     """Yield the index, the time and the decoded command of these entries, even if they had no effect."""
-    for _, _, header, frame in frames_in(catalog.read(part.segment), part):
+    for _, _, header, frame in frames_in(catalog, part):
         if header.kind is Kind.DATA:
             for index, command in enumerate(decode_body(frame[HEADER_BYTES:]) or (), header.first_index):
                 if part.after_index < index <= part.through_index:
