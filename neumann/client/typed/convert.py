@@ -95,9 +95,9 @@ def _dump_fields(value: Any) -> dict[str, Any]:
 
 def load(model: Any, plain: Any) -> Any:
     """The instance as the model's library creates it, with validators and `__post_init__`."""
-    if schema.is_pydantic_dataclass(model):
-        return _load_pydantic_dataclass(model, plain)
     if schema.is_pydantic(model):
+        if dataclasses.is_dataclass(model):
+            return _load_pydantic_dataclass(model, plain)
         return _load_pydantic(model, plain)
     if schema.traits(model).has_pydantic_dataclass:
         plain = _prepare(model, plain, in_pydantic=False)

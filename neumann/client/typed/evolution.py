@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Collection
 from datetime import date, time
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple, get_args, get_origin
 
 from neumann.client.typed import convert, schema
 from neumann.client.typed.compare import is_changed
@@ -30,34 +32,55 @@ def _known_names(model: Any) -> frozenset[object] | None:
     return frozenset({*fields, *(path[0] for field in fields.values() for path in field.aliases)})
 
 
-def unstable_fields(value: Any, plain: Any) -> list[str]:
-    """Return the paths of the fields that a stored value lacks, and that another read would fill differently.
+class Part(NamedTuple):
+    """A model within a row, and its fields whose default factory may vary.
 
-    `value` is what was read from `plain`."""
-    if not isinstance(plain, dict | list):
-        return []
-    if isinstance(value, dict | list | tuple):  # One put has written all items, so the first stands for all.
-        return unstable_fields(_first(value), _first(plain))
-    generated, nested = watched_fields(value.__class__)
-    if schema.is_root_model(type(value)):
-        return unstable_fields(value.root, plain)
-    if not isinstance(plain, dict):
-        return []
-    paths = [name for name in generated if name not in plain and _is_unstable(value, name, plain)]
-    for name in nested:
-        paths += [f"{name}.{path}" for path in unstable_fields(getattr(value, name, None), plain.get(name))]
-    return paths
+    Each step to it is the name of a field, or None for the first item of a collection. One put has written
+    all items, so the first stands for all."""
+
+    steps: tuple[str | None, ...]
+    model: Any
+    generated: frozenset[str]
 
 
 @lru_cache(schema.CACHED_MAX)
-def watched_fields(cls: Any) -> tuple[frozenset[str], tuple[str, ...]]:
-    """Return the fields whose default factory may vary, and the fields that hold models with such fields."""
-    nested = tuple(
-        name
-        for name, field in schema.fields(cls).items()
-        if any(map(_generated, schema.models_in(field.annotation)))
-    )
-    return _generated(cls), nested
+def watched_parts(model: Any) -> tuple[Part, ...]:
+    """Return the parts that have such fields. A model may contain itself, so only its least depth counts."""
+    parts = []
+    depths: dict[str, int] = {}
+    pending: deque[tuple[tuple[str | None, ...], Any]] = deque([((), model)])
+    while pending:
+        steps, annotation = pending.popleft()
+        for member in schema.alternatives(annotation):
+            if depths.setdefault(repr(member), len(steps)) < len(steps) or not schema.models_in(member):
+                continue
+            cls = get_origin(member) or member
+            if not schema.is_model(cls):
+                pending += [((*steps, None), item) for item in get_args(member)]
+                continue
+            pending += [((*steps, name), field.annotation) for name, field in schema.fields(cls).items()]
+            if not schema.is_root_model(cls) and (generated := _generated(cls)):
+                parts.append(Part(steps, cls, generated))
+    return tuple(parts)
+
+
+def unstable_fields(parts: tuple[Part, ...], plain: Any, value: Any) -> list[str]:
+    """Return the paths of the fields that a stored value lacks, and that another read would fill differently.
+
+    `value` is what was read from `plain`. HOT PATH: a complete row is checked without it."""
+    paths = []
+    for part in parts:
+        stored = plain
+        for step in part.steps:
+            if type(stored) is dict:
+                stored = stored.get(step) if step else next(iter(stored.values()), None)
+            else:
+                stored = stored[0] if stored and type(stored) is list else None
+        if type(stored) is dict:
+            for name in part.generated:
+                if name not in stored and _is_unstable(part, name, stored, value):
+                    paths.append(".".join([*filter(None, part.steps), name]))
+    return paths
 
 
 def _generated(cls: Any) -> frozenset[str]:
@@ -71,9 +94,13 @@ def _generated(cls: Any) -> frozenset[str]:
     )
 
 
-def _is_unstable(value: Any, name: str, plain: dict[Any, Any]) -> bool:
-    field = schema.fields(value.__class__)[name]
-    if field.aliases and name in convert.by_name(type(value), plain):
+def _is_unstable(part: Part, name: str, stored: dict[Any, Any], value: Any) -> bool:
+    for step in part.steps:
+        value = getattr(value, step, None) if step else _first(value)
+    if not isinstance(value, part.model):  # It is another member of a union.
+        return False
+    field = schema.fields(part.model)[name]
+    if field.aliases and name in convert.by_name(part.model, stored):
         return False
     return _factory_of(field).varies(getattr(value, name, None))
 
@@ -98,4 +125,6 @@ _factory_of = lru_cache(schema.CACHED_MAX)(_Factory)
 
 
 def _first(items: Any) -> Any:
+    if not isinstance(items, Collection):
+        return None
     return next(iter(items.values() if isinstance(items, dict) else items), None)

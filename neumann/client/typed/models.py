@@ -128,9 +128,8 @@ class TableCodec(Codec[M]):
         """HOT PATH of a cached get. The constructor of a named tuple would be one more Python call."""
         table, key, plain, revision, time_ns = row
         value = self.decode(key, plain)
-        generated, nested = evolution.watched_fields(self.model)
-        if nested or (generated and type(plain) is dict and not plain.keys() >= generated):
-            for path in evolution.unstable_fields(value, plain):
+        if parts := evolution.watched_parts(self.model):
+            for path in evolution.unstable_fields(parts, plain, value):
                 self._warnings.once(_UNSTABLE, table, path)
         return tuple.__new__(TypedRow, (table, key, value, revision, time_ns))
 
