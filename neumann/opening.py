@@ -81,12 +81,7 @@ def open(
             await db.put("cities", "berlin", {"population": 3_700_000})
         ```
     """
-    if sys.platform == "win32":
-        from neumann.errors import NeumannError
-
-        raise NeumannError(
-            "neumann.open needs Linux or macOS", remedy="on Windows use neumann.connect, or WSL"
-        )
+    _refuse_windows()
     from neumann.embedded import sharing
     from neumann.embedded.options import default_node_id, options_of
     from neumann.env import owner
@@ -111,6 +106,15 @@ def open(
         raise BadInput("neumann has no in-memory store", remedy="pass a directory, such as a temporary one")
     is_script = shared is None and not options.settings
     return _store(options, is_script=is_script, has_timeout=timeout_s is not TIMEOUT_S)
+
+
+def _refuse_windows() -> None:
+    if sys.platform == "win32":
+        from neumann.errors import NeumannError
+
+        raise NeumannError(
+            "neumann.open needs Linux or macOS", remedy="on Windows use neumann.connect, or WSL"
+        )
 
 
 def _store(options: Options, *, is_script: bool, has_timeout: bool) -> EmbeddedStore | SharedStore:

@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 
 import neumann.sync
+from neumann.env.disk import RealDisk
 from neumann.offline.changes.helper_jobs import save_progress
 from tests.server.browser import Browser
 from tests.support.cluster import BIN, Cluster, must
@@ -192,7 +193,7 @@ def shows_progress(browser: Browser, scratch) -> bool:
     """The helper waits for its repository, so this reports progress in its place."""
     for directory in scratch.iterdir():
         with suppress(FileNotFoundError):  # That of the list of writers is being removed.
-            save_progress(directory / "progress", "replaying the log", 1, 4, 60.0)
+            save_progress(RealDisk(), f"{directory}/progress", "replaying the log", 1, 4, 60.0)
     return "25%, 3 min" in text(browser, "changes-note")
 
 

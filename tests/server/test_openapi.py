@@ -253,7 +253,13 @@ async def test_documented_headers_have_an_effect(web: Web) -> None:
         (("GET", file), "Range"),
         (("GET", "/kv/{table}"), "Last-Event-ID"),
         (("GET", row), "If-None-Match"),
+        (("POST", "/kv"), "X-Neumann-Session"),
     }
+    session = (await web.request("POST", "/sessions", {"writer": "job"})).body["session"]
+    insert = {"ops": [{"put": {"table": "t", "key": "once", "value": 1, "if_absent": True}}]}
+    for serial, status in ((1, 200), (1, 200), (2, 412), (0, 400), ("x", 400)):
+        sent = await web.request("POST", "/kv", insert, headers={"X-Neumann-Session": f"{session}/{serial}"})
+        assert sent.status == status
     await web.request("PUT", "/kv/t/k", 1)
     known = await web.request("GET", "/kv/t/k", headers={"If-None-Match": "*"})
     document.check_reply(document.operations["GET", row], known)

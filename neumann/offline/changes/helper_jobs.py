@@ -8,13 +8,13 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any, TypeVar
 
 from neumann.backup.archive.targets import Target
 from neumann.backup.files.access import opened
 from neumann.client.undo.fields import changed_fields
 from neumann.client.undo.row_change import RowChange
+from neumann.env.files import write_durable
 from neumann.env.interfaces import Disk
 from neumann.env.scratch import use_for_scratch
 from neumann.errors import BeyondArchive
@@ -30,7 +30,7 @@ from neumann.offline.changes.writer_list import WriterList, folded, list_writers
 
 _Result = TypeVar("_Result", Summary, WriterList)
 
-_PROGRESS_S = 0.5
+_PROGRESS_S = 1.0
 _VALUE_CHARS = 160
 _CONTEXT_CHARS = 20
 """How much of their common start two long values keep."""
@@ -45,7 +45,7 @@ def summarize_changes(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     table, writer = params["table"], params.get("writer")
     steps = NO_STEPS
     if "progress" in params:
-        steps = timed_steps(partial(save_progress, Path(params["progress"])), _PROGRESS_S)
+        steps = timed_steps(partial(save_progress, disk, params["progress"]), _PROGRESS_S)
     with opened(params["location"], params["key_file"]) as (env, files):
         now_ns = env.clock.wall_ns()
         query = Query(
@@ -75,11 +75,10 @@ def _read(read: Callable[[Query], _Result], query: Query) -> _Result:
         return result._replace(notes=("the log in the repository ends before this range starts",))
 
 
-def save_progress(path: Path, step: str, done: int, total: int, elapsed_s: float) -> None:
+def save_progress(disk: Disk, path: str, step: str, done: int, total: int, elapsed_s: float) -> None:
     """Replace the file that GET /admin/changes/progress returns."""
-    new = path.with_suffix(".new")
-    new.write_text(json.dumps({"step": step, "done": done, "total": total, "elapsed_s": elapsed_s}))
-    new.replace(path)
+    progress = {"step": step, "done": done, "total": total, "elapsed_s": elapsed_s}
+    write_durable(disk, path, json.dumps(progress).encode())
 
 
 def _window_json(result: Summary | WriterList) -> dict[str, Any]:

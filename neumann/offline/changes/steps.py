@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from neumann.client.context import monotonic_s
 from neumann.progress import Progress
 
 
@@ -26,12 +26,12 @@ Show = Callable[[str, int, int, float], None]
 def timed_steps(show: Show, interval_s: float) -> Steps:
     """Return callbacks that call `show` at most once in each interval."""
     began_s: dict[str, float] = {}
-    called_s = shown_s = time.monotonic()
+    called_s = shown_s = monotonic_s()
 
     def advance(title: str, done: int, total: int) -> None:
         nonlocal called_s, shown_s
         began_s.setdefault(title, called_s)
-        called_s = time.monotonic()
+        called_s = monotonic_s()
         if called_s - shown_s >= interval_s:
             shown_s = called_s
             show(title, done, total, called_s - began_s[title])

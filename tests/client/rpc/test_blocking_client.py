@@ -18,9 +18,9 @@ import neumann.sync
 from neumann.config import split_address
 from neumann.env.loop_thread import LoopThread
 from neumann.errors import ConditionFailed, OutcomeUnknown, Unavailable
-from neumann.format import command
 from neumann.format.limits import SESSIONS_MAX
 from neumann.sync import Check, Put
+from tests.client.rpc.eviction import evict_sessions
 from tests.support.apps import App, until
 from tests.support.cluster import Cluster
 
@@ -172,13 +172,6 @@ def test_after_ctrl_c_no_call_gets_the_response_of_another(proxy):
         interrupted.set()
         revision = db.put("t", "interrupted", 2)
         assert db.get("t", "interrupted")[2:4] == (2, revision)
-
-
-async def evict_sessions(node):
-    async with neumann.connect(node, timeout_s=60) as other:
-        await asyncio.gather(
-            *(other.transport.request("write", (command.encode_open(),)) for _ in range(SESSIONS_MAX))
-        )
 
 
 def test_a_write_is_not_repeated_in_a_new_session_after_its_response_was_lost(proxy, node):

@@ -1,6 +1,7 @@
 """Every client names its sessions in the log."""
 
 import asyncio
+import shutil
 import signal
 import subprocess
 import sys
@@ -12,7 +13,7 @@ import neumann.sync
 from neumann.errors import BadInput
 from neumann.format import command
 from neumann.format.naming import Writer, encode_naming, name_like, read_naming
-from tests.client.rpc.test_blocking_client import evict_sessions
+from tests.client.rpc.eviction import evict_sessions
 from tests.support.apps import until
 from tests.support.cluster import BIN
 from tests.support.ports import free_ports
@@ -90,6 +91,18 @@ def test_a_run_is_one_opening_in_one_process(tmp_path):
     assert small == large == parent and len({parent, child, reopened}) == 3
     assert all(writer.startswith("job.py:") for writer in (parent, child, reopened))
     assert expired is None
+
+
+async def test_a_restore_starts_another_run_and_a_program_is_selected_across_it(tmp_path):
+    db = neumann.open(tmp_path / "data", protect=tmp_path / "repo", restore_if_missing=True, writer="job")
+    for key in "ab":
+        async with db:
+            await db.put("t", key, 1)
+        shutil.rmtree(tmp_path / "data")
+    repo = neumann.Repository(tmp_path / "repo")
+    changes = list(repo.history(writer="job"))
+    assert [change.key for change in changes] == ["a", "b"]
+    assert all(list(repo.history(writer=change.writer)) == [change] for change in changes)
 
 
 def test_an_import_is_one_run_even_if_its_session_expires(tmp_path):
