@@ -276,6 +276,10 @@ class PeerHandler(Protocol):
         ...
 
 
+WRONG_PEER_PAUSE_S = 2.0
+"""Longer than the interval of the probes, which find out when the right node is back at an address."""
+
+
 class Net(Protocol):
     """Messages between peers."""
 
@@ -285,6 +289,13 @@ class Net(Protocol):
 
     async def call(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
         """Send a request and await its response; Unavailable or OutcomeUnknown if none comes in time."""
+        ...
+
+    def drop_wrong_peer(self, address: str) -> None:
+        """Close the connection, because the wrong node responds on it. The next one resolves the name again.
+
+        For WRONG_PEER_PAUSE_S only `call` opens one. A node replies where it last heard the sender, so
+        messages that reach it under a second name would divert its replies."""
         ...
 
     def bind(self, handler: PeerHandler) -> None:

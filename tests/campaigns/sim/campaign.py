@@ -25,7 +25,7 @@ from multiprocessing import connection
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from tests.campaigns.sim import scenario
+from tests.campaigns.sim import liveness, scenario
 from tests.campaigns.sim.faults import KINDS
 from tests.campaigns.sim.scenario import Report
 
@@ -41,12 +41,12 @@ class Outcome(NamedTuple):
     cpu_s: float
 
 
-def run_one(seed: int, kinds: tuple[str, ...], keep_trace: bool) -> Outcome:
+def run_one(seed: int, kinds: tuple[str, ...], keep_trace: bool, is_liveness: bool = False) -> Outcome:
     """Run one seed; any process may do it."""
     began_s = time.process_time()
     report, failure = None, ""
     try:
-        report = scenario.run(seed, kinds, keep_trace=keep_trace)
+        report = (liveness if is_liveness else scenario).run(seed, kinds, keep_trace=keep_trace)
     except Exception as error:
         headline = f"FAILED seed {seed}: {type(error).__name__}: {error}"
         failure = "\n".join([headline, *getattr(error, "__notes__", ())])
@@ -209,6 +209,7 @@ def _arguments(words: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--kinds", default="", help=f"these fault kinds, by comma, instead of drawn ones: {', '.join(KINDS)}"
     )
+    parser.add_argument("--liveness", action="store_true", help="demand service while faults last")
     parser.add_argument("--trace", action="store_true", help="print the whole trace of each seed")
     parser.add_argument("--quiet", action="store_true", help="print failing seeds and the totals only")
     arguments = parser.parse_args(words)
@@ -225,7 +226,7 @@ def main(words: list[str] | None = None) -> int:
     endless = arguments.minutes and not last
     seeds = itertools.count(int(first)) if endless else range(int(first), int(last or first) + 1)
     summary = Summary()
-    work = partial(run_one, kinds=arguments.kinds, keep_trace=arguments.trace)
+    work = partial(run_one, kinds=arguments.kinds, keep_trace=arguments.trace, is_liveness=arguments.liveness)
     with Stop(arguments.minutes) as stop:
         begun = itertools.takewhile(lambda _: not stop.has_come(), seeds)
         for count, outcome in enumerate(_outcomes(begun, work, arguments.jobs), 1):

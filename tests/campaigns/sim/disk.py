@@ -135,6 +135,7 @@ class SimDisk:
         self._root = DirectoryNode(1)
         self._next_number = 2
         self._pending: list[NameChange] = []
+        self.syncs_begun = 0
         self.syncs_failed = 0
         self.is_read_only = False
         self._failing_syncs: list[str] = []
@@ -239,6 +240,7 @@ class SimDisk:
         node.sync()
 
     def _sync_fails(self, path: str) -> bool:
+        self.syncs_begun += 1
         part = next((part for part in self._failing_syncs if part in path), None)
         if part is not None:
             self._failing_syncs.remove(part)

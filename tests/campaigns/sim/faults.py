@@ -99,6 +99,33 @@ async def _cut_again_and_again(
         world.note("mended", kind)
 
 
+async def firewall(world: World, random: Random) -> None:
+    """Some machines cannot dial others, which can still dial them."""
+    all_ways = list(permutations(_names(world), 2))
+    while not world.is_calm:
+        await world.rest(random.uniform(0.1, 1.0))
+        ways = random.sample(all_ways, random.randrange(1, len(all_ways)))
+        world.fault("firewall", *ways)
+        world.network.firewalls.update(ways)
+        await world.rest(random.uniform(0.1, 2.5))
+        world.network.firewalls.clear()
+
+
+async def stale_names(world: World, random: Random) -> None:
+    """All connections are opened again while names lead to other nodes, as when containers swap addresses."""
+    addresses = [machine.address for machine in world.machines]
+    while not world.is_calm:
+        await world.rest(random.uniform(0.5, 3.0))
+        targets = random.sample(addresses, len(addresses))
+        stale = {name: target for name, target in zip(addresses, targets, strict=True) if name != target}
+        world.fault("stale names", *stale.items())
+        world.network.stale_names.update(stale)
+        for address in addresses:
+            world.network.reset(address)
+        await world.rest(random.uniform(0.1, 2.0))
+        world.network.stale_names.clear()
+
+
 async def weather(world: World, random: Random) -> None:
     """Messages get lost, duplicated, delayed and overtaken."""
     while not world.is_calm:
@@ -257,20 +284,24 @@ KINDS: dict[str, Fault] = {
     "wipe": wipe,
     "rot": rot,
     "reset": reset,
+    "firewall": firewall,
+    "stale-names": stale_names,
 }
 """The kinds by name, as `scripts/campaign sim --kinds` takes them."""
+_DIALLING = ("firewall", "stale-names")
 RARE = ("wipe",)
 """A cluster needs so long to recover from these kinds that others must fill the time."""
 
 
 def draw(random: Random) -> tuple[str, ...]:
     """The kinds of one seed: mostly a few, sometimes one alone or all together."""
-    often = [kind for kind in KINDS if kind not in (*RARE, "reset")]
+    often = [kind for kind in KINDS if kind not in (*RARE, *_DIALLING, "reset")]
     count = random.choice((1, 2, 2, 3, 3, 4, 5, len(often)))
     chosen = set(random.sample(often, count))
     chosen.update(kind for kind in RARE if random.random() < _RARE_SHARE)
     if random.random() < _RESET_SHARE:
         chosen.add("reset")
+    chosen.update(kind for kind in _DIALLING if random.random() < _RARE_SHARE)
     return tuple(kind for kind in KINDS if kind in chosen)
 
 

@@ -26,29 +26,32 @@ from neumann.env.interfaces import CommandEnd, Disk, DoneCallback, FileStat, Rea
 from neumann.env.worker import function_of
 from neumann.errors import NeumannError, StorageFailed
 from neumann.format.rpc import error_from_wire, error_to_wire
+from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.loop import Process, SimLoop
 
 EPOCH_NS = 1_700_000_000_000_000_000
 """The time on a right wall clock when a run begins."""
 
+_SYNC_STEP_S = 0.5
 _Work = tuple[Callable[[], Any], DoneCallback]
 
 
 @dataclass(slots=True)
 class Pace:
     """How long a machine's disk and helper take; `slowness` multiplies it. With `has_fast_disk`, short
-    work runs on the event loop and takes no time, unless the disk is slowed."""
+    work runs on the event loop and takes no time, unless the disk is slowed. Each sync adds `sync_s`."""
 
     slowness: int = 1
     has_fast_disk: bool = False
+    sync_s: float = 0.0
 
     def lane_s(self, random: Random) -> float:
         """The time for one piece of lane work."""
         return self.slowness * random.uniform(0.000_1, 0.002)
 
     def job_s(self, random: Random) -> float:
-        """The time for one job of the helper process."""
-        return self.slowness * random.uniform(0.002, 0.05)
+        """The time for one job of the helper process, which syncs a file and its directory."""
+        return self.slowness * random.uniform(0.002, 0.05) + 2 * self.sync_s
 
 
 class SimClock:
@@ -112,9 +115,12 @@ class SimEntropy:
 
 
 class SimIoThread:
-    """See env.interfaces.IoThread. Each piece of work runs at the end of its delay, one after the other."""
+    """See env.interfaces.IoThread. Each piece of work runs at the end of its delay, one after the other.
+    Its result then waits for the time of its syncs on `disk`."""
 
-    def __init__(self, process: Process, pace: Pace, random: Random) -> None:
+    def __init__(self, process: Process, pace: Pace, random: Random, disk: SimDisk | None = None) -> None:
+        self._disk = disk
+        self._outcome: tuple[Any, Exception | None] | None = None
         self._process = process
         self._loop = process.loop
         self._pace = pace
@@ -167,19 +173,37 @@ class SimIoThread:
         self._loop.call_later(self._pace.lane_s(self._random), self._end, context=self._process.context())
 
     def _end(self) -> None:
+        if self._queue and self._disk is not None and self._pace.sync_s and self._outcome is None:
+            before = self._disk.syncs_begun
+            self._outcome = self._work()
+            self._await_syncs(self._disk.syncs_begun - before, 0.0)
+            return
         if self._queue:
             self._finish()
         if self._queue:
             self._begin()
 
-    def _finish(self) -> None:
-        work, done = self._queue[0]
-        result, error = None, None
+    def _await_syncs(self, count: int, waited_s: float) -> None:
+        """Wait in steps, so that a long sync ends soon after the disk has become fast again."""
+        left_s, context = count * self._pace.sync_s - waited_s, self._process.context()
+        if left_s > _SYNC_STEP_S:
+            self._loop.call_later(
+                _SYNC_STEP_S, self._await_syncs, count, waited_s + _SYNC_STEP_S, context=context
+            )
+        else:
+            self._loop.call_later(max(0.0, left_s), self._end, context=context)
+
+    def _work(self) -> tuple[Any, Exception | None]:
+        work, _ = self._queue[0]
         try:
-            result = work()
-        except Exception as caught:
-            error = caught
-        self._queue.popleft()
+            return work(), None
+        except Exception as error:
+            return None, error
+
+    def _finish(self) -> None:
+        result, error = self._outcome or self._work()
+        self._outcome = None
+        _, done = self._queue.popleft()
         self._loop.call_soon(done, result, error, context=self._process.context())
 
 

@@ -105,6 +105,7 @@ class Machine:
         self.short_paths: Counter[str] = Counter()
         self.starts = 0
         self.disks = 1
+        self.disk_replaced_s = 0.0
         self.is_full = False
         self.is_held = False
         self.is_stale = False
@@ -240,6 +241,7 @@ class Machine:
         """Everything on it is lost for good; nothing runs."""
         assert not self.is_up
         self.disks += 1
+        self.disk_replaced_s = self._loop.time()
         self.disk = SimDisk(clock_ns=lambda: EPOCH_NS)
         self.disk.make_dirs(self.paths.root)
 
@@ -263,7 +265,7 @@ class Machine:
             disk=self.disk,
             net=self._net,
             jobs=SimJobs(self._loop, self.disk, self.pace, random()),
-            io_thread=lambda _: SimIoThread(process, self.pace, random()),
+            io_thread=lambda _: SimIoThread(process, self.pace, random(), self.disk),
             run_command=self._shell(random()),
             backends=Mounts(self.disk, self._shared, SHARED_ROOT),
         )

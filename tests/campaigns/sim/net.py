@@ -11,6 +11,9 @@ to messages and calls reach only the process that asked, on the connection that 
 
 Peer messages to one address share a connection. The listener learns that it was closed if the sender's
 process ended or the connection was reset, but not after a loss of power.
+
+A firewall drops what one host sends on the connections that it dials to another, and leaves those that the
+other dials. A stale name leads to another address, and counts only when a connection is made.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from typing import Any
 
 import msgpack
 
-from neumann.env.interfaces import PeerHandler
+from neumann.env.interfaces import WRONG_PEER_PAUSE_S, PeerHandler
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import rpc
 from tests.campaigns.sim.loop import Process, SimLoop
@@ -68,11 +71,13 @@ class _Listener:
 
 @dataclass(slots=True, eq=False)
 class _Connection:
-    """Carries the peer messages of one process to one address. `listener` is the last that got one."""
+    """Carries the peer messages of one process to one address, which has resolved to `target`. `listener` is
+    the last that got one."""
 
     network: Network
     door: SimNet
     address: str
+    target: str
     listener: _Listener | None = None
     is_closed: bool = False
 
@@ -91,6 +96,11 @@ class Network:
     def __init__(self, loop: SimLoop, random: Random, trace: Trace) -> None:
         self.loop = loop
         self.weather = Weather()
+        self.local_weather: dict[tuple[str, str], Weather] = {}
+        """(source, target) -> what replaces `weather` in that direction."""
+        self.firewalls: set[tuple[str, str]] = set()
+        """(the host that dials, the host that it cannot reach)."""
+        self.stale_names: dict[str, str] = {}
         self.sniffers: list[Sniffer] = []
         self.delivered = 0
         self._random = random
@@ -125,9 +135,14 @@ class Network:
 
     def close_connections(self, door: SimNet) -> None:
         """Close the connections of this process's peer messages, after what is in flight on them."""
-        connections, door.connections = door.connections, {}
-        for connection in connections.values():
-            self.carry(door.host, host_of(connection.address), partial(self._closed, connection), once=True)
+        door.resolved.clear()
+        for address in list(door.connections):
+            self.close_connection(door, address)
+
+    def close_connection(self, door: SimNet, address: str) -> None:
+        """The same for one address."""
+        if (connection := door.connections.pop(address, None)) is not None:
+            self.carry(door.host, host_of(connection.target), partial(self._closed, connection), once=True)
 
     def reset(self, address: str) -> None:
         """Break the connections of the live process there, as a proxy or a firewall may."""
@@ -137,7 +152,7 @@ class Network:
 
     def _closed(self, connection: _Connection) -> None:
         connection.is_closed, listener = True, connection.listener
-        if listener is not None and listener is self.listener(connection.address) and listener.closed:
+        if listener is not None and listener is self.listener(connection.target) and listener.closed:
             self._note("closed", connection.door.host, connection.address, b"")
             self.loop.call_soon(listener.closed, connection.reply, context=listener.process.context())
 
@@ -160,7 +175,9 @@ class Network:
             self._carry_stalled()
 
     def heal(self) -> None:
-        """Take back all cuts, and end bad weather. Delayed messages arrive."""
+        """Take back all cuts, firewalls and stale names, and end bad weather. Delayed messages arrive."""
+        self.firewalls.clear()
+        self.stale_names.clear()
         self._cuts.clear()
         self.weather = Weather()
         self._carry_stalled()
@@ -177,6 +194,14 @@ class Network:
         """Whether that direction is cut now."""
         return (source, target) in self._cuts
 
+    def can_dial(self, source: str, target: str) -> bool:
+        """Whether `source` can open a connection to `target` now."""
+        is_cut = self.is_cut(source, target) or self.is_cut(target, source)
+        return not is_cut and (source, target) not in self.firewalls
+
+    def weather_between(self, source: str, target: str) -> Weather:
+        return self.local_weather.get((source, target), self.weather)
+
     def listener(self, address: str) -> _Listener | None:
         """The listener at that address, if any."""
         found = self._listeners.get(address)
@@ -189,7 +214,7 @@ class Network:
 
         `once`: the data of a byte stream, which the weather does not duplicate or drop.
         """
-        random, weather = self._random, self.weather
+        random, weather = self._random, self.weather_between(source, target)
         if (source, target) in self._cuts:
             if random.random() < STALLED_SHARE and len(self._stalled) < STALLED_MESSAGES_MAX:
                 self._stalled.append((source, target, arrive, once))
@@ -202,15 +227,15 @@ class Network:
         return True
 
     def _schedule(self, source: str, target: str, arrive: Callable[[], None]) -> None:
-        at_s = self.loop.time() + self.delay_s()
-        if not self.weather.reorder:
+        at_s = self.loop.time() + self.delay_s(source, target)
+        if not self.weather_between(source, target).reorder:
             at_s = max(at_s, self._arrivals.get((source, target), 0.0))
             self._arrivals[source, target] = at_s
         self.loop.call_at(at_s, self._arrive, source, target, arrive, context=self._context)
 
-    def delay_s(self) -> float:
+    def delay_s(self, source: str, target: str) -> float:
         """The time that one message takes."""
-        weather = self.weather
+        weather = self.weather_between(source, target)
         delay = self._random.uniform(weather.delay_min_s, weather.delay_max_s)
         return delay * self._random.choice((1, 1, 1, 20)) if weather.reorder else delay
 
@@ -227,20 +252,22 @@ class Network:
 
     def send(self, door: SimNet, address: str, payload: bytes) -> None:
         """Send a peer message, with a way back for the answer."""
-        if (connection := door.connections.get(address)) is None:
-            connection = door.connections[address] = _Connection(self, door, address)
-        self.carry(door.host, host_of(address), partial(self._deliver, connection, payload))
+        target = door.resolve(address)
+        if (connection := door.connections.get(address)) is None or connection.target != target:
+            connection = door.connections[address] = _Connection(self, door, address, target)
+        if (door.host, host_of(target)) not in self.firewalls:
+            self.carry(door.host, host_of(target), partial(self._deliver, connection, payload))
 
     def reply(self, connection: _Connection, answer: bytes) -> None:
         """Send the answer to a peer message."""
-        door, address = connection.door, connection.address
+        door, address, host = connection.door, connection.address, host_of(connection.target)
         for sniffer in self.sniffers:
-            sniffer(host_of(address), door.host, answer)
+            sniffer(host, door.host, answer)
         if not connection.is_closed:
-            self.carry(host_of(address), door.host, lambda: self._deliver_reply(door, address, answer))
+            self.carry(host, door.host, lambda: self._deliver_reply(door, address, answer))
 
     def _deliver(self, connection: _Connection, payload: bytes) -> None:
-        listener = self.listener(connection.address)
+        listener = self.listener(connection.target)
         if listener is None or listener.door.handler is None or connection.is_closed:
             return
         connection.listener = listener
@@ -264,6 +291,8 @@ class Network:
         """Send a request on an open connection; `answer` gets the result."""
         listener = self.listener(address)
         source, target = door.host, host_of(address)
+        if (source, target) in self.firewalls:
+            return
         self._call_count += 1
         call_id = self._call_count
 
@@ -279,7 +308,7 @@ class Network:
             listener.process.spawn(self._answer(listener, call_id, source, request, answer, broken))
 
         if not self.carry(source, target, arrive, once=True):
-            self.later(self.delay_s(), broken)
+            self.later(self.delay_s(source, target), broken)
 
     async def _answer(
         self,
@@ -307,7 +336,7 @@ class Network:
             _settle(answer, value, rpc.error_from_wire(failed) if failed is not None else None)
 
         if not self.carry(host_of(listener.address), source, arrive, once=True):
-            self.later(self.delay_s(), broken)
+            self.later(self.delay_s(host_of(listener.address), source), broken)
 
     def _hang_up(self, listener: _Listener) -> None:
         if self._listeners.get(listener.address) is listener:
@@ -330,6 +359,8 @@ class SimNet:
         self.asked_for: set[str] = set()
         """Every text in the calls of this process, such as names of files."""
         self.connections: dict[str, _Connection] = {}
+        self.resolved: dict[str, _Listener] = {}
+        self._paused_until_s: dict[str, float] = {}
         self._network = network
         self._connected: dict[str, _Listener] = {}
 
@@ -337,16 +368,35 @@ class SimNet:
         self.handler = handler
 
     def send(self, address: str, payload: bytes) -> None:
-        self._network.send(self, address, payload)
+        if address in self.resolved or self._network.loop.time() >= self._paused_until_s.get(address, 0.0):
+            self._network.send(self, address, payload)
+
+    def drop_wrong_peer(self, address: str) -> None:
+        self.resolved.pop(address, None)
+        self._paused_until_s[address] = self._network.loop.time() + WRONG_PEER_PAUSE_S
+        self._network.close_connection(self, address)
+
+    def resolve(self, address: str) -> str:
+        """Where the open connection for this address leads, or else a new one."""
+        network, known = self._network, self.resolved.get(address)
+        is_alive = known is not None and network.listener(known.address) is known
+        if is_alive and network.can_dial(self.host, host_of(known.address)):  # TCP gives up on a silent peer
+            return known.address
+        self.resolved.pop(address, None)
+        target = network.stale_names.get(address, address)
+        if (listener := network.listener(target)) and network.can_dial(self.host, host_of(target)):
+            self.resolved[address] = listener
+        return target
 
     async def call(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
         loop = self._network.loop
         deadline_s = loop.time() + timeout_s
         request = rpc.pack([method, params])
         self.asked_for.update(param for param in params if isinstance(param, str))
-        await self._connect(address, deadline_s)
+        target = self.resolve(address)
+        await self._connect(target, deadline_s)
         answer: asyncio.Future[Any] = loop.create_future()
-        self._network.begin_call(self, address, request, answer)
+        self._network.begin_call(self, target, request, answer)
         try:
             async with asyncio.timeout_at(deadline_s):
                 return await answer
@@ -363,10 +413,10 @@ class SimNet:
         listener = network.listener(address)
         if listener is not None and self._connected.get(address) is listener:
             return
-        if network.is_cut(self.host, target) or network.is_cut(target, self.host):
+        if not network.can_dial(self.host, target):
             await asyncio.sleep(min(DIAL_TIMEOUT_S, max(0.0, deadline_s - network.loop.time())))
             raise Unavailable(f"{address} can't be reached", remedy="is that node running?")
-        await asyncio.sleep(network.delay_s() + network.delay_s())
+        await asyncio.sleep(network.delay_s(self.host, target) + network.delay_s(target, self.host))
         listener = network.listener(address)
         if listener is None:
             raise Unavailable(f"{address} can't be reached", remedy="is that node running?")

@@ -116,18 +116,30 @@ def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> 
     """
     world = World(f"{seed}/{'+'.join(kinds)}", keep_trace=keep_trace)
     drawn = kinds or draw(world.random("kinds"))
+    options = f" --kinds {','.join(kinds)}" if kinds else ""
+    return simulate(world, _script(world, drawn, begins_alone(seed)), seed, drawn, options, RUN_LIMIT_S)
+
+
+def simulate(
+    world: World,
+    script: Coroutine[Any, Any, None],
+    seed: int,
+    drawn: tuple[str, ...],
+    options: str,
+    limit_s: float,
+) -> Report:
+    """Run the script of a seed. `options` are those of the command that repeats it."""
     began_s = world.loop.time()
     with world:
         try:
-            world.loop.run(_script(world, drawn, begins_alone(seed)), RUN_LIMIT_S)
+            world.loop.run(script, limit_s)
         except BaseException as caught:
             error = _innermost(caught)
-            only = f" --kinds {','.join(kinds)}" if kinds else ""
-            error.add_note(f"repeat it with: scripts/campaign sim --seeds {seed}{only}")
+            error.add_note(f"repeat it with: scripts/campaign sim --seeds {seed}{options}")
             error.add_note(f"at {world.loop.time() - began_s:.6f} s, {'+'.join(drawn)}; {world.describe()}")
             raise error from None
         finally:
-            if keep_trace:
+            if world.keeps_trace:
                 print("\n".join(world.trace.lines))
     return Report(
         seed,
@@ -186,7 +198,7 @@ async def _live_alone(world: World, kinds: tuple[str, ...]) -> None:
     await world.until(world.is_formed, RECOVERY_LIMIT_S, "it leads")
     survivable = tuple(kind for kind in kinds if kind in ALONE_KINDS)
     await _live_through(world, survivable or ("crash",), lambda world: asyncio.sleep(ALONE_S))
-    await _recover(world, 0)
+    await recover(world, 0)
     for task in watching:
         task.cancel()
     await world.stop(first)
@@ -206,17 +218,17 @@ async def _script(world: World, kinds: tuple[str, ...], is_alone: bool) -> None:
         world.note("formed")
     watching += watch(world.watch_files())
     await _live_through(world, kinds, _enough_trouble)
-    await _recover(world, OPERATIONS_MIN)
+    await recover(world, OPERATIONS_MIN)
     if world.is_archived and world.random("disaster").random() < DISASTER_SHARE:
         await _live_through(world, (), lambda world: asyncio.sleep(UNARCHIVED_S))
         stale = await strike(world, world.random("disaster/what"))
         lasting = tuple(kind for kind in kinds if kind not in RARE)
         await _live_through(world, lasting, lambda world: asyncio.sleep(TROUBLE_MIN_S))
         await rejoin(world, stale)
-        await _recover(world, OPERATIONS_MIN)
+        await recover(world, OPERATIONS_MIN)
     elif world.is_archived and world.random("apart").random() < APART_SHARE:
         await restore_apart(world, world.random("apart/what"))
-        await _recover(world, OPERATIONS_MIN)
+        await recover(world, OPERATIONS_MIN)
     for task in watching:
         task.cancel()
     for machine in world.machines:
@@ -252,7 +264,7 @@ def _think_s(world: World) -> float:
     return THINK_AHEAD_S if worked > world.counts["faults"] / FAULTS_MIN else THINK_S
 
 
-async def _recover(world: World, operations: int) -> None:
+async def recover(world: World, operations: int) -> None:
     """Clients are served, all nodes take part, and what is committed is archived and equal everywhere."""
     before = world.clients.acknowledged
     async with asyncio.TaskGroup() as group:

@@ -101,6 +101,7 @@ class World:
     ) -> None:
         self.seed = seed
         self.loop = SimLoop()
+        self.keeps_trace = keep_trace
         self.trace = Trace(keep_trace)
         self.network = Network(self.loop, self.random("network"), self.trace)
         self.shared = SimDisk()
@@ -245,6 +246,13 @@ class World:
         machine.replace_disk()
         self.promises.forgot(machine.name)
         self._storages.pop(machine.name, None)
+
+    def roll_back(self, machine: Machine, image: SimDisk) -> None:
+        """A stopped machine is reverted to an image of its disk, and forgets what it has promised since."""
+        assert not machine.is_up
+        self.fault("rollback", machine.name)
+        machine.disk = image
+        self.promises.forgot(machine.name)
 
     def set_aside(self, machine: Machine) -> bool:
         """Run `neumann-admin rejoin` on a stopped node: it joins without state at its next start. False if
