@@ -89,7 +89,9 @@ class RaftConfig:
 
     heartbeat_ms: int = setting(100, "time between a leader's heartbeats; each is a message to every peer")
     election_timeout_ms: int = setting(
-        500, "time without a heartbeat before an election; randomized, up to twice this"
+        500,
+        "time without a heartbeat before an election; randomized, up to twice this; "
+        "failed elections lengthen it",
     )
     inflight_bytes_max: int = setting(
         16 * MIB, "maximum unacknowledged bytes in flight to one peer", size=True

@@ -438,6 +438,7 @@ class Raft:
         assert state.role is Role.CANDIDATE and state.durable_vote == (state.term, state.candidate)
         state.role = Role.LEADER
         state.leader = state.node_id
+        self._election.heard_leader()
         self._leadership = Leadership(state)
 
     def _follow(self, term: int, leader: str, why: str) -> None:

@@ -5,6 +5,8 @@
   leadership transfer. So a node that was cut off disturbs no other node when it comes back.
 * If the embedder finds that the leader's process is gone, the voters do not wait for that timeout. They
   pre-vote one tick apart, in the order of their ids.
+* An election takes two durable votes in a row, which on slow disks outlasts the timeout. So the timeout
+  doubles with each term that had no leader, up to a cap. A pre-vote writes nothing, and keeps the short one.
 * A vote is for the candidate's node id and storage id together. If the old disk of a replaced node comes
   back, it is another candidate with the same name. A candidate need not be in the voter's configuration
   (thesis 4.2.2), but it counts only the votes of the voters in its own.
@@ -23,11 +25,23 @@ from neumann.raft.config import Random
 from neumann.raft.quorum import Vote
 from neumann.raft.state import Role, State
 
+DOUBLINGS_MAX = 4
+"""The default timeout then is at least 8 s, and the two votes of an election take four syncs."""
+
 
 class Election:
     """The election timer, and the votes of the election in which this node stands."""
 
-    __slots__ = ("_elapsed_ticks", "_granted", "_is_early", "_random", "_refused", "_state", "_timeout_ticks")
+    __slots__ = (
+        "_elapsed_ticks",
+        "_granted",
+        "_is_early",
+        "_led_term",
+        "_random",
+        "_refused",
+        "_state",
+        "_timeout_ticks",
+    )
 
     def __init__(self, state: State, random: Random) -> None:
         self._state = state
@@ -35,12 +49,15 @@ class Election:
         self._granted: set[str] = set()
         self._refused: set[str] = set()
         self._is_early = False
+        self._led_term = state.term
         self.restart_timer()
 
     def heard_leader(self) -> None:
-        """The leader is alive: start the same timeout again."""
+        """This term has a live leader: start the same timeout again, unless it was shortened or doubled."""
+        state = self._state
         self._elapsed_ticks = 0
-        if self._is_early:
+        self._led_term = state.term
+        if self._is_early or self._timeout_ticks >= 2 * state.config.election_ticks:
             self._is_early = False
             self.restart_timer()
 
@@ -48,9 +65,10 @@ class Election:
         """Campaign after this many ticks, unless a leader or a candidate comes first."""
         self._is_early, self._elapsed_ticks, self._timeout_ticks = True, 0, ticks
 
-    def restart_timer(self) -> None:
+    def restart_timer(self, *, pre: bool = False) -> None:
         """Start a new timeout, after this node voted or changed its role."""
-        ticks = self._state.config.election_ticks
+        failed_terms = 0 if pre else max(0, self._state.term - self._led_term - 1)
+        ticks = self._state.config.election_ticks * 2 ** min(failed_terms, DOUBLINGS_MAX)
         self._elapsed_ticks = 0
         self._timeout_ticks = self._random.randrange(ticks, 2 * ticks)
 
@@ -89,7 +107,7 @@ class Election:
         last = state.log.last
         self._granted.clear()
         self._refused.clear()
-        self.restart_timer()
+        self.restart_timer(pre=pre)
         request = VoteRequest(state.term + pre, last.index, last.term, pre, transfer)
         for voter in state.memberships.voters:
             if voter != state.node_id:

@@ -131,6 +131,7 @@ class PeerReport(NamedTuple):
     - `is_empty`: as in DiskState. Releases up to 0.3.0 do not report it.
     - `repository`: its reason and remedy, if the repository keeps it from creating a cluster.
     - `progress`: grows while it restores, catches up, or sends a snapshot. Releases up to 0.5.0 send none.
+    - `sync_s`: how long each sync of its last vote took. Releases up to 0.6.0 send none.
     """
 
     node_id: str
@@ -157,6 +158,7 @@ class PeerReport(NamedTuple):
     is_empty: bool = False
     repository: tuple[str, ...] = ()
     progress: int = 0
+    sync_s: float = 0.0
 
 
 class Decision(NamedTuple):

@@ -13,6 +13,7 @@ from neumann.remedy import admin_command
 
 SILENT, UNRESOLVED = "silent", "unresolved"
 """The steps of a peer that may be down. Any other step means that something runs at its address."""
+_SYNCS_PER_ELECTION = 4
 
 
 def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
@@ -33,6 +34,22 @@ def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
 def of_wrong_response(peer: str, address: str, what: str) -> Problem:
     """The problem of an address at which something other than the peer responds."""
     return Problem("response", f"{peer} at {address} {what}", f"correct the address of {peer} in `peers`")
+
+
+def of_slow_syncs(syncs_s: Mapping[str, float], election_timeout_ms: int) -> Problem | None:
+    """The problem of the nodes whose syncs are too slow for an election within the timeout, if any."""
+    slow = sorted(
+        n for n, sync_s in syncs_s.items() if _SYNCS_PER_ELECTION * sync_s * 1000 >= election_timeout_ms
+    )
+    if not slow:
+        return None
+    times = ", ".join(f"{syncs_s[node_id]:.2f} s on {node_id}" for node_id in slow)
+    return Problem(
+        "slow-sync",
+        f"slow syncs on {', '.join(slow)} delay the election",
+        f"wait, because each attempt gets more time; a sync takes {times}: check the disks, "
+        "or raise [raft] election_timeout_ms",
+    )
 
 
 def revise(

@@ -142,6 +142,7 @@ class Formation:
             "log_alone": replica is None and on_disk.log_alone,
             "is_empty": replica is None and on_disk.is_empty,
             "progress": self.progress.steps(replica),
+            "sync_s": replica.durability.vote_sync_s if replica is not None else 0.0,
             "ended": is_ending or (replica is not None and replica.state.ended is not None),
         }
 
@@ -318,6 +319,7 @@ def _parse_report(response: Mapping[str, Any], own_id: str) -> PeerReport:
         is_empty=response.get("is_empty") is True,
         repository=tuple(map(str, response.get("repository", ()))),
         progress=int(response.get("progress", 0)),
+        sync_s=float(response.get("sync_s", 0.0)),
     )
 
 

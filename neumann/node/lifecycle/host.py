@@ -24,6 +24,8 @@ from neumann.errors import (
 from neumann.format.change_page import ChangePage
 from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
+from neumann.format.status import Problem
+from neumann.node.discovery import diagnosis
 from neumann.node.discovery.decision import (
     Action,
     Decision,
@@ -40,6 +42,7 @@ from neumann.node.replica.metrics import Metrics, usage_of
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.responses import End, end_all
 from neumann.node.replica.waiters import Waiters
+from neumann.raft.quorum import majority
 
 log = logging.getLogger("neumann.node.host")
 
@@ -240,6 +243,8 @@ class Host:
             return False, ended.message, ended.remedy
         reason, remedy = self.guard.reason(replica)
         if not replica.raft.leader:
+            if not reason and (slow := self._slow_election(replica)):
+                return False, f"no leader: {slow.cause}", slow.remedy
             remedy = remedy or self._remedy_without_leader(replica)
             history = replica.manifest.history
             return False, *self.formation.revise(reason or "no leader", remedy, history)
@@ -251,6 +256,15 @@ class Host:
         """The error for a request that this node can't serve now."""
         _, reason, remedy = self.serving(is_anonymous=is_anonymous)
         return Unavailable(f"this node does not serve: {reason}", remedy=remedy)
+
+    def _slow_election(self, replica: Replica) -> Problem | None:
+        """Slow syncs explain a missing leader if a quorum responds, and none of them knows one."""
+        reports, voters = self.formation.responding, replica.raft.voters
+        syncs_s = {node_id: report.sync_s for node_id, report in reports.items() if report.votes}
+        syncs_s[self.config.node.id] = replica.durability.vote_sync_s
+        if len(syncs_s.keys() & voters) < majority(len(voters)) or any(r.leader for r in reports.values()):
+            return None
+        return diagnosis.of_slow_syncs(syncs_s, self.config.raft.election_timeout_ms)
 
     def _remedy_without_leader(self, replica: Replica) -> str:
         last = replica.raft.last

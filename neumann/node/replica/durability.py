@@ -16,6 +16,7 @@ from neumann.format.frame import ARRAY_HEADER_BYTES, HEADER_BYTES, Frame
 from neumann.format.ids import Candidate
 from neumann.format.message import Message
 from neumann.format.node_files import SyncMark, Vote
+from neumann.format.record import SLOT_COUNT
 from neumann.node.replica.context import Context
 from neumann.node.replica.peers import Peers
 from neumann.storage.wal import Synced, TwoSlotFile, WriteBatch
@@ -50,6 +51,8 @@ class Durability:
         vote_file: TwoSlotFile[Vote],
     ) -> None:
         self.vote = vote
+        self.vote_sync_s = 0.0
+        """How long each sync of the last vote took."""
         self._context = context
         self._peers = peers
         self._sync_mark = sync_mark
@@ -163,6 +166,8 @@ class Durability:
                 self._context.fail(error)
             elif not self._stopped:
                 self._synced(synced, self._began_ns)
+                if vote is not None and batch is None:
+                    self.vote_sync_s = (self._clock.monotonic_ns() - self._began_ns) / SLOT_COUNT / 1e9
                 # Before the core is notified: it may reply again at once, and replies must keep their order.
                 if after:
                     self._release(after)

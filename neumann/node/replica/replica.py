@@ -577,6 +577,9 @@ class Stalls:
     timeouts; slow work changes its position and is not a stall. Time is counted in ticks, because a process
     that was suspended made no ticks. Counting begins with each term. So if a stalled leader is elected again,
     because no other node can be, it has that long to bring the others up to date.
+
+    A node that won its election although a sync took longer than a timeout has no faster successor. Its limit
+    is that many syncs instead.
     """
 
     def __init__(self, context: Context, durability: Durability, space: SpaceWatch, peers: Peers) -> None:
@@ -585,9 +588,7 @@ class Stalls:
         self._durability = durability
         self._space = space
         self._peers = peers
-        self._limit_ticks = (
-            _STALLED_TIMEOUTS * context.config.raft.election_timeout_ms // tick_ms(context.config)
-        )
+        self._tick_ms = tick_ms(context.config)
         self._free_bytes_min = context.config.store.disk_free_bytes_min
         self._positions: dict[Callable[[], Hashable], tuple[Hashable, int]] = {}
         self._texts: dict[Callable[[], Hashable], str] = {
@@ -614,7 +615,8 @@ class Stalls:
             before, ticks = self._positions.get(work, (None, 0))
             ticks = ticks + 1 if position == before else 0
             self._positions[work] = (position, ticks)
-            if ticks > self._limit_ticks:
+            unit_ms = max(self._context.config.raft.election_timeout_ms, 1000 * self._durability.vote_sync_s)
+            if ticks * self._tick_ms > _STALLED_TIMEOUTS * unit_ms:
                 return f"{text} for {_STALLED_TIMEOUTS} election timeouts"
         return ""
 
