@@ -16,7 +16,7 @@ import msgpack
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.config import split_address
 from neumann.env.coalescing import CoalescingWriter
-from neumann.env.interfaces import PeerHandler
+from neumann.env.interfaces import WRONG_PEER_PAUSE_S, PeerHandler
 from neumann.env.tls import Tls, describe, is_encrypted, name_of_peer
 from neumann.env.wait import wait_until
 from neumann.errors import OutcomeUnknown, Unavailable
@@ -62,6 +62,7 @@ class _Link(asyncio.Protocol):
         self._unpacker = rpc.new_unpacker()
         self._dialling: asyncio.Task[None] | None = None
         self._redial_s = 0.0
+        self._paused_until_s = 0.0
         self._waiting: list[bytes] = []
         self._calls: dict[int, asyncio.Future[Any]] = {}
         self._next_id = 1
@@ -75,8 +76,11 @@ class _Link(asyncio.Protocol):
             if transport.get_write_buffer_size() < _OUTBOX_BYTES_MAX:
                 self._together.write(data)
             return
+        now_s = asyncio.get_running_loop().time()
+        if now_s < self._paused_until_s:
+            return
         self._waiting = [data]
-        if asyncio.get_running_loop().time() >= self._redial_s:
+        if now_s >= self._redial_s:
             self._dial()
 
     async def call(self, method: str, params: list[object], timeout_s: float) -> Any:
@@ -106,6 +110,11 @@ class _Link(asyncio.Protocol):
     def _detail(self) -> dict[str, Any]:
         cause = {"cause": self._failure[0]} if self._failure else {}
         return {"reached": True, **cause} if self._reaction else cause
+
+    def drop_wrong_peer(self) -> None:
+        self._paused_until_s = asyncio.get_running_loop().time() + WRONG_PEER_PAUSE_S
+        if self._transport is not None:
+            self._transport.abort()
 
     def close(self) -> None:
         self._closed = True
@@ -244,6 +253,9 @@ class RealNet:
 
     async def call(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
         return await self._link(address).call(method, params, timeout_s)
+
+    def drop_wrong_peer(self, address: str) -> None:
+        self._link(address).drop_wrong_peer()
 
     async def close(self) -> None:
         for link in self._links.values():

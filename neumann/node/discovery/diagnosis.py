@@ -13,6 +13,7 @@ from neumann.remedy import admin_command
 
 SILENT, UNRESOLVED = "silent", "unresolved"
 """The steps of a peer that may be down. Any other step means that something runs at its address."""
+REFUSED, WRONG_RESPONSE = "refused", "response"
 _SYNCS_PER_ELECTION = 4
 
 
@@ -21,7 +22,7 @@ def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
     where, cause = f"{peer} at {address}", error.detail.get("cause")
     if isinstance(error, Unauthorized):
         remedy = f"{admin_command('member-add', own)} on {peer}; or correct this node's certificate"
-        return Problem("refused", f"{where} refuses this node, which is not a member or peer there", remedy)
+        return Problem(REFUSED, f"{where} refuses this node, which is not a member or peer there", remedy)
     if cause == "handshake":
         remedy = f"compare [security] here and on {peer}, and run {admin_command('config-check')} on both"
         return Problem("handshake", f"{where} runs, but {error.message}", remedy)
@@ -33,7 +34,7 @@ def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
 
 def of_wrong_response(peer: str, address: str, what: str) -> Problem:
     """The problem of an address at which something other than the peer responds."""
-    return Problem("response", f"{peer} at {address} {what}", f"correct the address of {peer} in `peers`")
+    return Problem(WRONG_RESPONSE, f"{peer} at {address} {what}", f"correct the address of {peer} in `peers`")
 
 
 def of_slow_syncs(syncs_s: Mapping[str, float], election_timeout_ms: int) -> Problem | None:

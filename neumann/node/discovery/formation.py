@@ -51,6 +51,8 @@ class Formation:
         self._io_thread = env.io_thread("formation")
         self._storage_id = env.entropy.token(ID_BYTES)
         self.progress = RecoveryProgress(env.clock)
+        self.cluster_id = b""
+        """The cluster of the replica that ran here last, if any."""
         self.responding: dict[str, PeerReport] = {}
         self.unreachable: dict[str, Problem] = {}
         """The peers that gave a report in the last probe, and why the others did not."""
@@ -59,6 +61,7 @@ class Formation:
         """Take a new storage id, because the old state is set aside and this directory becomes another
         storage."""
         self._storage_id = self._env.entropy.token(ID_BYTES)
+        self.cluster_id = b""
 
     @property
     def peers(self) -> Mapping[str, str]:
@@ -97,9 +100,21 @@ class Formation:
         return await self.probe()
 
     async def _probe_one(self, node_id: str, address: str) -> PeerReport | Problem:
+        """A stale name may have led to another node. Its connection is dropped, or it would outlast the name."""
+        result = await self._request_report(node_id, address)
+        if isinstance(result, Problem):
+            is_wrong = result.step in (diagnosis.REFUSED, diagnosis.WRONG_RESPONSE)
+        else:
+            is_wrong = result.history is not None and self.cluster_id not in (b"", result.history.cluster_id)
+        if is_wrong:
+            self._env.net.drop_wrong_peer(address)
+        return result
+
+    async def _request_report(self, node_id: str, address: str) -> PeerReport | Problem:
         own = self.config.node
+        timeout_s = max(_PROBE_TIMEOUT_S, 2 * self.config.raft.election_timeout_ms / 1000)
         try:
-            response = await self._env.net.call(address, "who", [], _PROBE_TIMEOUT_S)
+            response = await self._env.net.call(address, "who", [], timeout_s)
             report = _parse_report(response, own.id)
         except NeumannError as error:
             return diagnosis.of_error(node_id, address, error, f"{own.id}={own.advertise}")

@@ -161,6 +161,8 @@ class Peers:
             or not (is_named or self._is_successor(member, envelope))
         ):
             self._refuse("storage_id", f"{node_id} at {address} is not the member of that name")
+            if member is None or member.address != address:
+                self._net.drop_wrong_peer(address)
             return
         if is_named:
             self.successors.pop(node_id, None)
