@@ -142,10 +142,12 @@ def verdict(
     if not replica.leads:
         return down("no leader has committed an entry yet", "try again in a few seconds")
     voters = replica.raft.configuration.voters
-    silent = sorted({*voters} - heard_lately(replica))
+    members = [member.node_id for member in replica.raft.configuration.members if member.storage_id]
+    silent = sorted({*voters, *members} - heard_lately(replica))
+    rolled_back = _rolled_back(replica, silent)
     free_min = replica.config.store.disk_free_bytes_min
     full = [v for v in replica.peers.without_space(free_min) if v not in silent]
-    behind = [v for v in voters if v not in silent and replica.membership.is_behind(v)]
+    behind = [m for m in members if m not in silent + rolled_back and replica.membership.is_behind(m)]
     replaced = [v for v in silent if v in replica.peers.successors]
     lost = [v for v in silent if v not in replaced]
     # A node from 0.6.0 on reports its full disk itself, with what holds the space.
@@ -153,6 +155,7 @@ def verdict(
     wanted = voters_configured(replica)
     problems = list(protection.problems) if protection is not None else []
     problems += [_contact_problem(replica, lost)] if lost else []
+    problems += map(diagnosis.of_rollback, rolled_back)
     problems += [
         Problem(step, cause.format(", ".join(nodes)), remedy.format(", ".join(nodes)))
         for nodes, step, cause, remedy in (
@@ -174,11 +177,18 @@ def verdict(
         problems.append(Problem("writes", refusal.message, refusal.remedy or _WAIT))
     if protection is not None and protection.copy is not None and protection.copy.problem is not None:
         problems.append(protection.copy.problem)  # last, because every other remedy is more urgent
-    spare = max(0, len({*voters} - {*silent, *full, *behind}) - majority(len(voters)))
+    spare = max(0, len({*voters} - {*silent, *full, *behind, *rolled_back}) - majority(len(voters)))
     redundancy = f"tolerates the loss of {spare} of {len(voters)} nodes"
     if len(voters) == 1:
         redundancy = "single node, no redundancy"
     return assess(problems, redundancy)
+
+
+def _rolled_back(replica: Replica, silent: list[str]) -> list[str]:
+    """The members that still run on the storage that was found to be an old image."""
+    peers = replica.peers
+    heard = {state.storage_id for node_id, state in peers.states.items() if node_id not in silent}
+    return sorted(n for n, incarnation in peers.rolled_back.items() if incarnation.storage_id in heard)
 
 
 def _contact_problem(replica: Replica, lost: list[str]) -> Problem:
@@ -197,8 +207,10 @@ def _contact_problem(replica: Replica, lost: list[str]) -> Problem:
 
 
 def own_problems(replica: Replica) -> list[Problem]:
-    """The problems with this member's files. Followers report them to the leader."""
+    """The problems with this member's files and connections. Followers report them to the leader."""
     own, problems = replica.identity.node_id, []
+    if (problem := replica.peers.follower_problem) and problem.step == diagnosis.LEADER_PORT:
+        problems.append(problem)
     if corrupt := replica.repair.corrupt_in_use():
         more = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
         problems.append(Problem("corruption", f"unrepaired corruption on {own}: {corrupt[0]}{more}", _REPAIR))

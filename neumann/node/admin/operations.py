@@ -37,6 +37,7 @@ from neumann.node.admin.inputs import (
     check_map,
     timeout,
 )
+from neumann.node.discovery import diagnosis
 from neumann.node.forwarding import LEADER_WAIT_S, LeaderCalls
 from neumann.node.lifecycle.host import Host
 from neumann.node.lifecycle.rejoin import Rejoin
@@ -220,12 +221,16 @@ async def get_status(admin: Admin, inputs: Inputs) -> Result:
     """The output of neumann-admin status."""
     host = admin.host
     try:
+        if (problem := host.follower_problem) and problem.step == diagnosis.LEADER_PORT:
+            raise host.not_serving()  # the request would only time out
         report = await admin.on_leader("status", {}, leader_wait_s=0.5)
-    except (Unavailable, OutcomeUnknown):
+    except (Unavailable, OutcomeUnknown) as error:
         if host.replica is None:
             report = down(host.decision.reason, host.decision.remedy)
         else:
-            _, reason, remedy = host.serving()
+            serves, reason, remedy = host.serving()
+            if serves:
+                reason, remedy = f"the leader has not reported: {error.message}", "try again in a few seconds"
             report = status.cluster_status(host.replica) | down(reason, remedy)
     for part in admin.status_parts:
         report |= part()

@@ -21,10 +21,11 @@ from neumann.errors import Corrupt, NeumannError
 from neumann.format import history as history_format
 from neumann.format import names, node_files
 from neumann.format.history import History
-from neumann.format.ids import Configuration, Timeline
+from neumann.format.ids import Configuration, Incarnation, Timeline
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
+from neumann.format.status import Problem
 from neumann.node.discovery.quorum_loss import UNKNOWN, NodeState, begin, only_here, recovery_steps, rejoin
 from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
@@ -131,7 +132,13 @@ class PeerReport(NamedTuple):
     - `is_empty`: as in DiskState. Releases up to 0.3.0 do not report it.
     - `repository`: its reason and remedy, if the repository keeps it from creating a cluster.
     - `progress`: grows while it restores, catches up, or sends a snapshot. Releases up to 0.5.0 send none.
-    - `sync_s`: how long each sync of its last vote took. Releases up to 0.6.0 send none.
+    - `problems`: its part of the leader's verdict. Releases up to 0.3.0 send none.
+
+    Only a running replica of release 0.7.0 or later sends these:
+
+    - `sync_s`: how long each sync of its last vote took.
+    - `term` and `incarnation`: as in its replies to the leader.
+    - `rolled_back`: the incarnations that it has found, as the leader, to run on an old disk image.
     """
 
     node_id: str
@@ -158,7 +165,11 @@ class PeerReport(NamedTuple):
     is_empty: bool = False
     repository: tuple[str, ...] = ()
     progress: int = 0
+    problems: tuple[Problem, ...] = ()
     sync_s: float = 0.0
+    term: int = 0
+    incarnation: Incarnation | None = None
+    rolled_back: tuple[Incarnation, ...] = ()
 
 
 class Decision(NamedTuple):

@@ -1,4 +1,4 @@
-"""PURE: why a peer gave no report, and what that means for the advice of a node without a leader."""
+"""PURE: the problems that probes of the peers reveal, and what they mean for the advice of a node."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from neumann.remedy import admin_command
 SILENT, UNRESOLVED = "silent", "unresolved"
 """The steps of a peer that may be down. Any other step means that something runs at its address."""
 REFUSED, WRONG_RESPONSE = "refused", "response"
+LEADER_PORT = "leader-port"
 _SYNCS_PER_ELECTION = 4
 
 
@@ -35,6 +36,21 @@ def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
 def of_wrong_response(peer: str, address: str, what: str) -> Problem:
     """The problem of an address at which something other than the peer responds."""
     return Problem(WRONG_RESPONSE, f"{peer} at {address} {what}", f"correct the address of {peer} in `peers`")
+
+
+def of_unreachable_leader(node_id: str, leader: str, address: str, failure: Problem) -> Problem:
+    """The problem of a follower that hears its leader, but whose probes of it end in `failure`."""
+    cause = f"{node_id} cannot reach the leader {leader} at {address}"
+    if failure.step != SILENT:
+        return Problem(LEADER_PORT, f"{cause}: {failure.cause}", f"on {node_id}, {failure.remedy}")
+    transfer = admin_command("leader-transfer", "--to", node_id)
+    return Problem(LEADER_PORT, cause, f"open {address} to the other members, or run {transfer} on {leader}")
+
+
+def of_rollback(node_id: str) -> Problem:
+    """The problem of a member that has forgotten votes or acknowledged entries."""
+    cause = f"{node_id} was rolled back to an earlier state, such as an old image of its disk"
+    return Problem("rollback", cause, quorum_loss.rejoin(node_id))
 
 
 def of_slow_syncs(syncs_s: Mapping[str, float], election_timeout_ms: int) -> Problem | None:

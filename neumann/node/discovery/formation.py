@@ -18,7 +18,7 @@ from neumann.env import Env
 from neumann.errors import Corrupt, FormatTooNew, NeumannError, Unavailable
 from neumann.format import history as history_format
 from neumann.format.history import History
-from neumann.format.ids import ID_BYTES, Timeline
+from neumann.format.ids import ID_BYTES, Incarnation, Timeline
 from neumann.format.names import Paths
 from neumann.format.status import Problem
 from neumann.node.discovery import decision, diagnosis, quorum_loss
@@ -81,7 +81,7 @@ class Formation:
 
     async def probe_each(self, peers: Mapping[str, str]) -> dict[str, PeerReport | Problem]:
         """The report of each of these peers, or why there is none."""
-        results = await asyncio.gather(*(self._probe_one(n, a) for n, a in sorted(peers.items())))
+        results = await asyncio.gather(*(self.probe_one(n, a) for n, a in sorted(peers.items())))
         return dict(zip(sorted(peers), results, strict=True))
 
     def forget(self) -> None:
@@ -99,8 +99,9 @@ class Formation:
         await asyncio.sleep(_LAST_HEARD_S)
         return await self.probe()
 
-    async def _probe_one(self, node_id: str, address: str) -> PeerReport | Problem:
-        """A stale name may have led to another node. Its connection is dropped, or it would outlast the name."""
+    async def probe_one(self, node_id: str, address: str) -> PeerReport | Problem:
+        """The report of this peer, or why there is none. If a stale name has led to another node, the
+        connection is dropped, because it would outlast the correction of the name."""
         result = await self._request_report(node_id, address)
         if isinstance(result, Problem):
             is_wrong = result.step in (diagnosis.REFUSED, diagnosis.WRONG_RESPONSE)
@@ -157,8 +158,8 @@ class Formation:
             "log_alone": replica is None and on_disk.log_alone,
             "is_empty": replica is None and on_disk.is_empty,
             "progress": self.progress.steps(replica),
-            "sync_s": replica.durability.vote_sync_s if replica is not None else 0.0,
             "ended": is_ending or (replica is not None and replica.state.ended is not None),
+            **(_replica_report(replica) if replica is not None else {}),
         }
 
     @staticmethod
@@ -306,6 +307,15 @@ async def remedy_elsewhere(env: Env, config: Config) -> str:
         formation.close()
 
 
+def _replica_report(replica: Replica) -> dict[str, Any]:
+    return {
+        "sync_s": replica.durability.vote_sync_s,
+        "term": replica.raft.term,
+        "incarnation": [*replica.incarnation],
+        "rolled_back": [[*incarnation] for incarnation in replica.peers.rolled_back.values()],
+    }
+
+
 def _parse_report(response: Mapping[str, Any], own_id: str) -> PeerReport:
     end_term, end_index = response.get("log_end", (0, 0))
     members_index, members = response["members"] or (0, ())
@@ -335,7 +345,16 @@ def _parse_report(response: Mapping[str, Any], own_id: str) -> PeerReport:
         repository=tuple(map(str, response.get("repository", ()))),
         progress=int(response.get("progress", 0)),
         sync_s=float(response.get("sync_s", 0.0)),
+        problems=tuple(Problem(*map(str, fields)) for fields in response.get("problems", ())),
+        term=int(response.get("term", 0)),
+        incarnation=_incarnation(response["incarnation"]) if "incarnation" in response else None,
+        rolled_back=tuple(map(_incarnation, response.get("rolled_back", ()))),
     )
+
+
+def _incarnation(response: Sequence[Any]) -> Incarnation:
+    storage_id, start_number = response
+    return Incarnation(bytes(storage_id), int(start_number))
 
 
 def _given_up_to_wire(old: GivenUp | None) -> list[Any] | None:

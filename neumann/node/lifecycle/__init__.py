@@ -8,6 +8,7 @@ restoring.py       restores an empty cluster from its repository
 installing.py      installs the leader's snapshot
 rejoin.py          sets a member's state aside, so that it joins as new
 peer_watch.py      probes the peers of a running replica
+member_poll.py     the leader and its followers poll one another for problems
 failover.py        starts an election when the leader's process is gone
 state_check.py     whether a cluster could be bootstrapped from this node's state
 recovery_watch.py  follows the restore or catch-up of every member

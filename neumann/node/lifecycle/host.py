@@ -251,7 +251,14 @@ class Host:
             return False, *self.formation.revise(reason or "no leader", remedy, history)
         if not self.guard.serves:
             return False, reason or "checking the peers for other timelines", remedy or "try again"
+        if (problem := self.follower_problem) is not None:
+            return False, problem.cause, problem.remedy
         return True, "", ""
+
+    @property
+    def follower_problem(self) -> Problem | None:
+        """Why this node cannot serve although it follows a leader."""
+        return self.replica.peers.follower_problem if self.replica is not None else None
 
     def not_serving(self, *, is_anonymous: bool = False) -> NeumannError:
         """The error for a request that this node can't serve now."""

@@ -1,34 +1,27 @@
 """What a running node learns from its peers besides Raft, and what it reports to them.
 
-The probes find another timeline (discovery/split_brain.py), this node's removal, and the members' problems.
+The probes find another timeline (discovery/split_brain.py) and this node's removal.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from dataclasses import astuple
 from typing import Any
 
-from neumann.errors import (
-    NeumannError,
-)
 from neumann.format.limits import FENCING_LEVEL
-from neumann.format.status import Problem
 from neumann.node import status
 from neumann.node.discovery.decision import (
     Action,
     was_removed,
 )
 from neumann.node.lifecycle.host import Host
+from neumann.node.lifecycle.member_poll import MemberPoll
 from neumann.node.lifecycle.starter import Starter
 from neumann.node.lifecycle.state_check import StateCheck
 from neumann.node.replica.replica import Replica
 
-log = logging.getLogger(__name__)
-
 _WATCH_S = 1.0
-_POLL_S = 2.0
 
 
 class PeerWatch:
@@ -43,12 +36,14 @@ class PeerWatch:
     def start(self, replica: Replica) -> None:
         """Probe in the background until this replica is closed."""
         self._host.spawn(self._watch(replica))
-        self._host.spawn(self._collect_problems(replica))
+        self._host.spawn(MemberPoll(self._host, replica).run())
 
     def who(self) -> dict[str, Any]:
         """This node's response to the probe of a peer."""
         host = self._host
         serves, _, _ = host.serving()
+        # A peer asks whether the cluster runs, and must not advise a restore because of one follower.
+        serves = serves or host.follower_problem is not None
         report = host.formation.who(host.on_disk, host.replica, serves=serves, is_ending=host.guard.is_ending)
         problems = status.own_problems(host.replica) if host.replica is not None else []
         if host.replica is None and host.decision.is_about_repository:
@@ -87,22 +82,6 @@ class PeerWatch:
         await asyncio.sleep(_WATCH_S)
         while self._host.replica is replica:
             await asyncio.gather(asyncio.sleep(_WATCH_S), self._probe_peers(replica))
-
-    async def _collect_problems(self, replica: Replica) -> None:
-        """A leader polls the members for its verdict, because Raft's replies have a fixed format. Releases up
-        to 0.3.0 report nothing."""
-
-        async def poll(node_id: str) -> None:
-            try:
-                report = await self._host.env.net.call(replica.address_of(node_id), "who", [], _POLL_S)
-                problems = [Problem(*map(str, fields)) for fields in dict(report).get("problems", ())]
-                replica.peers.problems[node_id] = problems
-            except (NeumannError, TypeError, ValueError) as error:
-                log.debug("the last report of %s stays in effect: %s", node_id, error)
-
-        while self._host.replica is replica:
-            others = status.heard_lately(replica) - {replica.identity.node_id} if replica.leads else ()
-            await asyncio.gather(asyncio.sleep(_POLL_S), *map(poll, sorted(others)))
 
     async def _probe_peers(self, replica: Replica) -> None:
         """A leader asks whether another timeline is served. A replica without a leader asks whether

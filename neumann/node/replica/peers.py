@@ -43,7 +43,8 @@ class Peers:
     """One replica's connections to the other members, and what they reported last.
 
     `successors`: node id -> the last report of a storage that may replace the one in the configuration.
-    `problems`: node id -> the problems with that member's files; only the leader asks.
+    `problems`: node id -> the problems that this member reports; only the leader asks.
+    `rolled_back`: node id -> its incarnation, if this leader has proof that it runs on an old disk image.
     `unreachable`: node id -> why the node's last probe of that peer failed.
     """
 
@@ -51,6 +52,8 @@ class Peers:
         self.silence_ns = SILENT_TIMEOUTS * context.config.raft.election_timeout_ms * 1_000_000
         self.successors: dict[str, PeerState] = {}
         self.problems: dict[str, list[Problem]] = {}
+        self.rolled_back: dict[str, Incarnation] = {}
+        self._follower_problem: tuple[int, Problem | None] = (0, None)
         self.unreachable: Mapping[str, Problem] = {}
         self._context = context
         self._repair = repair
@@ -226,7 +229,18 @@ class Peers:
         """This node leads now: measure the silence of the others from here."""
         self.successors.clear()
         self.problems.clear()
+        self.rolled_back.clear()
         self._leads_since_ns = self._clock.monotonic_ns()
+
+    @property
+    def follower_problem(self) -> Problem | None:
+        """Why this node cannot serve under its leader. It ends with that leader's term."""
+        term, problem = self._follower_problem
+        return problem if term == self._raft.term and self._raft.leader else None
+
+    @follower_problem.setter
+    def follower_problem(self, problem: Problem | None) -> None:
+        self._follower_problem = self._raft.term, problem
 
     @property
     def states(self) -> dict[str, PeerState]:

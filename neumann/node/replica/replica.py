@@ -503,6 +503,11 @@ class Replica(Context):
         return self.snapshots.finished_manifest
 
     @property
+    def incarnation(self) -> Incarnation:
+        """This storage, and the number of its present start."""
+        return Incarnation(self.identity.storage_id, self.durability.vote.start_number)
+
+    @property
     def protector(self) -> Protector | None:
         """What carries out `[backup] protect`, once it has started."""
         return self._owner.protector

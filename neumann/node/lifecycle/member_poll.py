@@ -1,0 +1,91 @@
+"""The leader and each follower poll one another, for the problems that Raft's messages do not show.
+
+Those messages have a fixed format, and use only the connections that the leader dials. A follower needs a
+connection of its own to forward a write or to confirm a read. The polls only report: no role, vote or commit
+depends on them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from neumann.format.ids import Incarnation
+from neumann.format.status import Problem
+from neumann.node import status
+from neumann.node.discovery import diagnosis
+from neumann.node.discovery.decision import PeerReport
+from neumann.node.lifecycle.host import Host
+from neumann.node.replica.replica import Replica
+
+_POLL_S = 2.0
+_FAILED_POLLS = 2
+"""One failure may be a connection that broke, or a leader that is about to be replaced."""
+
+
+class MemberPoll:
+    """Keeps the results in `replica.peers`, where the status and /health find them."""
+
+    def __init__(self, host: Host, replica: Replica) -> None:
+        self._host = host
+        self._replica = replica
+        self._raft = replica.raft
+        self._peers = replica.peers
+        self._failures = 0
+
+    async def run(self) -> None:
+        """Poll until the replica is closed."""
+        replica = self._replica
+        while self._host.replica is replica:
+            others = status.heard_lately(replica) - {self._raft.node_id} if replica.leads else ()
+            polls = map(self._poll_member, sorted(others))
+            await asyncio.gather(asyncio.sleep(_POLL_S), self._poll_leader(), *polls)
+
+    async def _probe(self, node_id: str) -> PeerReport | Problem:
+        return await self._host.formation.probe_one(node_id, self._replica.address_of(node_id))
+
+    async def _poll_member(self, node_id: str) -> None:
+        """Without a response, the member's last report stays in effect."""
+        if (progress := self._raft.progress.get(node_id)) is None:
+            return
+        term, known, match_index = self._raft.term, progress.incarnation, progress.match_index
+        report = await self._probe(node_id)
+        if isinstance(report, Problem) or self._raft.term != term:
+            return
+        self._peers.problems[node_id] = list(report.problems)
+        self._peers.rolled_back.pop(node_id, None)
+        if known and report.incarnation and proves_rollback(report, term, known, match_index):
+            self._peers.rolled_back[node_id] = report.incarnation
+
+    async def _poll_leader(self) -> None:
+        raft, address = self._raft, self._replica.leader_elsewhere
+        leader, term = raft.leader, raft.term
+        report = await self._probe(leader) if address else None
+        if report is None or raft.term != term:
+            self._failures = 0
+            return
+        problem = None
+        if isinstance(report, PeerReport):
+            self._failures = 0
+            if self._replica.incarnation in report.rolled_back:
+                problem = diagnosis.of_rollback(raft.node_id)
+        else:
+            self._failures += 1
+            if self._failures < _FAILED_POLLS:
+                return
+            problem = diagnosis.of_unreachable_leader(raft.node_id, leader, address, report)
+        self._peers.follower_problem = problem
+
+
+def proves_rollback(report: PeerReport, term: int, known: Incarnation, match_index: int) -> bool:
+    """Whether the member is in an earlier state than the leader of `term` had seen before it sent the poll.
+
+    The report was created after that, so unlike a reply of Raft it cannot be a late message. A shorter log
+    proves nothing after a restart, which may have set corrupt entries aside (R8), or in a later term, whose
+    leader may have truncated it.
+    """
+    reported = report.incarnation
+    if reported is None or reported.storage_id != known.storage_id:
+        return False
+    _, last_index = report.end
+    has_lost_entries = reported == known and report.term <= term and last_index < match_index
+    return has_lost_entries or reported.start_number < known.start_number
