@@ -7,6 +7,7 @@ only come from the configured address.
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 import ssl
 from typing import Any, cast
@@ -18,7 +19,6 @@ from neumann.config import split_address
 from neumann.env.coalescing import CoalescingWriter
 from neumann.env.interfaces import WRONG_PEER_PAUSE_S, PeerHandler
 from neumann.env.tls import Tls, describe, is_encrypted, name_of_peer
-from neumann.env.wait import wait_until
 from neumann.errors import OutcomeUnknown, Unavailable
 from neumann.format import rpc
 
@@ -49,6 +49,8 @@ class _Link(asyncio.Protocol):
     The error of a call has `detail["reached"]` if a process at the address has reacted since the last dial:
     it is running, although the call failed. `detail["cause"]` is "lookup" if the name does not resolve, and
     "handshake" if TLS fails or the peer closes a new connection without a response.
+
+    A call does not time out while a large response is arriving: that is its own, or its own waits behind it.
     """
 
     def __init__(self, address: str, handler: PeerHandler | None, tls: Tls, token: str) -> None:
@@ -63,8 +65,10 @@ class _Link(asyncio.Protocol):
         self._dialling: asyncio.Task[None] | None = None
         self._redial_s = 0.0
         self._paused_until_s = 0.0
+        self._fragment_s = -math.inf  # when bytes last came that completed no message
         self._waiting: list[bytes] = []
         self._calls: dict[int, asyncio.Future[Any]] = {}
+        self._timers: dict[int, asyncio.TimerHandle] = {}
         self._next_id = 1
         self._closed = False
         self._reaction = ""
@@ -98,14 +102,20 @@ class _Link(asyncio.Protocol):
         future: asyncio.Future[Any] = loop.create_future()
         self._calls[call_id] = future
         self._together.write(rpc.pack([rpc.REQUEST, call_id, method, params]))
+        self._timers[call_id] = loop.call_at(deadline, self._expire, call_id, method, timeout_s)
         try:
-            return await wait_until(future, deadline)
-        except TimeoutError:
-            raise OutcomeUnknown(
-                f"{self.address} did not respond to {method} within {timeout_s:g} s", detail=self._detail()
-            ) from None
+            return await future
         finally:
+            self._timers.pop(call_id).cancel()
             self._calls.pop(call_id, None)
+
+    def _expire(self, call_id: int, method: str, timeout_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        if (deadline := self._fragment_s + timeout_s) > loop.time():
+            self._timers[call_id] = loop.call_at(deadline, self._expire, call_id, method, timeout_s)
+        elif (future := self._calls.get(call_id)) is not None and not future.done():
+            text = f"{self.address} did not respond to {method} within {timeout_s:g} s"
+            future.set_exception(OutcomeUnknown(text, detail=self._detail()))
 
     def _detail(self) -> dict[str, Any]:
         cause = {"cause": self._failure[0]} if self._failure else {}
@@ -200,8 +210,11 @@ class _Link(asyncio.Protocol):
         self._reaction = _SENT_DATA
         try:
             self._unpacker.feed(data)
+            message = None
             for message in self._unpacker:
                 self._take(message)
+            if message is None:
+                self._fragment_s = asyncio.get_running_loop().time()
         except (ValueError, TypeError, LookupError, msgpack.UnpackException):
             assert self._transport is not None
             self._transport.abort()

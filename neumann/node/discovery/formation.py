@@ -15,6 +15,7 @@ from neumann.backup.restore import adopt, swap
 from neumann.backup.restore.replay import table_directories
 from neumann.config import Config
 from neumann.env import Env
+from neumann.env.files import is_full
 from neumann.errors import Corrupt, FormatTooNew, NeumannError, Unavailable
 from neumann.format import history as history_format
 from neumann.format.history import History
@@ -263,12 +264,17 @@ class Formation:
                 self._paths,
                 self.progress.fetched,
                 reuse=reuse,
+                marks=self.progress.marks,
             )
         except FormatTooNew:
             raise
         except (NeumannError, OSError) as error:
             text = f"the snapshot of {leader.leader} could not be fetched: {error}"
             remedy = _CORRUPT_THERE.format(leader=leader.leader) if isinstance(error, Corrupt) else ""
+            if is_full(error):
+                remedy = (
+                    f"free or add disk space under {self._paths.root}; the transfer resumes automatically"
+                )
             raise Unavailable(text, remedy=remedy) from error
         if fetched.manifest.history != leader.history:
             raise Unavailable(f"{leader.leader} gave a snapshot of another history than its own")

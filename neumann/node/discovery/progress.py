@@ -6,6 +6,7 @@ import logging
 
 from neumann.env.interfaces import Clock
 from neumann.node.replica.replica import Replica
+from neumann.storage.snapshot.fetch import HighWaterMarks
 
 log = logging.getLogger(__name__)
 
@@ -17,6 +18,7 @@ class RecoveryProgress:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        self.marks = HighWaterMarks()
         self._steps = 0
         self._applied = 0
         self._own_log_end: int | None = None
@@ -43,6 +45,12 @@ class RecoveryProgress:
         if self._own_log_end is None:
             self._own_log_end = replica.raft.last.index
         return replica.state.applied.index < min(self._own_log_end, replica.raft.last.index)
+
+    def sent(self, name: str, end: int, peer_count: int) -> None:
+        """A peer reads a table file up to `end`. One that joins at its start responds to no probe yet, so it
+        cannot report that progress itself."""
+        if self.marks.advance(f"send {name}", end, peer_count):
+            self.advance()
 
     def steps(self, replica: Replica | None) -> int:
         """The count so far. Applied entries are progress on a node that replays or cannot vote yet."""

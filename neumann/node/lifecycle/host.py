@@ -224,10 +224,10 @@ class Host:
             raise self.not_serving()
         return self.replica
 
-    def note_snapshot_use(self, snapshot_id: str) -> None:
+    def note_snapshot_use(self, snapshot_id: str, *, is_transfer: bool = False) -> None:
         """This published snapshot is being read, so it stays even if disk space is short."""
         if self.replica is not None:
-            self.replica.snapshots.pruner.note_use(snapshot_id)
+            self.replica.snapshots.pruner.note_use(snapshot_id, is_transfer=is_transfer)
 
     def serving(self, *, is_anonymous: bool = False) -> tuple[bool, str, str]:
         """Return whether it serves, and else why not and what to do.

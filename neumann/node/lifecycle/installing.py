@@ -88,6 +88,7 @@ class Installer:
                 host.io_thread,
                 host.paths,
                 host.formation.progress.fetched,
+                marks=host.formation.progress.marks,
             )
 
         if not (known := replica.address_of(leader)):

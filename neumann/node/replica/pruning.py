@@ -13,6 +13,8 @@ log = logging.getLogger("neumann.replica.snapshots")
 
 _IN_USE_NS = 900 * 1_000_000_000
 """How long a snapshot counts as in use after a read. A reader that dies sends no notice."""
+_IN_TRANSFER_NS = 60 * 1_000_000_000
+"""How long a snapshot outlives the policy after a peer has read a chunk of it."""
 _RETRY_NS = 10 * 1_000_000_000
 """The pause after a pass that could not free enough, because each pass reads all manifests."""
 
@@ -27,21 +29,29 @@ class Pruner:
         self._clock = context.env.clock
         self._ages = prune.Ages(manifest.time_ns, self._clock.elapsed_ns())
         self._used_until_ns: dict[str, int] = {}
+        self._sent_until_ns: dict[str, int] = {}
         self._retry_ns: int | None = None
 
-    def note_use(self, snapshot_id: str) -> None:
-        """A peer or a client reads this snapshot, so `reclaim` must leave it."""
+    def note_use(self, snapshot_id: str, *, is_transfer: bool = False) -> None:
+        """A peer or a client reads this snapshot, so `reclaim` must leave it. During a transfer to a peer, so
+        must `apply_policy`: on a slow link, each snapshot could expire before it has arrived."""
         if names.parse_snapshot(snapshot_id) is None:
             return  # the read is refused
         now_ns = self._clock.elapsed_ns()
         # A new dictionary, because the I/O thread may be iterating over the old one.
-        self._used_until_ns = self._in_use(now_ns) | {snapshot_id: now_ns + _IN_USE_NS}
+        self._used_until_ns = _unexpired(self._used_until_ns, now_ns) | {snapshot_id: now_ns + _IN_USE_NS}
+        if is_transfer:
+            sent = _unexpired(self._sent_until_ns, now_ns)
+            self._sent_until_ns = sent | {snapshot_id: now_ns + _IN_TRANSFER_NS}
 
     def apply_policy(self) -> None:
         """Remove the snapshots that the configuration does not keep."""
         self._retry_ns = None
         now_ns = self._clock.elapsed_ns()
-        for snapshot_id in prune.prune(self._disk, self._paths, self._policy(), self._ages, now_ns):
+        sent = _unexpired(self._sent_until_ns, now_ns)
+        for snapshot_id in prune.prune(
+            self._disk, self._paths, self._policy(), self._ages, now_ns, in_use=sent
+        ):
             log.info("pruned the published snapshot %s", snapshot_id)
 
     def reclaim(self, free_bytes: int) -> bool:
@@ -59,7 +69,12 @@ class Pruner:
             return False
         self._retry_ns = now_ns + _RETRY_NS
         expendable = prune.expendable(
-            self._disk, self._paths, self._policy(), self._ages, now_ns, self._in_use(now_ns)
+            self._disk,
+            self._paths,
+            self._policy(),
+            self._ages,
+            now_ns,
+            _unexpired(self._used_until_ns, now_ns),
         )
         for snapshot_id, frees_bytes in expendable:
             prune.remove(self._disk, self._paths, snapshot_id)
@@ -74,9 +89,10 @@ class Pruner:
                 break
         return bool(expendable)
 
-    def _in_use(self, now_ns: int) -> dict[str, int]:
-        return {used: until_ns for used, until_ns in self._used_until_ns.items() if until_ns > now_ns}
-
     def _policy(self) -> prune.Policy:
         own = self._context.config.snapshot
         return prune.Policy(own.keep_newest, own.keep_hourly_days, own.keep_age_min_s)
+
+
+def _unexpired(ends_ns: dict[str, int], now_ns: int) -> dict[str, int]:
+    return {snapshot_id: end_ns for snapshot_id, end_ns in ends_ns.items() if end_ns > now_ns}

@@ -3,6 +3,9 @@
 Fetched files never change (tables are named by their digest, sealed segments by their first index). So after
 a broken connection or a restart, the part that is already here is not fetched again. But it is written again,
 because its fsync may have failed, or may not have happened. A file that fails its check is deleted.
+
+The chunks grow and shrink with the speed of the link, so that a round of them takes about a second. On a slow
+link, large ones would delay the other calls on the connection, and be lost if it breaks.
 """
 
 from __future__ import annotations
@@ -18,7 +21,10 @@ from neumann.errors import Corrupt, OutcomeUnknown, Unavailable
 from neumann.format import names
 
 CHUNK_BYTES = 1024 * 1024
+_CHUNK_BYTES_MIN = 16 * 1024
 _CHUNKS_AT_ONCE = 4
+_ROUND_S = 1.0
+_GROWTH_MAX = 4
 _CALL_TIMEOUT_S = 10.0
 _TRIES = 3
 _RETRY_S = 0.5
@@ -37,26 +43,46 @@ class Part(NamedTuple):
     verify: Callable[[str], None]
 
 
+class HighWaterMarks:
+    """How far the work on each file has come in any attempt. Repeating that work is not progress."""
+
+    def __init__(self) -> None:
+        self._marks: dict[str, list[int]] = {}
+
+    def advance(self, name: str, position: int, readers: int = 1) -> bool:
+        """Whether this position may be new for one of so many readers, which cannot be told apart."""
+        marks = self._marks.setdefault(name, [])
+        marks += [0] * (readers - len(marks))
+        below = [mark for mark in marks if mark < position]
+        if below:
+            marks[marks.index(max(below))] = position
+        return bool(below)
+
+
 async def fetch_part(
     net: Net, address: str, disk: Disk, io_thread: IoThread, part: Part
-) -> AsyncIterator[int]:
-    """Fetch the file; yields the size of each chunk. Unavailable or OutcomeUnknown: what has arrived is kept.
-    Corrupt: the peer does not send the requested file."""
+) -> AsyncIterator[range]:
+    """Fetch the file; yields the offsets that each round has stored. Unavailable or OutcomeUnknown: what has
+    arrived is kept. Corrupt: the peer does not send the requested file."""
     building = part.path + names.TEMPORARY
     offset = await io_thread.run(partial(_begin, disk, building, part.bytes))
     step = CHUNK_BYTES * _CHUNKS_AT_ONCE
     for start in range(0, offset, step):
         await io_thread.run(partial(_again, disk, building, start, min(offset, start + step)))
-    is_short = False
+    loop = asyncio.get_running_loop()
+    is_short, wanted_bytes = False, 0
     while not is_short and (part.bytes is None or offset < part.bytes):
-        end = offset + step
+        chunk_bytes = min(max(wanted_bytes, _CHUNK_BYTES_MIN), CHUNK_BYTES)
+        end = offset + chunk_bytes * _CHUNKS_AT_ONCE
         if part.bytes is not None:
             end = min(part.bytes, end)
         calls = [
-            call(net, address, part.method, [*part.params, start, min(CHUNK_BYTES, end - start)])
-            for start in range(offset, end, CHUNK_BYTES)
+            call(net, address, part.method, [*part.params, start, min(chunk_bytes, end - start)])
+            for start in range(offset, end, chunk_bytes)
         ]
+        began_s = loop.time()
         chunks = await asyncio.gather(*calls)
+        wanted_bytes = int(chunk_bytes * _ROUND_S / max(loop.time() - began_s, _ROUND_S / _GROWTH_MAX))
         if not all(isinstance(chunk, bytes) for chunk in chunks):
             raise Corrupt(f"invalid response from {address} to {part.method} for {part.path}: expected bytes")
         data = b"".join(chunks)
@@ -64,8 +90,8 @@ async def fetch_part(
         if is_short and part.bytes is not None:
             raise Corrupt(f"{address} sent {len(data)} bytes of {part.path} where {end - offset} were due")
         await io_thread.run(partial(_append, disk, building, data, offset))
+        yield range(offset, offset + len(data))
         offset += len(data)
-        yield len(data)
     await io_thread.run(partial(_finish, disk, building, part))
 
 

@@ -27,7 +27,7 @@ from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
 from neumann.progress import Progress
 from neumann.storage.snapshot import renames
-from neumann.storage.snapshot.fetch import Part, call, fetch_part
+from neumann.storage.snapshot.fetch import HighWaterMarks, Part, call, fetch_part
 from neumann.storage.snapshot.log_base import create_log
 from neumann.storage.store.table_reader import Table
 from neumann.storage.wal.segment_file import End, scan_segment
@@ -58,12 +58,14 @@ async def fetch(
     paths: Paths,
     progress: Progress | None = None,
     reuse: Sequence[str] = (),
+    marks: HighWaterMarks | None = None,
 ) -> FetchedSnapshot:
     """Fetch the offered snapshot or, without an offer, the leader's newest.
 
     `reuse`: more directories with tables that may be reused, such as a store that was set aside. Unavailable
     or OutcomeUnknown: try again later. Corrupt: the leader sent something else than it promised.
-    `progress` counts bytes. An I/O thread repeats its last call while a table file is verified.
+    `progress` counts bytes. An I/O thread repeats its last call while a table file is verified. It is not
+    called for work that an earlier attempt with the same `marks` has done.
     """
     wanted = names.snapshot_name(offer.index, offer.snapshot_term) if offer else ""
     described = await call(net, address, "snapshot.describe", [wanted])
@@ -72,8 +74,8 @@ async def fetch(
     await io_thread.run(partial(_prepare, disk, scratch, {name for name, _ in segments}))
     done = total = 0
 
-    def report() -> None:
-        if progress is not None:
+    def report(work: str, position: int) -> None:
+        if progress is not None and (marks is None or marks.advance(work, position)):
             progress(done, total)
 
     verify = partial(_verify_table, disk, report)
@@ -86,9 +88,9 @@ async def fetch(
             parts.append(Part("segment.read", [name], size, path, partial(_check_segment, disk)))
     total = sum(part.bytes or 0 for part in parts)
     for part in parts:
-        async for size in fetch_part(net, address, disk, io_thread, part):
-            done += size
-            report()
+        async for stored in fetch_part(net, address, disk, io_thread, part):
+            done += len(stored)
+            report(f"fetch {part.path}", stored.stop)
     ordered = tuple(sorted(name for name, _ in segments))
     await io_thread.run(partial(_check_chain, disk, scratch, manifest, ordered))
     return FetchedSnapshot(manifest, ordered, done)
@@ -160,9 +162,9 @@ def _prepare(disk: Disk, scratch: str, segments: set[str]) -> None:
             disk.unlink(f"{scratch}/{names.WAL}/{name}")
 
 
-def _verify_table(disk: Disk, on_step: Callable[[], None], ref: TableRef, path: str) -> None:
-    for _ in Table(disk, path, ref).verify_steps():
-        on_step()
+def _verify_table(disk: Disk, on_step: Callable[[str, int], None], ref: TableRef, path: str) -> None:
+    for step, _ in enumerate(Table(disk, path, ref).verify_steps(), 1):
+        on_step(f"verify {path}", step)
 
 
 def _reuse(

@@ -80,11 +80,17 @@ def choose(
 
 
 def prune(
-    disk: Disk, paths: Paths, policy: Policy, ages: Ages, now_ns: int, asked: Collection[str] = frozenset()
+    disk: Disk,
+    paths: Paths,
+    policy: Policy,
+    ages: Ages,
+    now_ns: int,
+    asked: Collection[str] = frozenset(),
+    in_use: Collection[str] = (),
 ) -> list[str]:
-    """Remove what the policy does not keep; return the ids."""
+    """Remove what the policy does not keep, unless it is in use; return the ids."""
     own = _own(disk, paths)
-    gone = choose(own, policy, ages.of(own, now_ns), asked)
+    gone = [chosen for chosen in choose(own, policy, ages.of(own, now_ns), asked) if chosen not in in_use]
     for snapshot_id in gone:
         remove(disk, paths, snapshot_id)
     return gone
