@@ -205,7 +205,11 @@ class StoreConfig:
         least=0,
     )
     disk_free_bytes_min: int = setting(
-        256 * MIB, "writes are refused while less disk space is free", size=True, least=0
+        256 * MIB,
+        "writes and deletes are refused while less disk space is free",
+        reload=True,
+        size=True,
+        least=0,
     )
 
 

@@ -195,6 +195,7 @@ class Host:
         self.config = self.formation.config = config
         if self.replica is not None:
             self.replica.config = config
+            self.replica.space.update_refusal()
             self.replica_changed()
 
     def replica_changed(self) -> None:

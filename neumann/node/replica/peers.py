@@ -29,6 +29,7 @@ from neumann.format.message import (
 from neumann.format.status import Problem
 from neumann.node.replica.context import Context
 from neumann.node.replica.repair import Repair
+from neumann.node.replica.space import LOWER_THE_RESERVE
 from neumann.raft.quorum import majority
 
 log = logging.getLogger("neumann.replica.peers")
@@ -291,7 +292,7 @@ class Peers:
         listed = ", ".join(f"{voter} ({free} bytes free)" for voter, free in sorted(full.items()))
         return DiskFull(
             f"no majority of the voters has enough disk space: {listed}, and {free_bytes_min} are kept free",
-            remedy="free disk space there; writes resume automatically",
+            remedy=f"free disk space there, and writes resume automatically; {LOWER_THE_RESERVE}",
         )
 
     def without_space(self, free_bytes_min: int) -> dict[str, int]:

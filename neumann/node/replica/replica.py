@@ -594,7 +594,6 @@ class Stalls:
         self._space = space
         self._peers = peers
         self._tick_ms = tick_ms(context.config)
-        self._free_bytes_min = context.config.store.disk_free_bytes_min
         self._positions: dict[Callable[[], Hashable], tuple[Hashable, int]] = {}
         self._texts: dict[Callable[[], Hashable], str] = {
             self._write_position: "its disk has not taken what it was given",
@@ -644,7 +643,8 @@ class Stalls:
             return None
         voters = self._raft.voters
         statuses = [self._peers.states[voter].status for voter in voters if voter in self._peers.states]
-        roomy = sum(status.free_bytes >= self._free_bytes_min for status in statuses)
+        free_bytes_min = self._context.config.store.disk_free_bytes_min
+        roomy = sum(status.free_bytes >= free_bytes_min for status in statuses)
         return True if roomy > len(voters) // 2 else None
 
 

@@ -13,6 +13,10 @@ from neumann.node.replica.pruning import Pruner
 
 log = logging.getLogger("neumann.replica.space")
 
+LOWER_THE_RESERVE = (
+    "to delete rows first, lower [store] disk_free_bytes_min on every node and run neumann-admin reload, "
+    "or pass a lower value to `open`"
+)
 _INTERVAL_S = 1.0
 _USAGE_INTERVAL_NS = 10 * 1_000_000_000
 
@@ -25,12 +29,15 @@ class SpaceWatch:
         self._context = context
         self._disk = context.env.disk
         self._root = context.paths.root
-        self._free_bytes_min = context.config.store.disk_free_bytes_min
         self.free_bytes = self._disk.free_bytes(self._root)
         self.refusal: NeumannError | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = False
         self._usage_due_ns: int | None = None
+
+    @property
+    def _free_bytes_min(self) -> int:
+        return self._context.config.store.disk_free_bytes_min
 
     @property
     def is_short(self) -> bool:
@@ -79,9 +86,16 @@ class SpaceWatch:
             self._context.fail(error)
             return
         self.free_bytes = free_bytes
+        self.update_refusal()
+        self._context.changed()
+
+    def update_refusal(self) -> None:
+        """Compare the last measurement with the present setting."""
         self.refusal = None
         if self.is_short:
-            text = f"{free_bytes} bytes are free under {self._root}, and {self._free_bytes_min} are kept free"
+            text = (
+                f"{self.free_bytes} bytes are free under {self._root}, "
+                f"and {self._free_bytes_min} are kept free"
+            )
             remedy = "free disk space; the status shows what holds it, and writes resume automatically"
-            self.refusal = DiskFull(text, remedy=remedy)
-        self._context.changed()
+            self.refusal = DiskFull(text, remedy=f"{remedy}; {LOWER_THE_RESERVE}")

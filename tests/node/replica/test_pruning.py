@@ -113,7 +113,7 @@ async def test_the_leader_reports_what_holds_the_space_of_a_follower(tmp_path: P
         follower = next(one.node.replica for one in running if not leads(one.node))
         assert leader is not None and follower is not None
         object.__setattr__(leader.config.store, "disk_free_bytes_min", 1000)
-        follower.space._free_bytes_min = 1000
+        object.__setattr__(follower.config.store, "disk_free_bytes_min", 1000)
         follower.space._disk = disk = _SmallDisk()
         disk.capacity_bytes = 999
 
