@@ -70,9 +70,13 @@ class _Link(asyncio.Protocol):
         self._calls: dict[int, asyncio.Future[Any]] = {}
         self._timers: dict[int, asyncio.TimerHandle] = {}
         self._next_id = 1
-        self._closed = False
+        self._closed = self._is_retired = False
         self._reaction = ""
         self._failure: tuple[str, str] | None = None  # (cause, text) of the last dial
+
+    @property
+    def is_connected(self) -> bool:
+        return self._transport is not None
 
     def send(self, data: bytes) -> None:
         transport = self._transport
@@ -108,6 +112,8 @@ class _Link(asyncio.Protocol):
         finally:
             self._timers.pop(call_id).cancel()
             self._calls.pop(call_id, None)
+            if self._is_retired and not self._calls:
+                self.close()
 
     def _expire(self, call_id: int, method: str, timeout_s: float) -> None:
         loop = asyncio.get_running_loop()
@@ -121,10 +127,16 @@ class _Link(asyncio.Protocol):
         cause = {"cause": self._failure[0]} if self._failure else {}
         return {"reached": True, **cause} if self._reaction else cause
 
-    def drop_wrong_peer(self) -> None:
+    def pause(self) -> None:
+        """Drop messages for a while, unless a call opens the connection."""
         self._paused_until_s = asyncio.get_running_loop().time() + WRONG_PEER_PAUSE_S
-        if self._transport is not None:
-            self._transport.abort()
+
+    def retire(self) -> None:
+        """Close once the calls in flight have ended. A probe that broke would report the peer as stopped."""
+        self.handler = None
+        self._is_retired = True
+        if not self._calls:
+            self.close()
 
     def close(self) -> None:
         self._closed = True
@@ -268,7 +280,9 @@ class RealNet:
         return await self._link(address).call(method, params, timeout_s)
 
     def drop_wrong_peer(self, address: str) -> None:
-        self._link(address).drop_wrong_peer()
+        if self._link(address).is_connected:
+            self._links.pop(address).retire()
+        self._link(address).pause()
 
     async def close(self) -> None:
         for link in self._links.values():
