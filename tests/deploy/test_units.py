@@ -74,9 +74,14 @@ def test_what_an_operator_has_to_fix_is_not_started_again() -> None:
     keys = keys_of("neumann.service")
     held = set(keys["RestartPreventExitStatus"][0].split())
     assert keys["Restart"] == ["on-failure"]
-    assert held == codes_of(ConfigError, Corrupt, WrongHistory, FormatTooNew, RefusedByState)
+    assert held == codes_of(Corrupt, WrongHistory, FormatTooNew, RefusedByState)
     assert not held & codes_of(NeumannError, StorageFailed, InUse, Unavailable, DiskFull)
-    assert keys["StartLimitBurst"] and keys["StartLimitIntervalSec"]
+
+
+def test_a_node_is_started_again_until_its_address_is_up() -> None:
+    keys = keys_of("neumann.service")
+    assert codes_of(ConfigError).isdisjoint(keys["RestartPreventExitStatus"][0].split())
+    assert keys["StartLimitIntervalSec"] == ["0"]
 
 
 def test_the_helpers_of_a_node_are_not_signalled() -> None:
