@@ -30,12 +30,15 @@ _FAILURES_MAX = 16
 
 class Certificates(NamedTuple):
     """A process's own certificate and trusted authorities. `mode` is [security] tls. `expires_s`: when the
-    first certificate of its own chain expires, including the authority, in seconds since 1970."""
+    first certificate of its own chain expires, including the authority, in seconds since 1970. `chain` and
+    `authorities` tell a reload whether the files have changed."""
 
     mode: str = "off"
     server: ssl.SSLContext | None = None
     client: ssl.SSLContext | None = None
     expires_s: int = 0
+    chain: tuple[Mapping[str, Any], ...] = ()
+    authorities: frozenset[bytes] = frozenset()
 
     @property
     def dials(self) -> tuple[ssl.SSLContext | None, ...]:
@@ -128,8 +131,9 @@ def load_certificates(security: SecurityConfig, node_id: str = "") -> Certificat
             f"{security.tls_cert_file} is the certificate of {_common_name(own)}, and this node is {node_id}"
         )
         raise ConfigError(f"security.tls_cert_file: {text}", remedy="copy the files of this node")
-    expires_s = min(map(_expiry_s, _chain(dialler, server)))
-    return Certificates(security.tls, server, client, expires_s)
+    chain = tuple(_chain(dialler, server))
+    authorities = frozenset(server.get_ca_certs(binary_form=True))
+    return Certificates(security.tls, server, client, min(map(_expiry_s, chain)), chain, authorities)
 
 
 def check_fit_for_peers(certificates: Certificates, config: Config) -> None:

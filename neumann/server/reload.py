@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -85,19 +85,18 @@ class Reload:
     def _changes(self, settings: Settings) -> tuple[Changes, Loaded]:
         """What differs from the running configuration, and what the files of [security] hold.
 
-        If only the content of a token file has changed, the change names the file twice: a log must not show
-        a token. Certificates are read again each time, without a word.
+        If only the content of a file has changed, the change names the file twice: a log must not show a
+        token.
         """
         diff = changes(self._node.config, settings.read())
         loaded, running = load(self._node.env.disk, diff.config), self._node.config.security
         replica = self._node.replica
         if diff.config.node.others or (replica is not None and len(replica.raft.configuration.members) > 1):
             check_fit_for_peers(loaded.certificates, diff.config)
-        if loaded.tokens != self.access.loaded.tokens:
-            for key in ("token_file", "tokens_file"):
-                path = getattr(diff.config.security, key)
-                if path and path == getattr(running, key):
-                    diff = diff._replace(taken=(*diff.taken, SettingChange(f"[security] {key}", path, path)))
+        for key in _changed_files(self.access.loaded, loaded):
+            path = getattr(diff.config.security, key)
+            if path and path == getattr(running, key):
+                diff = diff._replace(taken=(*diff.taken, SettingChange(f"[security] {key}", path, path)))
         return diff, loaded
 
     def on_sighup(self) -> None:
@@ -118,6 +117,18 @@ class Reload:
         if self._tasks:
             await asyncio.wait(self._tasks)
         self._io_thread.close()
+
+
+def _changed_files(old: Loaded, new: Loaded) -> Iterator[str]:
+    """The keys of [security] whose files have other content now."""
+    if new.tokens != old.tokens:
+        yield from ("token_file", "tokens_file")
+    if "off" in (old.certificates.mode, new.certificates.mode):
+        return
+    if new.certificates.chain != old.certificates.chain:
+        yield "tls_cert_file"
+    if new.certificates.authorities != old.certificates.authorities:
+        yield "tls_ca_file"
 
 
 def _change_json(change: SettingChange) -> dict[str, object]:

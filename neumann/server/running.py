@@ -93,6 +93,7 @@ async def running(
         finally:
             changes.cancel()  # a stop is no outage
         await node.hand_over()
+    log.info("node %s stopped cleanly", own.id)
 
 
 def watch_callbacks(node: Node) -> None:
