@@ -144,3 +144,33 @@ def test_a_connection_that_comes_about_as_its_dialling_is_given_up(
             await net.close()
 
     uvloop.run(dial_and_stand_still())
+
+
+async def test_a_wrong_peer_is_dialled_again_and_its_calls_in_flight_end_first(net: RealNet) -> None:
+    async with server() as (address, connections):
+        await net.call(address, "echo", [], 30)
+        in_flight = asyncio.create_task(net.call(address, "echo", [1], 30))
+        await asyncio.sleep(0)
+        net.drop_wrong_peer(address)
+        net.send(address, b"not for this peer")
+        assert await in_flight == (1,) and await net.call(address, "echo", [2], 30) == (2,)
+        old, new = connections
+        assert (len(old.heard), len(new.heard)) == (2, 1)
+        async with asyncio.timeout(30):
+            while not old.transport.is_closing():
+                await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+async def test_a_call_times_out_only_when_its_response_stops_arriving(
+    net: RealNet, is_complete: bool
+) -> None:
+    async with server() as (address, connections):
+        await net.call(address, "echo", [], 30)
+        call = asyncio.create_task(net.call(address, "read", [], 0.5))
+        response = rpc.pack((rpc.RESPONSE, 2, None, bytes(40)))
+        for byte in response if is_complete else response[:10]:
+            await asyncio.sleep(0.02)
+            connections[0].transport.write(bytes([byte]))
+        (result,) = await asyncio.gather(call, return_exceptions=True)
+        assert result == bytes(40) if is_complete else isinstance(result, OutcomeUnknown)

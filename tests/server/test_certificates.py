@@ -62,6 +62,26 @@ async def test_a_reload_rejects_what_peers_would_reject(pki, node_config, unfit)
         assert server.reload.access.loaded is before
 
 
+async def test_a_reload_names_renewed_certificates_and_the_stop_is_logged(pki, node_config, caplog):
+    async def changed():
+        return [change["key"] for change in (await server.reload.run())["changed"]]
+
+    caplog.set_level("INFO", "neumann.server.running")
+    pki.issue("n1", "root")
+    config = with_peer(node_config, pki.security())
+    settings = SimpleNamespace(read=lambda: config, begin_log=lambda config: None)
+    async with running(config, bootstrap=True, settings=settings) as server:
+        pki.issue("n1", "root")
+        assert await changed() == ["[security] tls_cert_file"]
+        assert await changed() == []
+        pki.issue("root")
+        pki.issue("n1", "root")
+        config = replace(config, security=pki.security(), store=replace(config.store, disk_free_bytes_min=1))
+        assert {"[security] tls_ca_file", "[store] disk_free_bytes_min"} < {*await changed()}
+        caplog.clear()
+    assert caplog.records[-1].name == "neumann.server.running"
+
+
 @pytest.mark.parametrize("unfit", UNFIT)
 async def test_a_start_warns_and_health_shows_the_failed_handshake(
     pki, node_config, unfit, free_ports, caplog

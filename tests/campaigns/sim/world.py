@@ -129,6 +129,7 @@ class World:
         self.is_calm = False
         self.rest_factor = 1.0
         self._seen: dict[str, _Seen] = {}
+        self._rolled_back: set[str] = set()
         self._storages: dict[str, bytes] = {}
         self._logger = logging.getLogger("neumann")
         self._handler = _TraceHandler(self)
@@ -252,6 +253,7 @@ class World:
         assert not machine.is_up
         self.fault("rollback", machine.name)
         machine.disk = image
+        self._rolled_back.add(machine.name)
         self.promises.forgot(machine.name)
 
     def set_aside(self, machine: Machine) -> bool:
@@ -374,6 +376,8 @@ class World:
             self.expiry.leads(raft.term)
         self.expiry.look(self.loop.time())
         if raft.role == "leader":
+            accused = member.peers.rolled_back.keys() - self._rolled_back
+            require(not accused, f"{name} reports a rollback of {accused} that did not happen")
             self.matches.saw(name, raft.term, raft.last.index, raft.progress)
             if before is None or (before.role, before.term) != (raft.role, raft.term):
                 self.committed.leads(name, raft.term, raft.log)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import random
 from collections.abc import Awaitable, Callable
@@ -20,12 +21,15 @@ from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
 from neumann.format.node_files import decode_mark
 from neumann.storage.snapshot import install, renames
+from neumann.storage.snapshot.fetch import CHUNK_BYTES, Part, fetch_part
 from neumann.storage.snapshot.publish import list_published, open_published, publish
 from neumann.storage.snapshot.verify import open_view, verify_tables
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.wal import Expected, Log, LogFiles
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 from tests.campaigns.sim.inode import FileNode
+from tests.campaigns.sim.interfaces import Pace, SimIoThread
+from tests.campaigns.sim.loop import SimLoop
 from tests.support.histories import SEGMENT_BYTES, Cluster
 
 JOINER = Paths("/joiner")
@@ -348,3 +352,29 @@ def test_corruption_in_transit_is_never_installed(leader: Leader) -> None:
     with pytest.raises(Corrupt, match="offered"):
         fetch(leader, disk, SnapshotOffer(1, point.index, point.term, point.chain ^ 1, 1))
     assert not disk.exists(JOINER.store) and not disk.exists(JOINER.raft)
+
+
+@pytest.mark.parametrize("bytes_per_s", [10_000, 180_000, 100_000_000])
+def test_the_chunks_follow_the_speed_of_the_link(bytes_per_s: int) -> None:
+    content, lengths, disk, loop = random.Random(1).randbytes(6_000_000), [], SimDisk(), SimLoop()
+
+    class Link:
+        busy = asyncio.Lock()
+
+        async def call(self, address, method, params, timeout_s):
+            offset, length = params
+            async with asyncio.timeout(timeout_s), self.busy:
+                await asyncio.sleep(length / bytes_per_s)
+            lengths.append(length)
+            return content[offset : offset + length]
+
+    async def transfer():
+        io_thread = SimIoThread(loop.process("joiner"), Pace(), random.Random(1))
+        part = Part("table.read", [], len(content), "/data/file", lambda path: None)
+        return sum([len(stored) async for stored in fetch_part(Link(), "leader", disk, io_thread, part)])
+
+    disk.make_dirs("/data")
+    with contextlib.closing(loop):
+        assert loop.run(transfer(), 1000) == len(content)
+    assert read_file(disk, "/data/file") == content
+    assert (max(lengths) == CHUNK_BYTES) == (bytes_per_s > CHUNK_BYTES)

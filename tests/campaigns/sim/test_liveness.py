@@ -1,0 +1,215 @@
+"""A slice of the liveness mode, and one situation for each fault that kept a cluster from serving."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from neumann.errors import DiskFull
+from tests.campaigns.sim import liveness
+from tests.campaigns.sim.formed import write
+from tests.campaigns.sim.keeping import form, watch
+from tests.campaigns.sim.service import Service
+from tests.campaigns.sim.world import World
+
+LIMIT_S = 20.0
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_seed(seed):
+    assert liveness.run(seed).counts["acknowledged"] > 100
+
+
+def run(script):
+    """Run `script(world, leader, one, other)` in a cluster that serves."""
+
+    async def main():
+        leader = await form(world)
+        await Service(world).demand(world.machines)
+        await script(world, leader, *(machine for machine in world.machines if machine is not leader))
+
+    with World("lasting", configure=liveness.configure) as world:
+        world.loop.run(main(), 600.0)
+
+
+async def status_of(machine):
+    process, node = machine.running
+    return await process.call(node.status())
+
+
+async def steps_of(machine):
+    return [problem["step"] for problem in (await status_of(machine))["problems"]]
+
+
+@pytest.mark.parametrize("sync_s", [0.3, 1.0])
+def test_slow_disks_elect_a_leader_and_the_next_failover_is_fast_again(sync_s):
+    async def script(world, leader, one, other):
+        one.pace.sync_s = other.pace.sync_s = sync_s
+        world.crash(leader)
+        await world.until(lambda: "election_timeout_ms" in one.node.serving()[2], LIMIT_S, "syncs are named")
+        await Service(world, sync_s).demand([one, other])
+        one.pace.sync_s = other.pace.sync_s = 0.0
+        await world.start(leader)
+        await Service(world).demand(world.machines)
+        survivor = one if world.leading() is other else other
+        world.crash(world.leading())
+        await world.until(
+            lambda: not survivor.node.replica.raft.leader or world.leader(), 1.1, "it times out"
+        )
+
+    run(script)
+
+
+def test_a_leader_that_was_elected_on_slow_disks_stays_through_seals_and_snapshots():
+    async def script(world, leader, one, other):
+        one.pace.sync_s = other.pace.sync_s = 1.0
+        world.crash(leader)
+        await Service(world, 1.0).demand([one, other])
+        term, (process, node) = world.leader().raft.term, world.leading().running
+        for _ in range(3):
+            await Service(world, 1.0).demand([one, other])
+            await process.call(node.snapshot(200))
+        assert world.leader().raft.term == term
+
+    run(script)
+
+
+def test_names_that_were_stale_for_a_while_leave_no_wrong_connection():
+    async def script(world, *machines):
+        addresses = [machine.address for machine in machines]
+        world.network.stale_names.update(zip(addresses, addresses[1:] + addresses[:1], strict=True))
+        for address in addresses:
+            world.network.reset(address)
+        await asyncio.sleep(6)
+        world.network.stale_names.clear()
+        await Service(world).demand(machines)
+
+    run(script)
+
+
+def test_the_name_of_a_lost_node_that_leads_to_a_live_one_does_not_divert_its_replies():
+    async def script(world, leader, one, other):
+        world.crash(other)
+        world.network.stale_names[other.address] = one.address
+        await world.stop(leader)
+        await world.start(leader)
+        await Service(world).demand([leader, one])
+
+    run(script)
+
+
+@pytest.mark.parametrize("remedy", ["open the port", "transfer"])
+def test_a_leader_behind_a_firewall_names_its_port_and_keeps_leading(remedy):
+    async def script(world, leader, *followers):
+        term = world.leader().raft.term
+        world.network.firewalls.update((follower.name, leader.name) for follower in followers)
+        await asyncio.sleep(10)
+        status = await status_of(leader)
+        assert (status["verdict"], status["term"]) == ("DEGRADED", term)
+        assert await steps_of(leader) == ["leader-port", "leader-port"]
+        for follower in followers:
+            assert follower.name in status["reason"] and leader.address in status["reason"]
+            assert not follower.node.serving()[0] and leader.address in (await status_of(follower))["reason"]
+        if remedy == "transfer":
+            await leader.process.call(leader.node.leader_transfer(followers[0].name))
+        else:
+            world.network.heal()
+        await asyncio.sleep(6)
+        assert all(follower.node.serving()[0] for follower in followers)
+        assert await steps_of(followers[0]) == (["contact"] if remedy == "transfer" else [])
+
+    run(script)
+
+
+@pytest.mark.parametrize("starts", [1, 2])
+def test_a_follower_on_an_old_image_is_reported_and_rejoin_repairs_it(starts):
+    async def script(world, leader, one, other):
+        await liveness.revert_to_image(world, one, starts)
+        await asyncio.sleep(6)
+        assert await steps_of(leader) == ["rollback"] and not one.node.serving()[0]
+        watch(liveness.follow_remedies(world))
+        await Service(world).demand(world.machines)
+        await world.until(world.is_formed, LIMIT_S, "it votes again")
+        assert await steps_of(leader) == [] and one.node.serving()[0]
+
+    run(script)
+
+
+def test_a_learner_that_is_down_is_not_safe():
+    async def script():
+        for machine in world.machines:
+            await world.start(machine)
+        await Service(world).demand(world.machines)
+        (name,) = world.leader().raft.configuration.learners
+        assert await steps_of(world.leading()) == []
+        world.crash(next(machine for machine in world.machines if machine.name == name))
+        await asyncio.sleep(3)
+        assert await steps_of(world.leading()) == ["contact"]
+
+    with World("learner", 4, configure=liveness.configure) as world:
+        world.loop.run(script())
+
+
+@pytest.mark.parametrize("is_leader_full", [True, False])
+def test_a_lower_reserve_takes_effect_without_a_restart(is_leader_full):
+    def set_reserve(machine, free_bytes_min):
+        store = replace(machine.config.store, disk_free_bytes_min=free_bytes_min)
+        machine.process.run(machine.node.take_config, replace(machine.config, store=store))
+
+    async def script(world, leader, *followers):
+        for machine in world.machines if is_leader_full else followers:
+            machine.disk.capacity_bytes = machine.disk.used_bytes() + 1_000_000
+        for machine in world.machines:
+            set_reserve(machine, 2_000_000)
+        await asyncio.sleep(2)
+        with pytest.raises(DiskFull) as refused:
+            await write(leader, range(1))
+        assert "disk_free_bytes_min" in refused.value.remedy
+        for machine in world.machines:
+            set_reserve(machine, 1000)
+        await write(leader, range(1))
+
+    run(script)
+
+
+def test_a_snapshot_is_not_pruned_while_a_peer_fetches_it():
+    async def script(world, leader, *followers):
+        process, node = leader.running
+        eager = {"interval_entries": 10, "publish_interval_s": 0, "keep_age_min_s": 0, "keep_hourly_days": 0}
+        process.run(node.take_config, replace(node.config, snapshot=replace(node.config.snapshot, **eager)))
+        await Service(world).demand(world.machines)
+        described = await process.call(node.call("snapshot.describe", ("",)))
+        read = described["id"], described["tables"][0][0], 0, 1
+        for _ in range(3):
+            assert await process.call(node.call("snapshot.read", read))
+            await Service(world).demand(world.machines)
+        await asyncio.sleep(61)
+        await Service(world).demand(world.machines)
+        assert described["id"] not in leader.disk.list(leader.paths.snapshots)
+
+    run(script)
+
+
+@pytest.mark.parametrize("fault", ["small disk", "corrupt source"])
+def test_fetching_the_same_bytes_again_is_not_progress(fault):
+    def steps(*machines):
+        return [machine.node.life_cycle.peer_watch.who()["progress"] for machine in machines]
+
+    async def script(world, leader, one, other):
+        snapshot = await leader.process.call(leader.node.snapshot())
+        world.wipe(one)
+        if fault == "small disk":
+            one.disk.has_no_room = lambda change: change.what == "write" and ".table" in change.path
+        else:
+            for machine in (leader, other):
+                directory = f"{machine.paths.snapshots}/{snapshot['id']}"
+                name = next(name for name in machine.disk.list(directory) if name.endswith(".table"))
+                machine.rots(f"{directory}/{name}", "table", 100, 0)
+        await world.start(one)
+        await asyncio.sleep(10)
+        before = steps(leader, one)
+        await asyncio.sleep(5)
+        assert any(before) and steps(leader, one) == before
+        assert one.node.replica is None and one.node.serving()[2]
+
+    run(script)
