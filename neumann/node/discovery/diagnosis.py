@@ -43,8 +43,9 @@ def of_unreachable_leader(node_id: str, leader: str, address: str, failure: Prob
     cause = f"{node_id} cannot reach the leader {leader} at {address}"
     if failure.step != SILENT:
         return Problem(LEADER_PORT, f"{cause}: {failure.cause}", f"on {node_id}, {failure.remedy}")
-    transfer = admin_command("leader-transfer", "--to", node_id)
-    return Problem(LEADER_PORT, cause, f"open {address} to the other members, or run {transfer} on {leader}")
+    return Problem(
+        LEADER_PORT, cause, f"open {address} to the other members, or stop {leader} so that another leads"
+    )
 
 
 def of_rollback(node_id: str) -> Problem:

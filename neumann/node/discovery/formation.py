@@ -242,7 +242,10 @@ class Formation:
                 leader.leader_address, "announce", params, _ANNOUNCE_TIMEOUT_S
             )
         except NeumannError as error:
-            raise Unavailable(f"{leader.leader} could not add this node: {error}") from error
+            remedy = f"wait, or check that this node reaches {leader.leader} at {leader.leader_address}"
+            raise Unavailable(
+                f"{leader.leader} could not add this node: {error.message}", remedy=remedy
+            ) from error
         match response:
             case {"accepted": True, "term": int() as term}:
                 return term

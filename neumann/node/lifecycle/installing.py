@@ -16,6 +16,7 @@ from neumann.errors import (
     Unavailable,
 )
 from neumann.format.message import SnapshotOffer
+from neumann.node.discovery.decision import Action, Decision
 from neumann.node.lifecycle.host import Host
 from neumann.node.lifecycle.starter import Starter
 from neumann.node.replica.replica import Replica
@@ -49,6 +50,7 @@ class Installer:
             point = fetched.manifest.point
             if replica.failure is not None or replica.holds(point):
                 return
+            host.decision = Decision(Action.WAIT, f"installing the snapshot of {leader}", "wait")
             await host.close_replica(hand_over=False)
             if host.failed.done():  # while the archiver was closed
                 return

@@ -98,7 +98,7 @@ def test_the_name_of_a_lost_node_that_leads_to_a_live_one_does_not_divert_its_re
     run(script)
 
 
-@pytest.mark.parametrize("remedy", ["open the port", "transfer"])
+@pytest.mark.parametrize("remedy", ["open the port", "stop"])
 def test_a_leader_behind_a_firewall_names_its_port_and_keeps_leading(remedy):
     async def script(world, leader, *followers):
         term = world.leader().raft.term
@@ -110,13 +110,13 @@ def test_a_leader_behind_a_firewall_names_its_port_and_keeps_leading(remedy):
         for follower in followers:
             assert follower.name in status["reason"] and leader.address in status["reason"]
             assert not follower.node.serving()[0] and leader.address in (await status_of(follower))["reason"]
-        if remedy == "transfer":
-            await leader.process.call(leader.node.leader_transfer(followers[0].name))
+        if remedy == "stop":
+            await world.stop(leader)
         else:
             world.network.heal()
         await asyncio.sleep(6)
         assert all(follower.node.serving()[0] for follower in followers)
-        assert await steps_of(followers[0]) == (["contact"] if remedy == "transfer" else [])
+        assert await steps_of(followers[0]) == (["contact"] if remedy == "stop" else [])
 
     run(script)
 
@@ -179,7 +179,7 @@ def test_a_snapshot_is_not_pruned_while_a_peer_fetches_it():
         process.run(node.take_config, replace(node.config, snapshot=replace(node.config.snapshot, **eager)))
         await Service(world).demand(world.machines)
         described = await process.call(node.call("snapshot.describe", ("",)))
-        read = described["id"], described["tables"][0][0], 0, 1
+        read = described["id"], described["tables"][0][0] + ".table", 0, 1
         for _ in range(3):
             assert await process.call(node.call("snapshot.read", read))
             await Service(world).demand(world.machines)
