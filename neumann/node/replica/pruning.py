@@ -44,6 +44,11 @@ class Pruner:
             sent = _unexpired(self._sent_until_ns, now_ns)
             self._sent_until_ns = sent | {snapshot_id: now_ns + _IN_TRANSFER_NS}
 
+    def indexes_in_transfer(self) -> list[int]:
+        """The last index of each snapshot that a peer is fetching or installing."""
+        sent = _unexpired(self._sent_until_ns, self._clock.elapsed_ns())
+        return [index for index, _ in filter(None, map(names.parse_snapshot, sent))]
+
     def apply_policy(self) -> None:
         """Remove the snapshots that the configuration does not keep."""
         self._retry_ns = None

@@ -303,6 +303,9 @@ class LogRetention:
 
     Watches need the log after `watched_after()` to resume after a restart. An operator who lowers
     `retain_entries` asks for a short log, and that takes precedence.
+
+    A peer that fetches a snapshot needs the log after it, or it would have to fetch the next one, and so on.
+    That log is kept up to `retain_bytes_max`.
     """
 
     def __init__(self, context: Context, snapshots: Snapshots, watched_after: Callable[[], int]) -> None:
@@ -315,7 +318,10 @@ class LogRetention:
         if self._is_kept():
             return
         wal, limits = self._context.wal, self._context.config.wal
-        keep = min(limits.retain_entries, entries_within(wal.segments(), limits.retain_bytes_max))
+        last_index = self._context.raft.last.index
+        after_transfers = [last_index - index for index in self._snapshots.pruner.indexes_in_transfer()]
+        wanted = max([limits.retain_entries, *after_transfers])
+        keep = min(wanted, entries_within(wal.segments(), limits.retain_bytes_max))
         is_shortened = self._context.config.wal.retain_entries < WalConfig().retain_entries
         watched = None if is_shortened else self._watched_after()
         through = retain(wal.segments(), *self._needs(), retain_entries=keep, pinned_index=watched)

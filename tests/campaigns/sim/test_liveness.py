@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.errors import DiskFull
+from neumann.format.names import parse_snapshot
 from tests.campaigns.sim import liveness
 from tests.campaigns.sim.formed import write
 from tests.campaigns.sim.keeping import form, watch
@@ -172,20 +173,24 @@ def test_a_lower_reserve_takes_effect_without_a_restart(is_leader_full):
     run(script)
 
 
-def test_a_snapshot_is_not_pruned_while_a_peer_fetches_it():
+def test_a_snapshot_and_the_log_after_it_stay_while_a_peer_fetches_it():
     async def script(world, leader, *followers):
         process, node = leader.running
         eager = {"interval_entries": 10, "publish_interval_s": 0, "keep_age_min_s": 0, "keep_hourly_days": 0}
-        process.run(node.take_config, replace(node.config, snapshot=replace(node.config.snapshot, **eager)))
+        snapshot, wal = replace(node.config.snapshot, **eager), replace(node.config.wal, retain_entries=0)
+        process.run(node.take_config, replace(node.config, snapshot=snapshot, wal=wal))
         await Service(world).demand(world.machines)
         described = await process.call(node.call("snapshot.describe", ("",)))
         read = described["id"], described["tables"][0][0] + ".table", 0, 1
         for _ in range(3):
             assert await process.call(node.call("snapshot.read", read))
             await Service(world).demand(world.machines)
+        index, _ = parse_snapshot(described["id"])
+        assert node.replica.wal.base.index <= index
         await asyncio.sleep(61)
         await Service(world).demand(world.machines)
         assert described["id"] not in leader.disk.list(leader.paths.snapshots)
+        assert node.replica.wal.base.index > index
 
     run(script)
 
