@@ -337,6 +337,10 @@ class Raft:
             self._leadership.abdicate()
             self._follow(self._state.term, "", reason)
 
+    def defer_campaigns(self, is_deferred: bool) -> None:
+        """Leave elections to the other voters, or take part again. This node votes in either case."""
+        self._election.is_deferred = is_deferred
+
     def diverge(self, reason: str) -> None:
         """The embedder found that this node's data differs from the others' (R5): stop permanently."""
         self._state.diverge(reason)

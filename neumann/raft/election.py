@@ -41,6 +41,7 @@ class Election:
         "_refused",
         "_state",
         "_timeout_ticks",
+        "is_deferred",
     )
 
     def __init__(self, state: State, random: Random) -> None:
@@ -50,6 +51,7 @@ class Election:
         self._refused: set[str] = set()
         self._is_early = False
         self._led_term = state.term
+        self.is_deferred = False
         self.restart_timer()
 
     def heard_leader(self) -> None:
@@ -91,6 +93,8 @@ class Election:
 
     def may_campaign(self) -> bool:
         """Whether this node may campaign: a voter with a vote record, whose log has reached its floor."""
+        if self.is_deferred:
+            return False
         state = self._state
         return state.is_voter and state.can_vote and state.floor == (0, 0) and not state.diverged
 

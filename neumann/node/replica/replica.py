@@ -66,6 +66,9 @@ _TICK_MS_MIN, _TICK_MS_MAX = 10, 50
 """A tick is half a heartbeat, within these bounds. Each one wakes an idle node, so it skips every second
 one while nothing happens."""
 _STALLED_TIMEOUTS = 10
+_DEFERRED_TIMEOUTS = 64
+"""How long a leader that stepped down for its full disk does not campaign. With faster syncs than the others,
+it would win every election. This covers their doubled timeouts, and ends in case only it can be elected."""
 _HOLD_S = 0.005
 """How long a follower may wait for frames that a majority got at once. If one of that majority is slow, a
 write takes as much longer."""
@@ -385,6 +388,7 @@ class Replica(Context):
         if why := self._stalls.tick():
             log.error("%s: handing over leadership", why)
             self.raft.step_down(why)
+        self.raft.defer_campaigns(self._stalls.defers_campaigns)
         if self.leads:
             self.duties.check(ticked=True)
             self.expiry.check()
@@ -594,6 +598,8 @@ class Stalls:
         self._space = space
         self._peers = peers
         self._tick_ms = tick_ms(context.config)
+        self._timeout_ms = context.config.raft.election_timeout_ms
+        self._deferred_until_ns = 0
         self._positions: dict[Callable[[], Hashable], tuple[Hashable, int]] = {}
         self._texts: dict[Callable[[], Hashable], str] = {
             self._write_position: "its disk has not taken what it was given",
@@ -607,6 +613,11 @@ class Stalls:
         """Whether any work was waiting at the last tick."""
         return bool(self._positions)
 
+    @property
+    def defers_campaigns(self) -> bool:
+        """Whether this node has stepped down for its full disk lately, and the disk is still full."""
+        return self._space.is_short and self._context.env.clock.monotonic_ns() < self._deferred_until_ns
+
     def tick(self) -> str:
         """Why this leader has to step down now, or ""."""
         if self._raft.role != "leader" or len(self._raft.voters) < 2:
@@ -619,8 +630,11 @@ class Stalls:
             before, ticks = self._positions.get(work, (None, 0))
             ticks = ticks + 1 if position == before else 0
             self._positions[work] = (position, ticks)
-            unit_ms = max(self._context.config.raft.election_timeout_ms, 1000 * self._durability.vote_sync_s)
+            unit_ms = max(self._timeout_ms, 1000 * self._durability.vote_sync_s)
             if ticks * self._tick_ms > _STALLED_TIMEOUTS * unit_ms:
+                if self._full_disk():
+                    now_ns = self._context.env.clock.monotonic_ns()
+                    self._deferred_until_ns = now_ns + _DEFERRED_TIMEOUTS * self._timeout_ms * 1_000_000
                 return f"{text} for {_STALLED_TIMEOUTS} election timeouts"
         return ""
 
@@ -638,14 +652,14 @@ class Stalls:
         return store.manifest.point.index if store.backlog >= BACKLOG_HOLDS_PROPOSALS else None
 
     def _full_disk(self) -> bool | None:
-        """True if this disk is full and a majority's are not."""
+        """True if this disk is full and a majority's are not. A silent voter counts as having disk space,
+        because the next leader may reach it."""
         if self._space.refusal is None:
             return None
         voters = self._raft.voters
-        statuses = [self._peers.states[voter].status for voter in voters if voter in self._peers.states]
-        free_bytes_min = self._context.config.store.disk_free_bytes_min
-        roomy = sum(status.free_bytes >= free_bytes_min for status in statuses)
-        return True if roomy > len(voters) // 2 else None
+        reported = self._peers.without_space(self._context.config.store.disk_free_bytes_min)
+        full = {self._raft.node_id, *(voter for voter in reported if not self._peers.is_silent(voter))}
+        return True if len({*voters} - full) > len(voters) // 2 else None
 
 
 class Guard(Protocol):

@@ -218,3 +218,25 @@ def test_fetching_the_same_bytes_again_is_not_progress(fault):
         assert one.node.replica is None and one.node.serving()[2]
 
     run(script)
+
+
+@pytest.mark.parametrize("fault", ["slow successors", "a voter that it never heard"])
+def test_a_leader_with_a_full_disk_is_replaced(fault):
+    async def script(world, leader, one, other):
+        if fault == "slow successors":
+            one.pace.sync_s = other.pace.sync_s = 1.0
+        else:
+            await world.stop(leader)
+            await Service(world).demand([one, other])
+            process, node = world.leading().running
+            world.network.isolate(leader.name, [one.name if node is other.node else other.name])
+            await world.start(leader)
+            await Service(world).demand(world.machines)
+            await process.call(node.leader_transfer(leader.name))
+        leader.is_full = True
+        leader.disk.capacity_bytes = leader.disk.used_bytes() + 40 * 1024
+        await asyncio.sleep(2)
+        await Service(world, one.pace.sync_s).demand([one, other])
+        assert world.leading() is not leader
+
+    run(script)
