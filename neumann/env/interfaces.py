@@ -278,6 +278,9 @@ class PeerHandler(Protocol):
 
 WRONG_PEER_PAUSE_S = 2.0
 """Longer than the interval of the probes, which find out when the right node is back at an address."""
+MUTE_PEER_S = 10.0
+"""When a call times out, a connection of this age on which nothing has ever arrived is dropped as that of a
+wrong peer. A stale name may have led to a process that accepts connections and does not respond."""
 
 
 class Net(Protocol):

@@ -17,7 +17,7 @@ import msgpack
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.config import split_address
 from neumann.env.coalescing import CoalescingWriter
-from neumann.env.interfaces import WRONG_PEER_PAUSE_S, PeerHandler
+from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, PeerHandler
 from neumann.env.tls import Tls, describe, is_encrypted, name_of_peer
 from neumann.errors import OutcomeUnknown, Unavailable
 from neumann.format import rpc
@@ -64,6 +64,7 @@ class _Link(asyncio.Protocol):
         self._unpacker = rpc.new_unpacker()
         self._dialling: asyncio.Task[None] | None = None
         self._redial_s = 0.0
+        self._connected_s = 0.0
         self._paused_until_s = 0.0
         self._fragment_s = -math.inf  # when bytes last came that completed no message
         self._waiting: list[bytes] = []
@@ -77,6 +78,11 @@ class _Link(asyncio.Protocol):
     @property
     def is_connected(self) -> bool:
         return self._transport is not None
+
+    @property
+    def is_mute(self) -> bool:
+        age_s = asyncio.get_running_loop().time() - self._connected_s
+        return self.is_connected and self._reaction != _SENT_DATA and age_s >= MUTE_PEER_S
 
     def send(self, data: bytes) -> None:
         transport = self._transport
@@ -203,6 +209,7 @@ class _Link(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._together = CoalescingWriter(self._transport)
+        self._connected_s = asyncio.get_running_loop().time()
         self._failure = None
         for option in _SOCKET_OPTIONS:
             self._transport.get_extra_info("socket").setsockopt(*option)
@@ -277,7 +284,12 @@ class RealNet:
         self._link(address).send(rpc.peer_message(payload))
 
     async def call(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
-        return await self._link(address).call(method, params, timeout_s)
+        try:
+            return await self._link(address).call(method, params, timeout_s)
+        except OutcomeUnknown:
+            if self._link(address).is_mute:
+                self.drop_wrong_peer(address)
+            raise
 
     def drop_wrong_peer(self, address: str) -> None:
         if self._link(address).is_connected:

@@ -174,3 +174,18 @@ async def test_a_call_times_out_only_when_its_response_stops_arriving(
             connections[0].transport.write(bytes([byte]))
         (result,) = await asyncio.gather(call, return_exceptions=True)
         assert result == bytes(40) if is_complete else isinstance(result, OutcomeUnknown)
+
+
+@pytest.mark.parametrize("has_responded", [True, False])
+async def test_only_a_peer_that_never_responded_is_dialled_again(net, monkeypatch, has_responded) -> None:
+    monkeypatch.setattr(net_module, "MUTE_PEER_S", 0.0)
+    async with server() as (address, connections):
+        net.send(address, b"opens the connection")
+        while not (connections and connections[0].heard):
+            await asyncio.sleep(0.01)
+        if has_responded:
+            await net.call(address, "echo", [], 30)
+        with pytest.raises(OutcomeUnknown):
+            await net.call(address, "who", [], 0.01)
+        await net.call(address, "echo", [], 30)
+        assert len(connections) == (1 if has_responded else 2)

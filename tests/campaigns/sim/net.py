@@ -30,7 +30,7 @@ from typing import Any
 
 import msgpack
 
-from neumann.env.interfaces import WRONG_PEER_PAUSE_S, PeerHandler
+from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, PeerHandler
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import rpc
 from tests.campaigns.sim.loop import Process, SimLoop
@@ -278,6 +278,7 @@ class Network:
     def _deliver_reply(self, door: SimNet, address: str, payload: bytes) -> None:
         if door.handler is None or door.process is None or not door.process.is_alive:
             return
+        door.mute_since_s.pop(address, None)
         self._note("reply", address, door.host, payload)
         context = door.process.context()
         self.loop.call_soon(door.handler.on_reply, address, payload, context=context)
@@ -360,6 +361,7 @@ class SimNet:
         """Every text in the calls of this process, such as names of files."""
         self.connections: dict[str, _Connection] = {}
         self.resolved: dict[str, _Listener] = {}
+        self.mute_since_s: dict[str, float] = {}
         self._paused_until_s: dict[str, float] = {}
         self._network = network
         self._connected: dict[str, _Listener] = {}
@@ -386,6 +388,7 @@ class SimNet:
         target = network.stale_names.get(address, address)
         if (listener := network.listener(target)) and network.can_dial(self.host, host_of(target)):
             self.resolved[address] = listener
+            self.mute_since_s[address] = network.loop.time()
         return target
 
     async def call(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
@@ -401,7 +404,12 @@ class SimNet:
             async with asyncio.timeout_at(deadline_s):
                 return await answer
         except TimeoutError:
+            if loop.time() - self.mute_since_s.get(address, loop.time()) >= MUTE_PEER_S:
+                self.drop_wrong_peer(address)
             raise OutcomeUnknown(f"{address} did not respond to {method} within {timeout_s:g} s") from None
+        finally:
+            if answer.done() and not answer.cancelled():
+                self.mute_since_s.pop(address, None)
 
     async def close(self) -> None:
         self._connected.clear()
