@@ -447,7 +447,7 @@ class DeadEnd:
                     own.data_dir,
                     own.id,
                     own.advertise,
-                    peers,
+                    peers=peers,
                     repo=given["--repo"],
                     include_tail=given.get("--include-tail", ""),
                     if_log_end=_number(given.get("--if-log-end")),
