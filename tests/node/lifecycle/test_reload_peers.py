@@ -36,7 +36,7 @@ def test_new_peers_join_after_a_reload_and_the_voters_stay_ready():
             host.process.run(lambda host=host, diff=diff: host.node.take_config(diff.config))
             assert is_ready(host)
         await until(lambda: all(map(is_ready, hosts)))
-        assert len(restarted.node.replica.raft.voters) == 5
+        await until(lambda: len(restarted.node.replica.raft.voters) == 5)
 
     with SimLoop() as loop:
         loop.run(main())
