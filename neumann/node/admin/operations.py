@@ -226,7 +226,7 @@ async def get_status(admin: Admin, inputs: Inputs) -> Result:
         report = await admin.on_leader("status", {}, leader_wait_s=0.5)
     except (Unavailable, OutcomeUnknown) as error:
         if host.replica is None:
-            report = down(host.decision.reason, host.decision.remedy)
+            report = down(host.decision.reason, host.decision.remedy or "wait")
         else:
             serves, reason, remedy = host.serving()
             if serves:

@@ -62,6 +62,7 @@ class Starter:
         self._announced = ""
         self._is_probing = False
         self._failed_restores = 0
+        self._join_error: Unavailable | None = None
         self._retry_s = _PROBE_INTERVAL_S
 
     async def begin(self) -> None:
@@ -173,12 +174,25 @@ class Starter:
                 if await self._is_confirmed(decision):
                     await host.formation.adopt()
             case Action.JOIN:
-                assert decision.leader is not None
-                await host.formation.join(on_disk, decision.leader)
+                await self._join(decision, on_disk)
             case Action.FINISH_RESTORE:
                 raise AssertionError("finished when the directory was taken")
         await host.read_disk()
         return await self.open_replica() if host.on_disk.vote else True
+
+    async def _join(self, decision: Decision, on_disk: DiskState) -> None:
+        """The last error stays in the reason, because the next attempt may take long to fail the same way."""
+        assert decision.leader is not None
+        reason, remedy = f"joining: {decision.reason}", ""
+        if (last := self._join_error) is not None:
+            reason, remedy = f"joining again, because {last.message}", last.remedy
+        self._host.decision = decision._replace(reason=reason, remedy=remedy)
+        try:
+            await self._host.formation.join(on_disk, decision.leader)
+        except Unavailable as error:
+            self._join_error = error
+            raise
+        self._join_error = None
 
     async def _restore(self, planned: Decision) -> None:
         """Restore `latest`, unless a node has state or is silent by the time that the result is ready."""

@@ -240,3 +240,16 @@ def test_a_leader_with_a_full_disk_is_replaced(fault):
         assert world.leading() is not leader
 
     run(script)
+
+
+def test_a_node_that_cannot_join_names_the_cause_during_each_attempt():
+    async def script(world, leader, one, other):
+        world.wipe(one)
+        world.network.firewalls.add((one.name, leader.name))
+        await world.start(one)
+        await asyncio.sleep(5)
+        for _ in range(20):
+            await asyncio.sleep(0.3)
+            assert leader.address in (await status_of(one))["remedy"]
+
+    run(script)
