@@ -78,7 +78,7 @@ class Installer:
             host.is_installing = False
 
     async def _fetch(self, replica: Replica, leader: str, offer: SnapshotOffer) -> install.FetchedSnapshot:
-        """The leader may have moved by an entry that this replica lacks, so `peers` is the second choice."""
+        """Try each source in turn. The error of the last one reaches the caller."""
         host = self._host
 
         async def fetch(address: str) -> install.FetchedSnapshot:
@@ -93,12 +93,23 @@ class Installer:
                 marks=host.formation.progress.marks,
             )
 
+        *others, last = self._sources(replica, leader)
+        for address in others:
+            try:
+                return await fetch(address)
+            except FormatTooNew:
+                raise
+            except NeumannError as error:
+                log.warning("snapshot %d could not be fetched from %s: %s", offer.index, address, error)
+        return await fetch(last)
+
+    def _sources(self, replica: Replica, leader: str) -> list[str]:
+        """The leader may have moved by an entry that this replica lacks, so `peers` is the second choice.
+
+        The other members publish the same snapshots (R5). They matter if the leader's copy is corrupt or its
+        port is closed, because it may need this very node to commit."""
         if not (known := replica.address_of(leader)):
             raise Unavailable(f"the address of the leader {leader} is unknown", remedy="add it to node.peers")
-        try:
-            return await fetch(known)
-        except NeumannError as error:
-            if (configured := host.config.node.peers.get(leader, known)) == known:
-                raise
-            log.warning("snapshot %d could not be fetched from %s: %s", offer.index, known, error)
-            return await fetch(configured)
+        own = self._host.config.node
+        members = [m.address for m in replica.raft.configuration.members if m.node_id != own.id and m.address]
+        return [*dict.fromkeys([known, own.peers.get(leader, known), *members])]

@@ -37,6 +37,8 @@ from tests.campaigns.sim.loop import Process, SimLoop
 from tests.campaigns.sim.trace import Trace
 
 DIAL_TIMEOUT_S = 2.0
+UNACKNOWLEDGED_S = 5.0
+"""After this long without an acknowledgement, TCP gives a connection up."""
 STALLED_MESSAGES_MAX = 256
 STALLED_SHARE = 0.5
 
@@ -404,6 +406,8 @@ class SimNet:
             async with asyncio.timeout_at(deadline_s):
                 return await answer
         except TimeoutError:
+            if timeout_s >= UNACKNOWLEDGED_S and not self._network.can_dial(self.host, host_of(target)):
+                self._connected.pop(target, None)
             if loop.time() - self.mute_since_s.get(address, loop.time()) >= MUTE_PEER_S:
                 self.drop_wrong_peer(address)
             raise OutcomeUnknown(f"{address} did not respond to {method} within {timeout_s:g} s") from None

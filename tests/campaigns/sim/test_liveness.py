@@ -253,3 +253,20 @@ def test_a_node_that_cannot_join_names_the_cause_during_each_attempt():
             assert leader.address in (await status_of(one))["remedy"]
 
     run(script)
+
+
+def test_a_follower_that_cannot_dial_its_leader_gets_the_snapshot_from_another_member():
+    async def script(world, leader, one, other):
+        process, node = leader.running
+        process.run(node.take_config, replace(node.config, wal=replace(node.config.wal, retain_entries=0)))
+        await world.stop(one)
+        for _ in range(3):
+            await write(leader, range(5))
+            await process.call(node.snapshot())
+            await asyncio.sleep(1)
+        world.network.firewalls.add((one.name, leader.name))
+        await world.start(one)
+        await world.until(world.is_converged, LIMIT_S, "it has caught up")
+        assert world.counts["installed"] == 1
+
+    run(script)
