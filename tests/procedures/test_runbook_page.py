@@ -28,6 +28,7 @@ DEPLOY, UPGRADE, TOOLS = (DOCS / f"guides/{name}.md" for name in ("deploy", "upg
 SECTIONS = {
     "Look first",
     "The archive fails",
+    "The repository is full",  # in test_full_repository.py
     "The repository is corrupt",
     "Undo a mistake",
     "Restore to a point in time",

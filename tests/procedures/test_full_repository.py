@@ -1,0 +1,49 @@
+"""The runbook's procedure for a full repository, on a small file system that really fills up."""
+
+import errno
+import os
+import shutil
+import subprocess
+
+import pytest
+
+import neumann.sync
+from tests.backup.months import Months
+from tests.support.cli import until
+from tests.support.cluster import BIN, must, run
+from tests.support.pages import DOCS
+from tests.support.site import Site
+
+
+@pytest.fixture
+def site(tmp_path):
+    site = Site(tmp_path, DOCS / "runbook.md", {})
+    site.repository.mkdir(parents=True)
+    mount = ["mount", "-t", "tmpfs", "-o", "size=32m", "neumann-test", site.repository]
+    if subprocess.run(mount, capture_output=True).returncode:
+        pytest.skip("needs root, to mount a small tmpfs")
+    yield site
+    subprocess.run(["umount", "--lazy", site.repository], check=True)
+
+
+def test_the_procedure_leads_back_to_safe(site):
+    months = Months(site.root / "earlier")
+    months.cluster.put("large", os.urandom(400_000))
+    months.pass_days(12)
+    shutil.copytree(months.path, site.repository, dirs_exist_ok=True)
+    repository = neumann.Repository(site.repository)
+    site.replaced["1207-3"] = repository.list().backups[0].id
+    status = [str(BIN / "neumann-admin"), "status", "--data-dir", str(site.root / "data")]
+
+    with neumann.sync.open(site.root / "data", protect=site.repository, restore_if_missing=True) as db:
+        must([*status, "--wait", "120"])
+        until((site.repository / "records/log/expiry.json").exists)
+        with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
+            (site.repository / "other data").write_bytes(bytes(32 << 20))
+        db.put("t", "while full", os.urandom(20_000))
+        until(lambda: all(command in run(status).out for command in ("expire --repo", "backup-delete")))
+        site.section("The repository is full")
+        must([*status, "--wait", "120"])
+    assert not site.problems, "\n\n".join(site.problems)
+    with repository.open_at("latest") as state:
+        assert state.get("t", "while full") is not None
