@@ -1,6 +1,6 @@
-"""The commands in README.md and deploy.md, for the tests and scripts that execute them as printed.
+"""The commands in README.md, for the tests and scripts that execute them as printed.
 
-    python -m tests.procedures.readme --print SECTION    its sh block
+    python -m tests.procedures.readme --print SECTION    its sh blocks
     python -m tests.procedures.readme --check SECTION    runs its console block: what is printed must come out
 
 A console block has lines `$ command`, each followed by the output that it must print, byte for byte.
@@ -18,7 +18,6 @@ from typing import NamedTuple
 from tests.support.cluster import run
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = (ROOT / "README.md", ROOT / "docs/guides/deploy.md")
 
 
 class Block(NamedTuple):
@@ -38,7 +37,7 @@ class Spoken(NamedTuple):
 
 def blocks(language: str) -> Iterator[Block]:
     """The blocks with that language, from the top."""
-    text = "".join(page.read_text() for page in PAGES)
+    text = (ROOT / "README.md").read_text()
     for part in re.split(r"^## ", text, flags=re.MULTILINE):
         section = part.partition("\n")[0]
         for found, text in re.findall(r"^```(\w*)\n(.*?)^```", part, re.DOTALL | re.MULTILINE):
@@ -47,9 +46,10 @@ def blocks(language: str) -> Iterator[Block]:
 
 
 def block(section: str, language: str) -> str:
-    """The text of the only block of that language in a section."""
-    [found] = [found.text for found in blocks(language) if found.section == section]
-    return found
+    """The text of the blocks of that language in a section."""
+    texts = [found.text for found in blocks(language) if found.section == section]
+    assert texts, f"the section {section!r} has no {language} block"
+    return "".join(texts)
 
 
 def dialogue(text: str) -> list[Spoken]:
@@ -85,7 +85,7 @@ def check_text(text: str, replaced: Mapping[str, str] | None = None) -> int:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.procedures.readme")
     what = parser.add_mutually_exclusive_group(required=True)
-    what.add_argument("--print", metavar="SECTION", help="its sh block")
+    what.add_argument("--print", metavar="SECTION", help="its sh blocks")
     what.add_argument("--check", metavar="SECTION", help="run its console block")
     options = parser.parse_args()
     if options.print:

@@ -26,7 +26,7 @@ EXECUTED = {
     "guides/watches-and-locks.md": {"python"},  # test_python.py
     "guides/sql.md": {"python"},  # test_python.py
     "start.md": {"console", "toml"},  # test_tutorial.py
-    "guides/deploy.md": {"console", "sh", "toml"},  # test_{deploy,runbook}_page.py, scripts/compose-test
+    "guides/deploy.md": {"console", "toml"},  # test_{deploy,runbook}_page.py
     "guides/kubernetes.md": {"sh"},  # tests/campaigns/kubernetes
     "guides/upgrade.md": {"console"},  # test_runbook_page.py
 }

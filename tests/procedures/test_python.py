@@ -27,7 +27,7 @@ BLOCKS = [
     b
     for page in (*(DOCS / f"guides/{topic}.md" for topic in TOPICS), ROOT / "README.md")
     for b in blocks(page)
-    if b.language == "python" and "peers=PEERS" not in b.text  # tests/embedded runs that one
+    if b.language == "python"
 ]
 EXAMPLES = sorted((DOCS / "examples").glob("*.py"))
 

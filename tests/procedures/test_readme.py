@@ -1,4 +1,4 @@
-"""Runs the README's commands and the sh block of deploy.md as printed, here or by a script in ELSEWHERE."""
+"""Runs the README's commands as printed, here or by a script in ELSEWHERE."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ SMALL = {
 """Options that make a script's run short."""
 
 ELSEWHERE = {
-    "Docker Compose": "scripts/compose-test",
+    "Install": "scripts/bare-install-test",
+    "A cluster in Docker": "scripts/compose-test",
     "Start a node": "scripts/bare-install-test",
 }
 """Section -> the script that executes its sh block."""
