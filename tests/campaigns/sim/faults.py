@@ -301,7 +301,7 @@ def draw(random: Random) -> tuple[str, ...]:
     chosen.update(kind for kind in RARE if random.random() < _RARE_SHARE)
     if random.random() < _RESET_SHARE:
         chosen.add("reset")
-    chosen.update(kind for kind in _DIALLING if random.random() < _RARE_SHARE)
+    chosen.update(kind for kind in _DIALLING if random.random() < _RARE_SHARE or count == len(often))
     return tuple(kind for kind in KINDS if kind in chosen)
 
 
