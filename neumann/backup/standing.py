@@ -6,6 +6,7 @@ records decide that, not clocks.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -167,8 +168,8 @@ class _Split(NamedTuple):
 
     history: History
     common: Timeline
-    ours: tuple[HistoryRecord, ...]
-    theirs: tuple[HistoryRecord, ...]
+    ours: Sequence[HistoryRecord]
+    theirs: Sequence[HistoryRecord]
 
     @classmethod
     def of(cls, history: History, latest: History) -> _Split:
