@@ -14,7 +14,7 @@ from neumann.format.frame import FrameHeader
 from neumann.format.history import History
 from neumann.format.manifest import Manifest
 from neumann.format.table import Version
-from neumann.storage.machine.apply import Lookup, Rows, apply_data, derive_rows, steps_of, unusual
+from neumann.storage.machine.apply import Lookup, Rows, apply_data, derive_rows, has_conditions, steps_of
 from neumann.storage.store.cache import BlockCache
 from neumann.storage.store.view import SortedRows, View
 
@@ -79,7 +79,7 @@ class TracedReplay(Replay):
         return self._start or end, end
 
     def _apply(self, header: FrameHeader, commands: Sequence[object] | None, frame: bytes) -> None:
-        if self._needed is not None and commands and unusual(commands):
+        if self._needed is not None and commands and any(map(has_conditions, commands)):
             self._make_rows()  # A helper would derive them from the original frame.
             commands = [
                 command if index in self._needed else _without_conditions(command)
@@ -119,7 +119,7 @@ class TracedReplay(Replay):
 def _without_conditions(command: Any) -> object:
     """Return a command that uses the same serial, and looks up no row. It keeps the puts of a command with
     conditions, and not its deletes, so that no table or key is taken for a typing error."""
-    if not any(condition for _, _, condition, _ in steps_of(command)):
+    if not has_conditions(command) or not steps_of(command):
         return command
     code, _, _, _, session, serial, operations = command
     relaxed = tuple(

@@ -16,9 +16,9 @@ from neumann.format import command
 from neumann.format.command import CHECK, EXPIRY_TABLE, Command, split_row_key
 from neumann.format.frame import HEADER_BYTES, Kind
 from neumann.offline.changes.selection import Selection
-from neumann.storage.machine.apply import Step, steps_of
+from neumann.storage.machine.apply import Step, has_conditions, steps_of
 
-DEPENDENCIES_MAX = 50_000
+DEPENDENCIES_MAX = 20_000
 """With so many rows and entries, most blocks of a backup are read anyway."""
 
 
@@ -30,9 +30,12 @@ def needed_entries(
     rows = set() if selection.key is None else {command.expiry_key(*selection.row)}
     entries: set[int] = set()
     for index, entry in _newest_first(catalog, parts):
+        is_observed = index > start_index and selection.has_session(command.session_in(entry))
+        if not is_observed and not has_conditions(entry):
+            continue  # It is applied in any case, and reads nothing.
         steps = steps_of(entry)
         writes = [step for step in steps if step[0] != CHECK]
-        if index > start_index and selection.has_session(command.session_in(entry)):
+        if is_observed:
             rows.update(_observed_rows(entry, writes, selection))
         if rows and not rows.isdisjoint([_identity(address) for _, address, _, _ in writes]):
             entries.add(index)

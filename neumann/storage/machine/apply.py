@@ -88,15 +88,19 @@ def unusual(commands: Commands | None) -> Commands:
         return commands
 
 
+def has_conditions(command: Any) -> bool:
+    """Whether a command looks at a row, if it is valid. A bulk load is not taken apart for this."""
+    try:
+        operations = command[6] if command[0] == BATCH else (command,)
+        return bool([operation for operation in operations if operation[3] is not None])
+    except _MALFORMED:
+        return False
+
+
 def needed_rows(commands: Commands) -> list[str]:
     """Addresses of the rows that the conditions of these `unusual` commands look at."""
     rows: dict[str, None] = {}
-    for command in commands:
-        try:
-            if command[0] == BATCH and not [row for row in command[6] if row[3] is not None]:
-                continue  # a bulk load looks at no row, and is not taken apart for that
-        except _MALFORMED:
-            continue
+    for command in filter(has_conditions, commands):
         for _, row, condition, _ in steps_of(command):
             if condition is not None:
                 rows[row] = None
