@@ -277,7 +277,8 @@ class BackupConfig:
     )
     backup_log_bytes: int = setting(
         1024 * MIB,
-        "with `backup_every`: also back up when the log since the last backup is larger; 0: never",
+        "with `backup_every`: also back up when the log since the last backup exceeds this, or both an "
+        "eighth of this and the store's table files; 0: never",
         size=True,
         reload=True,
         least=0,
