@@ -18,10 +18,8 @@ from bench.harness import usage
 from bench.harness.grown_store import TIMEOUT_S, copy_repository, open_store
 from bench.harness.long_log import LongLog
 from bench.harness.measured import progress
-from neumann.env.disk import RealDisk
 from neumann.env.lock import lock_holder
 from neumann.format.names import Paths
-from neumann.storage.store.manifests import load_newest
 from tests.support import shop
 
 NO_LOG, RECORDED, LONGEST = "no-log", "recorded", "longest"
@@ -29,6 +27,8 @@ NO_LOG, RECORDED, LONGEST = "no-log", "recorded", "longest"
 MISTAKES = 5
 _CHECKED_ROWS = 500
 _POLL_S = 0.5
+_TABLE_GROWTH = 0.54
+"""The bytes of table files that a byte of the shop's log adds, as long as no merge removes old versions."""
 
 
 class Log(NamedTuple):
@@ -67,7 +67,7 @@ def _create(root: Path, rows: int, visits: int, backup_log_bytes: int) -> tuple[
     progress(f"busy_store: loading {rows:,} orders, and taking a backup")
     start, loaded = _load(data, repo, rows)
     copy_repository(repo, root / NO_LOG)
-    loaded_bytes = _table_bytes(data)
+    backup_bytes = _disk_bytes(repo / "snapshots")
 
     progress(f"busy_store: recording {visits * shop.WRITES_PER_VISIT:,} writes")
     (since, until), node_mib = asyncio.run(_record(data, repo, rows, visits))
@@ -84,8 +84,7 @@ def _create(root: Path, rows: int, visits: int, backup_log_bytes: int) -> tuple[
         )
 
     logs = {NO_LOG: Log(0, 0, (start, start), {shop.key(0): loaded[0]}), RECORDED: described(1)}
-    growth = (_table_bytes(data) - loaded_bytes) / log.recorded_bytes
-    count = math.ceil(_longest_log_bytes(backup_log_bytes, loaded_bytes, growth) / log.recorded_bytes)
+    count = math.ceil(_longest_log_bytes(backup_log_bytes, backup_bytes) / log.recorded_bytes)
     progress(f"busy_store: extending the log to {count * log.recorded_bytes / 1e6:,.0f} MB")
     for _ in range(count - 1):
         log.repeat()
@@ -93,18 +92,16 @@ def _create(root: Path, rows: int, visits: int, backup_log_bytes: int) -> tuple[
     sizes = {
         "node_peak_mib": node_mib,
         "data_directory_mb": _disk_bytes(data) / 1e6,
-        "backup_mb": _disk_bytes(repo / "snapshots") / 1e6,
+        "backup_mb": backup_bytes / 1e6,
         "log_bytes_per_write": log.recorded_bytes / logs[RECORDED].writes,
     }
     shutil.rmtree(data)
     return start, sizes, logs
 
 
-def _longest_log_bytes(backup_log_bytes: int, table_bytes: int, growth: float) -> float:
-    """The log at which a backup is due, if each of its bytes adds `growth` bytes to the table files.
-
-    It assumes that no merge shrinks them, which would bring the backup forward."""
-    return min(backup_log_bytes, max(backup_log_bytes / 8, table_bytes / (1 - growth)))
+def _longest_log_bytes(backup_log_bytes: int, backup_bytes: int) -> float:
+    """The log at which the next backup is due. It has to outgrow the table files, which grow with it."""
+    return min(backup_log_bytes, max(backup_log_bytes / 8, backup_bytes / (1 - _TABLE_GROWTH)))
 
 
 def _load(data: Path, repo: Path, rows: int) -> tuple[int, list[int]]:
@@ -139,12 +136,6 @@ async def _record(data: Path, repo: Path, rows: int, visits: int) -> tuple[tuple
         until = await db.index()
         await db.snapshot()
     return (since, until), node.peak_mib
-
-
-def _table_bytes(data: Path) -> int:
-    manifest = load_newest(RealDisk(), Paths(str(data)).store)
-    assert manifest is not None
-    return sum((data / "store" / f"{table.digest.hex()}.table").stat().st_size for table in manifest.tables)
 
 
 def _disk_bytes(directory: Path) -> int:
