@@ -69,7 +69,7 @@ def summary_text(summary: Summary, *, names_timeline: bool) -> str:
     lines.append("")
     if any(group.may_be_older for group in summary.groups):
         lines.append(
-            "< begins at the start of this window, so it may be older; an earlier --from shows that."
+            "A line with < begins at the start of this window, and may be older; try an earlier --from."
         )
     used = [bucket for bucket in summary.buckets if bucket.counts]
     since, until = min(bucket.since for bucket in used), max(bucket.until for bucket in used)
