@@ -21,7 +21,7 @@ from neumann.client.rows import Operation, Put, Row, condition, row_of
 from neumann.client.transactions import transaction
 from neumann.client.transactions.transaction import Transaction
 from neumann.client.transport import Transport
-from neumann.client.typed.models import M, TableCodec
+from neumann.client.typed.models import M
 from neumann.client.typed.opened import OpenedTables
 from neumann.client.typed.tables import Table
 from neumann.client.watch import Change
@@ -650,9 +650,9 @@ class Store:
             await db.table("users", User, keep_unknown=True).put("ann", User(name="Ann"))
             ```
         """
-        codec = TableCodec(name, model, keep_unknown, self.transport.context.warnings)
-        self._opened.add(codec)
-        return Table(self, codec)
+        table = Table(self, name, model, keep_unknown)
+        self._opened.add(table.name, model, keep_unknown)
+        return table
 
     def queue(self, name: str, model: type[V] | None = None) -> Queue[V]:
         """Use a job queue. It needs no setup.

@@ -17,9 +17,9 @@ from neumann.sync.transport import finish
 class SyncTable(Generic[M]):
     """A table whose values are instances of a model. `neumann.sync.Store.table` returns it."""
 
-    def __init__(self, store: Any, codec: TableCodec[M]) -> None:
+    def __init__(self, store: Any, name: str, model: type[M], keep_unknown: bool | None = None) -> None:
         self._store = store
-        self._codec = codec
+        self._codec = TableCodec(name, model, keep_unknown, store.transport.context.warnings)
         self.name = self._codec.table
 
     def get(self, key: str, *, stale: bool = False) -> TypedRow[M] | None:

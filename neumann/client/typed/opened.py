@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from neumann.client.typed import schema
-from neumann.client.typed.models import TableCodec
 from neumann.storage.query.columns import fold
 from neumann.storage.query.spelling import names_in
 
@@ -18,14 +17,13 @@ class OpenedTables:
         self._names_by_fold: dict[str, set[str]] = {}
         self._keep_unknown: dict[tuple[str, ...], bool] = {}
 
-    def add(self, codec: TableCodec[Any]) -> None:
-        table = codec.table
-        identity = _identity(table, codec.model)
+    def add(self, table: str, model: type, keep_unknown: bool | None) -> None:
+        identity = _identity(table, model)
         if table not in self._models:
             self._names_by_fold.setdefault(fold(table), set()).add(table)
-        self._models.setdefault(table, {})[identity] = codec.model
-        if codec.keep_unknown is not None:
-            self._keep_unknown[identity] = self._keep_unknown[(table,)] = codec.keep_unknown
+        self._models.setdefault(table, {})[identity] = model
+        if keep_unknown is not None:
+            self._keep_unknown[identity] = self._keep_unknown[(table,)] = keep_unknown
 
     def models(self, table: str) -> list[type]:
         return list(self._models.get(table, {}).values())

@@ -17,10 +17,10 @@ class Table(Generic[M]):
 
     Its methods are those of `Store`. A row or a value that does not fit the model raises ModelMismatch."""
 
-    def __init__(self, store: Any, codec: TableCodec[M]) -> None:
+    def __init__(self, store: Any, name: str, model: type[M], keep_unknown: bool | None = None) -> None:
         # `store` is a Store. Naming its type would be an import cycle.
         self._store = store
-        self._codec = codec
+        self._codec = TableCodec(name, model, keep_unknown, store.transport.context.warnings)
         self.name = self._codec.table
 
     async def get(self, key: str, *, stale: bool = False) -> TypedRow[M] | None:
