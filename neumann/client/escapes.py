@@ -14,6 +14,7 @@ _ESCAPED = (
     "checked for conflicts, and its writes take effect at every run, even without a commit; "
     "use tx, tx.table or tx.queue, or move the call out of the function"
 )
+_LIBRARIES = ("neumann", "contextlib", "asyncio")
 _runs: ContextVar[tuple[FunctionRun, ...]] = ContextVar("neumann.transactions", default=())
 enclosing_runs = _runs.get
 """HOT PATH. It is empty outside transactions, and a cached get saves a Python call by testing it first."""
@@ -38,7 +39,7 @@ class FunctionRun:
 
 
 def warn_in_transaction(context: Context) -> None:
-    """Call it in each public method that reads or writes the rows or jobs of the store with this context."""
+    """Call it in each public method that uses the rows, jobs or locks of the store with this context."""
     for run in enclosing_runs():
         if run.context is context and run.owner == _thread_and_task():
             context.warnings.once(_ESCAPED, *_caller())
@@ -52,9 +53,9 @@ def _thread_and_task() -> object:
 
 
 def _caller() -> tuple[str, int]:
-    """Return the file and the line of the innermost frame outside this library."""
+    """Return the file and the line of the innermost frame of the application."""
     frame = inspect.currentframe()
     assert frame is not None
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("neumann."):
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARIES:
         frame = frame.f_back
     return frame.f_code.co_filename, frame.f_lineno

@@ -348,6 +348,7 @@ class Store:
                 print(change.key, change.value)
             ```
         """
+        warn_in_transaction(self.transport.context)
         return watch.Watch(self.transport, table, prefix, since, with_rows).changes()
 
     # --- writing ---------------------------------------------------------------------------------
@@ -696,6 +697,7 @@ class Store:
                 await db.batch([held.check, Put("reports", "today", report)])
             ```
         """
+        warn_in_transaction(self.transport.context)
         return hold(self.transport, name, ttl, wait_s)
 
     async def lead(self, name: str, function: Callable[[Held], Awaitable[T]], *, ttl: float = 10.0) -> T:
@@ -715,6 +717,7 @@ class Store:
         Raises:
             Unavailable: The store was closed.
         """
+        warn_in_transaction(self.transport.context)
         return await leading.lead(self.transport, name, function, ttl)
 
     # --- operations ------------------------------------------------------------------------------

@@ -87,6 +87,7 @@ class SyncQueue(Generic[V]):
                 send(job.value)
             ```
         """
+        warn_in_transaction(self._transport().context)
         transport = self._transport()
         delivery = self._delivery(transport, lease_s, wait_s, attempts_max, backoff_s)
         with transport.leasing(delivery.begin, delivery.end) as job:
@@ -136,6 +137,7 @@ class SyncQueue(Generic[V]):
             db.queue("mail", Mail).work(send, concurrency=8)
             ```
         """
+        warn_in_transaction(self._transport().context)
         check_handler(handler)
         if is_async(handler):
             raise BadInput(

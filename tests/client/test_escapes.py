@@ -34,6 +34,8 @@ CALLS = [
     lambda db: db.delete("t", "a"),
     lambda db: db.delete_all("t"),
     lambda db: db.queue("q").put(1),
+    lambda db: db.queue("idle").work(print, until_empty=True),
+    lambda db: db.watch("t"),
     lambda db: db.transact(lambda tx: tx.get("t", "a")),
 ]
 
@@ -61,16 +63,42 @@ async def test_each_async_call_is_reported_once(tmp_path, caplog, call):
     assert [file for file, _ in places(caplog)] == [__file__]
 
 
+def test_a_sync_block_that_ends_before_the_commit_is_reported(tmp_path, caplog):
+    def escape(tx):
+        with db.lock("l"):
+            pass
+        with db.queue("q").take():
+            pass
+
+    with neumann.sync.open(tmp_path) as db:
+        db.queue("q").put(1)
+        db.transact(escape)
+    assert places(caplog) == [(__file__, escape.__code__.co_firstlineno + line) for line in (1, 3)]
+
+
+async def test_an_async_block_that_ends_before_the_commit_is_reported(tmp_path, caplog):
+    async def escape(tx):
+        async with db.lock("l"):
+            pass
+        async with db.queue("q").take():
+            pass
+
+    async with neumann.open(tmp_path) as db:
+        await db.queue("q").put(1)
+        await db.transact(escape)
+    assert places(caplog) == [(__file__, escape.__code__.co_firstlineno + line) for line in (1, 3)]
+
+
 async def test_other_tasks_other_stores_and_renewals_are_not_reported(tmp_path, caplog):
     async def work(tx):
         await asyncio.gather(*(tx.increment("t", "n") for _ in range(3)))
         await asyncio.create_task(db.put("t", "task", 1))
         await other.put("t", "other", 1)
-        async with db.lock("renewed", ttl=3):
-            await asyncio.sleep(1.2)
+        await asyncio.sleep(1.2)
 
     async with neumann.open(tmp_path / "a") as db, neumann.open(tmp_path / "b") as other:
-        await db.transact(work)
+        async with db.lock("renewed", ttl=3) as held:
+            await db.transact(work, held=held)
         assert (await db.get("t", "n")).value == 3
     assert places(caplog) == []
 

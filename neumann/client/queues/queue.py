@@ -90,6 +90,7 @@ class Queue(Generic[V]):
                 await send(job.value)
             ```
         """
+        warn_in_transaction(self._transport.context)
         delivery = self._delivery(lease_s, wait_s, attempts_max, backoff_s)
         try:
             yield await delivery.begin()
@@ -143,6 +144,7 @@ class Queue(Generic[V]):
             await db.queue("mail", Mail).work(send, concurrency=8, time_limit_s=60)
             ```
         """
+        warn_in_transaction(self._transport.context)
         new_delivery = partial(self._delivery, lease_s, attempts_max=attempts_max, backoff_s=backoff_s)
         lifetime = self._transport.lifetime()
         worker = Worker(
