@@ -56,6 +56,34 @@ def test_a_write_after_a_read_follows_keep_unknown(db, name, caplog, keep_unknow
     assert warned_fields(caplog, "plan") == (["plan"] if keep_unknown is None else [])
 
 
+@pytest.mark.parametrize("read", ["scan", "find"])
+@pytest.mark.parametrize("keep_unknown", [True, None])
+def test_a_table_can_be_opened_after_its_rows_were_read(db, name, caplog, read, keep_unknown):
+    def edit(tx):
+        for row in getattr(tx, read)(name):
+            tx.table(name, Old, keep_unknown=keep_unknown).put(row.key, Old("Ann"))
+
+    db.put(name, "a", PAID)
+    db.transact(edit)
+    assert ("plan" in db.get(name, "a").value) == bool(keep_unknown)
+    assert warned_fields(caplog, "plan") == ([] if keep_unknown else ["plan"])
+
+
+def test_a_long_scan_keeps_the_fields_or_refuses_the_put(db, name):
+    def edit(tx):
+        for _ in range(90):
+            list(tx.scan(name, prefix="large"))
+        [row] = tx.scan(name, prefix="a")
+        tx.table(name, Old, keep_unknown=True).put(row.key, Old("Ann"))
+
+    db.batch([Put(name, "a", PAID), Put(name, "large", {"name": 100_000 * "x"})])
+    with pytest.raises(BadInput):
+        db.transact(edit)
+    db.table(name, Old)
+    db.transact(edit)
+    assert db.get(name, "a").value == PAID | {"name": "Ann"}
+
+
 def test_a_transaction_can_override_keep_unknown(db, name):
     db.put(name, "a", PAID)
     db.table(name, Old, keep_unknown=True)

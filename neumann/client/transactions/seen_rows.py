@@ -7,6 +7,10 @@ from neumann.client.rows import Row
 from neumann.client.transport import Address
 from neumann.client.typed.evolution import unknown_fields
 from neumann.client.typed.opened import OpenedTables
+from neumann.errors import BadInput
+
+_ITERATED_BYTES_MAX = 8 * 2**20
+_ROW_OVERHEAD_BYTES = 350
 
 
 class SeenRows:
@@ -16,6 +20,8 @@ class SeenRows:
         self.versions: dict[Address, Version] = {}
         self._opened = opened
         self._models: dict[str, set[type]] = {}
+        self._iterated_bytes = 0
+        self._models_at_first_omission: dict[str, frozenset[type]] = {}
 
     def models(self, table: str) -> set[type]:
         """Return the models of `db.table`, to which `tx.table` adds its own."""
@@ -24,7 +30,23 @@ class SeenRows:
         return self._models[table]
 
     def add_iterated(self, row: Row, version: Version) -> None:
-        """A scan may not fit in memory, so only rows with a field that a model lacks are remembered."""
-        for model in self.models(row.table):
-            if unknown_fields(model, row.value):
-                self.versions.setdefault((row.table, row.key), version)
+        """A scan may not fit in memory. Beyond a limit, omit rows whose fields every open model knows."""
+        assert version is not None
+        self._iterated_bytes += len(row.key) + len(version[0]) + _ROW_OVERHEAD_BYTES
+        if self._iterated_bytes <= _ITERATED_BYTES_MAX or self._has_unknown_fields(row):
+            self.versions.setdefault((row.table, row.key), version)
+        elif row.table not in self._models_at_first_omission:
+            self._models_at_first_omission[row.table] = frozenset(self.models(row.table))
+
+    def check_can_keep(self, table: str, key: str, model: type) -> None:
+        """Raise BadInput if this row may have been omitted although it has fields that the model lacks."""
+        models = self._models_at_first_omission.get(table)
+        if models is not None and model not in models and (table, key) not in self.versions:
+            raise BadInput(
+                f"put cannot keep the fields of {table} that {model.__name__} lacks, "
+                "because the transaction read too many rows before it knew that model",
+                remedy="call tx.table before tx.scan and tx.find, or use update",
+            )
+
+    def _has_unknown_fields(self, row: Row) -> bool:
+        return any(unknown_fields(model, row.value) for model in self.models(row.table))

@@ -198,6 +198,8 @@ class BaseTransactionTable(Generic[M]):
             RefusedByState: The transaction has ended.
         """
         stored = self._attempt.value_if_seen(self.name, text("key", key))
+        if self._codec.keep_unknown:
+            self._attempt.seen.check_can_keep(self.name, key, self._codec.model)
         self._tx.put(self.name, key, self._codec.encode_over(key, value, stored), expires_in=expires_in)
 
     def delete(self, key: str) -> None:
