@@ -152,6 +152,16 @@ def test_a_default_that_differs_at_every_read_is_reported_once(db, name, caplog,
     assert sorted(warned_fields(caplog, *fields, "tags", "owner")) == fields
 
 
+def test_the_check_of_a_default_factory_does_not_fail_a_read(db, name, caplog):
+    @dataclass
+    class Guest:
+        seat: int = field(default_factory=[7].pop)
+
+    db.put(name, "a", {})
+    assert db.table(name, Guest).get("a").value == Guest(7)
+    assert warned_fields(caplog, "seat") == ["seat"]
+
+
 @dataclass
 class Invoice:
     team: int

@@ -102,7 +102,10 @@ def _is_unstable(part: Part, name: str, stored: dict[Any, Any], value: Any) -> b
     field = schema.fields(part.model)[name]
     if field.aliases and name in convert.by_name(part.model, stored):
         return False
-    return _factory_of(field).varies(getattr(value, name, None))
+    try:
+        return _factory_of(field).varies(getattr(value, name, None))
+    except Exception:  # The factory has just worked for the read, so it is not constant.
+        return True
 
 
 class _Factory:
