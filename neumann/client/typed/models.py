@@ -28,7 +28,7 @@ _DROPPED = (
 )
 _UNSTABLE = (
     "a row of %s lacks the field %s, and its default factory gives it another value at every read; "
-    "store one with table.update(key, lambda value: value) for each row"
+    "store one with table.update(key, lambda value: value, keep_expiry=True) for each row"
 )
 
 
