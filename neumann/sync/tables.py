@@ -36,7 +36,8 @@ class SyncTable(Generic[M]):
             ModelMismatch: A value does not fit the model.
             Unavailable: The store is closed, or did not respond in time.
         """
-        return self._codec.optional_row(self._store.get(self.name, key, stale=stale))
+        row = self._store.get(self.name, key, stale=stale)
+        return None if row is None else self._codec.row(row)
 
     def get_many(self, keys: Iterable[str], *, stale: bool = False) -> list[TypedRow[M] | None]:
         """Read several rows concurrently. For a consistent view of them, use `transact`.

@@ -37,7 +37,8 @@ class Table(Generic[M]):
             ModelMismatch: A value does not fit the model.
             Unavailable: The store is closed, or did not respond in time.
         """
-        return self._codec.optional_row(await self._store.get(self.name, key, stale=stale))
+        row = await self._store.get(self.name, key, stale=stale)
+        return None if row is None else self._codec.row(row)
 
     async def get_many(self, keys: Iterable[str], *, stale: bool = False) -> list[TypedRow[M] | None]:
         """Read several rows concurrently. For a consistent view of them, use `transact`.
