@@ -15,7 +15,7 @@ from neumann.client.locks.held import Held
 from neumann.client.queues.job import Job, V, job_codec, lease_lost, new_job, queue_name
 from neumann.client.results import FoundRows, Rows, scanned, untyped
 from neumann.client.rows import Row
-from neumann.client.transactions.attempt import Attempt
+from neumann.client.transactions.attempt import NOT_COMMITTED, Attempt
 from neumann.client.transactions.attempt_reads import Find, Scan, count
 from neumann.client.transactions.own_writes import Write
 from neumann.client.transactions.retries import Attempts
@@ -23,7 +23,7 @@ from neumann.client.transactions.update import BufferedUpdate
 from neumann.client.transport import Transport
 from neumann.client.typed.models import M, TableCodec, TypedRow
 from neumann.client.typed.opened import OpenedTables
-from neumann.errors import BadInput
+from neumann.errors import BadInput, LockLost
 from neumann.format import command
 
 T = TypeVar("T")
@@ -133,10 +133,12 @@ class BaseTransaction:
         """
         if not isinstance(job, Job) or job.claim is None:
             raise BadInput(f"job must be what the block of a queue's take gets, not {job!r:.80}")
+        lost = lease_lost(job)
         if job.claim.has_lapsed:
-            raise lease_lost(job)
+            raise lost
         lease = job.claim.lease
-        self._attempt.fence(lease.table, lease.key, lease.revision, lease_lost(job))
+        refusal = LockLost(f"{lost.message}; {NOT_COMMITTED}", detail=lost.detail)
+        self._attempt.fence(lease.table, lease.key, lease.revision, refusal)
         for row in job.claim.removal():
             self.delete(row.table, row.key)
         self._attempt.completed.append(job.claim)
