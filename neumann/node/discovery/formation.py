@@ -26,6 +26,7 @@ from neumann.node.discovery import decision, diagnosis, quorum_loss
 from neumann.node.discovery.decision import Data, DiskState, GivenUp, PeerReport
 from neumann.node.discovery.progress import RecoveryProgress
 from neumann.node.replica.replica import Replica
+from neumann.raft.membership import Memberships
 from neumann.remedy import admin_command
 from neumann.storage.snapshot import install
 
@@ -52,8 +53,8 @@ class Formation:
         self._io_thread = env.io_thread("formation")
         self._storage_id = env.entropy.token(ID_BYTES)
         self.progress = RecoveryProgress(env.clock)
-        self.cluster_id = b""
-        """The cluster of the replica that ran here last, if any."""
+        self._history: History | None = None
+        self._memberships: Memberships | None = None
         self.responding: dict[str, PeerReport] = {}
         self.unreachable: dict[str, Problem] = {}
         """The peers that gave a report in the last probe, and why the others did not."""
@@ -62,7 +63,11 @@ class Formation:
         """Take a new storage id, because the old state is set aside and this directory becomes another
         storage."""
         self._storage_id = self._env.entropy.token(ID_BYTES)
-        self.cluster_id = b""
+        self._history = self._memberships = None
+
+    def expect_members_of(self, replica: Replica) -> None:
+        """From now on, the history and the members of this replica tell which node belongs at an address."""
+        self._history, self._memberships = replica.manifest.history, replica.raft.memberships
 
     @property
     def peers(self) -> Mapping[str, str]:
@@ -104,27 +109,39 @@ class Formation:
         """The report of this peer, or why there is none. If a stale name has led to another node, the
         connection is dropped, because it would outlast the correction of the name."""
         result = await self._request_report(node_id, address)
-        if isinstance(result, Problem):
-            is_wrong = result.step in (diagnosis.REFUSED, diagnosis.WRONG_RESPONSE)
-        else:
-            is_wrong = result.history is not None and self.cluster_id not in (b"", result.history.cluster_id)
-        if is_wrong:
+        if self._is_misdirected(node_id, address, result):
             self._env.net.drop_wrong_peer(address)
+        if isinstance(result, PeerReport) and result.node_id != node_id:
+            return diagnosis.of_wrong_response(node_id, address, f"responds as {result.node_id}")
         return result
+
+    async def probe_member(self, replica: Replica, node_id: str) -> PeerReport | Problem:
+        """As `probe_one`, but a node of another cluster or timeline is a problem, even with the right id."""
+        address = replica.address_of(node_id)
+        result = await self.probe_one(node_id, address)
+        if isinstance(result, PeerReport) and result.history != replica.manifest.history:
+            return diagnosis.of_wrong_response(node_id, address, "is not of this cluster and timeline")
+        return result
+
+    def _is_misdirected(self, node_id: str, address: str, result: PeerReport | Problem) -> bool:
+        if isinstance(result, Problem):
+            return result.step in (diagnosis.REFUSED, diagnosis.WRONG_RESPONSE)
+        if None not in (self._history, result.history) and result.history != self._history:
+            return True
+        # An outdated `peers` may name another node for the address of a member, whose connection must stay.
+        member = self._memberships.configuration.member(result.node_id) if self._memberships else None
+        return result.node_id != node_id and (member is None or member.address != address)
 
     async def _request_report(self, node_id: str, address: str) -> PeerReport | Problem:
         own = self.config.node
         timeout_s = max(_PROBE_TIMEOUT_S, 2 * self.config.raft.election_timeout_ms / 1000)
         try:
             response = await self._env.net.call(address, "who", [], timeout_s)
-            report = _parse_report(response, own.id)
+            return _parse_report(response, own.id)
         except NeumannError as error:
             return diagnosis.of_error(node_id, address, error, f"{own.id}={own.advertise}")
         except (LookupError, TypeError, ValueError) as error:
             return diagnosis.of_wrong_response(node_id, address, f"sent an invalid response: {error!r}")
-        if report.node_id != node_id:
-            return diagnosis.of_wrong_response(node_id, address, f"responds as {report.node_id}")
-        return report
 
     def who(
         self, on_disk: DiskState, replica: Replica | None, *, serves: bool, is_ending: bool

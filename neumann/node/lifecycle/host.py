@@ -143,7 +143,7 @@ class Host:
         replica = Replica(self.env, self.config, self.paths, opened, self.metrics, self)
         self.replica = replica
         replica.page = self.page
-        self.formation.cluster_id = replica.identity.cluster_id
+        self.formation.expect_members_of(replica)
         replica.peers.unreachable = self.formation.unreachable
         self.env.net.bind(replica.peers)
         try:

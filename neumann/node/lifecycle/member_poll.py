@@ -11,7 +11,6 @@ import asyncio
 
 from neumann.format.ids import Incarnation
 from neumann.format.status import Problem
-from neumann.node import status
 from neumann.node.discovery import diagnosis
 from neumann.node.discovery.decision import PeerReport
 from neumann.node.lifecycle.host import Host
@@ -33,15 +32,16 @@ class MemberPoll:
         self._failures = 0
 
     async def run(self) -> None:
-        """Poll until the replica is closed."""
+        """Poll until the replica is closed. Silent members are included, because their connections may lead
+        to the wrong node."""
         replica = self._replica
         while self._host.replica is replica:
-            others = status.heard_lately(replica) - {self._raft.node_id} if replica.leads else ()
+            others = self._raft.progress if replica.leads else ()
             polls = map(self._poll_member, sorted(others))
             await asyncio.gather(asyncio.sleep(_POLL_S), self._poll_leader(), *polls)
 
     async def _probe(self, node_id: str) -> PeerReport | Problem:
-        return await self._host.formation.probe_one(node_id, self._replica.address_of(node_id))
+        return await self._host.formation.probe_member(self._replica, node_id)
 
     async def _poll_member(self, node_id: str) -> None:
         """Without a response, the member's last report stays in effect."""

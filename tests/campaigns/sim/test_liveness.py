@@ -270,3 +270,15 @@ def test_a_follower_that_cannot_dial_its_leader_gets_the_snapshot_from_another_m
         assert world.counts["installed"] == 1
 
     run(script)
+
+
+def test_an_outdated_name_in_peers_does_not_cut_off_the_member_at_its_address():
+    async def script(world, leader, one, other):
+        process, node = leader.running
+        peers = {**node.config.node.peers, "retired": one.address}
+        process.run(node.take_config, replace(node.config, node=replace(node.config.node, peers=peers)))
+        for _ in range(50):
+            await asyncio.sleep(0.2)
+            assert one.node.replica.raft.leader == leader.name
+
+    run(script)
