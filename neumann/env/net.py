@@ -47,8 +47,9 @@ class _Link(asyncio.Protocol):
     """The outgoing connection to one address. If it is down, the next message opens it again.
 
     The error of a call has `detail["reached"]` if a process at the address has reacted since the last dial:
-    it is running, although the call failed. `detail["cause"]` is "lookup" if the name does not resolve, and
-    "handshake" if TLS fails or the peer closes a new connection without a response.
+    it is running, although the call failed. `detail["cause"]` is "lookup" if the name does not resolve,
+    "handshake" if TLS fails or the peer closes a new connection without a response, and "busy" if the call
+    times out while other responses arrive.
 
     A call does not time out while a large response is arriving: that is its own, or its own waits behind it.
     """
@@ -66,6 +67,7 @@ class _Link(asyncio.Protocol):
         self._redial_s = 0.0
         self._connected_s = 0.0
         self._paused_until_s = 0.0
+        self._reads = 0
         self._fragment_s = -math.inf  # when bytes last came that completed no message
         self._waiting: list[bytes] = []
         self._calls: dict[int, asyncio.Future[Any]] = {}
@@ -112,7 +114,7 @@ class _Link(asyncio.Protocol):
         future: asyncio.Future[Any] = loop.create_future()
         self._calls[call_id] = future
         self._together.write(rpc.pack([rpc.REQUEST, call_id, method, params]))
-        self._timers[call_id] = loop.call_at(deadline, self._expire, call_id, method, timeout_s)
+        self._timers[call_id] = loop.call_at(deadline, self._expire, call_id, method, timeout_s, self._reads)
         try:
             return await future
         finally:
@@ -121,13 +123,14 @@ class _Link(asyncio.Protocol):
             if self._is_retired and not self._calls:
                 self.close()
 
-    def _expire(self, call_id: int, method: str, timeout_s: float) -> None:
+    def _expire(self, call_id: int, method: str, timeout_s: float, reads: int) -> None:
         loop = asyncio.get_running_loop()
         if (deadline := self._fragment_s + timeout_s) > loop.time():
-            self._timers[call_id] = loop.call_at(deadline, self._expire, call_id, method, timeout_s)
+            self._timers[call_id] = loop.call_at(deadline, self._expire, call_id, method, timeout_s, reads)
         elif (future := self._calls.get(call_id)) is not None and not future.done():
             text = f"{self.address} did not respond to {method} within {timeout_s:g} s"
-            future.set_exception(OutcomeUnknown(text, detail=self._detail()))
+            cause = {"cause": "busy"} if self._reads > reads else {}
+            future.set_exception(OutcomeUnknown(text, detail=self._detail() | cause))
 
     def _detail(self) -> dict[str, Any]:
         cause = {"cause": self._failure[0]} if self._failure else {}
@@ -227,6 +230,7 @@ class _Link(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._reaction = _SENT_DATA
+        self._reads += 1
         try:
             self._unpacker.feed(data)
             message = None

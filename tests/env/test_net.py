@@ -82,6 +82,15 @@ async def test_a_call_without_a_response_is_unknown(net: RealNet) -> None:
             await calling
 
 
+async def test_a_timeout_tells_a_busy_peer_from_a_silent_one(net: RealNet) -> None:
+    async with server() as (address, _):
+        calls = net.call(address, "silence", [], 1.0), net.call(address, "echo", [], 5.0)
+        busy, _ = await asyncio.gather(*calls, return_exceptions=True)
+        with pytest.raises(OutcomeUnknown) as silent:
+            await net.call(address, "silence", [], 0.05)
+        assert (busy.detail.get("cause"), silent.value.detail.get("cause")) == ("busy", None)
+
+
 async def test_a_peer_that_comes_back_is_dialled_again(net: RealNet) -> None:
     (port,) = free_ports(1)
     for _ in range(2):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from neumann.errors import NeumannError, Unauthorized
+from neumann.errors import BackPressure, NeumannError, Unauthorized
 from neumann.format.history import History
 from neumann.format.status import Problem
 from neumann.node.discovery import quorum_loss
@@ -13,7 +13,7 @@ from neumann.remedy import admin_command
 
 SILENT, UNRESOLVED = "silent", "unresolved"
 """The steps of a peer that may be down. Any other step means that something runs at its address."""
-REFUSED, WRONG_RESPONSE = "refused", "response"
+BUSY, REFUSED, WRONG_RESPONSE = "busy", "refused", "response"
 LEADER_PORT = "leader-port"
 _SYNCS_PER_ELECTION = 4
 
@@ -24,6 +24,8 @@ def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
     if isinstance(error, Unauthorized):
         remedy = f"{admin_command('member-add', own)} on {peer}; or correct this node's certificate"
         return Problem(REFUSED, f"{where} refuses this node, which is not a member or peer there", remedy)
+    if cause == "busy" or isinstance(error, BackPressure):
+        return Problem(BUSY, f"{where} is too busy to respond", f"wait, or reduce the load on {peer}")
     if cause == "handshake":
         remedy = f"compare [security] here and on {peer}, and run {admin_command('config-check')} on both"
         return Problem("handshake", f"{where} runs, but {error.message}", remedy)

@@ -60,7 +60,7 @@ class MemberPoll:
         raft, address = self._raft, self._replica.leader_elsewhere
         leader, term = raft.leader, raft.term
         report = await self._probe(leader) if address else None
-        if report is None or raft.term != term:
+        if report is None or (raft.leader, raft.term) != (leader, term):
             self._failures = 0
             return
         problem = None
@@ -68,6 +68,10 @@ class MemberPoll:
             self._failures = 0
             if self._replica.incarnation in report.rolled_back:
                 problem = diagnosis.of_rollback(raft.node_id)
+        elif report.step == diagnosis.BUSY:  # the poll shares its connection with the forwarded requests
+            self._failures = 0
+            if (known := self._peers.follower_problem) and known.step != diagnosis.LEADER_PORT:
+                return
         else:
             self._failures += 1
             if self._failures < _FAILED_POLLS:

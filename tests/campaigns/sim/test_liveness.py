@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from neumann.errors import DiskFull
+from neumann.errors import BackPressure, DiskFull
 from neumann.format.names import parse_snapshot
 from tests.campaigns.sim import liveness
 from tests.campaigns.sim.formed import write
@@ -280,5 +280,17 @@ def test_an_outdated_name_in_peers_does_not_cut_off_the_member_at_its_address():
         for _ in range(50):
             await asyncio.sleep(0.2)
             assert one.node.replica.raft.leader == leader.name
+
+    run(script)
+
+
+def test_a_leader_that_refuses_polls_under_load_has_no_closed_port():
+    async def refuse(method, params):
+        raise BackPressure("too many requests of this connection")
+
+    async def script(world, leader, *followers):
+        world.network.listener(leader.address).serve = refuse
+        await asyncio.sleep(10)
+        assert await steps_of(leader) == [] and all(follower.node.serving()[0] for follower in followers)
 
     run(script)
