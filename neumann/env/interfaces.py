@@ -294,6 +294,10 @@ class Net(Protocol):
         """Send a request and await its response; Unavailable or OutcomeUnknown if none comes in time."""
         ...
 
+    def connection(self, address: str) -> object | None:
+        """An object that identifies the open connection to this address, if there is one."""
+        ...
+
     def drop_wrong_peer(self, address: str) -> None:
         """Close the connection, because the wrong node responds on it. The next one resolves the name again.
 

@@ -78,13 +78,13 @@ class _Link(asyncio.Protocol):
         self._failure: tuple[str, str] | None = None  # (cause, text) of the last dial
 
     @property
-    def is_connected(self) -> bool:
-        return self._transport is not None
+    def connection(self) -> object | None:
+        return self._transport
 
     @property
     def is_mute(self) -> bool:
         age_s = asyncio.get_running_loop().time() - self._connected_s
-        return self.is_connected and self._reaction != _SENT_DATA and age_s >= MUTE_PEER_S
+        return self._transport is not None and self._reaction != _SENT_DATA and age_s >= MUTE_PEER_S
 
     def send(self, data: bytes) -> None:
         transport = self._transport
@@ -295,8 +295,11 @@ class RealNet:
                 self.drop_wrong_peer(address)
             raise
 
+    def connection(self, address: str) -> object | None:
+        return self._link(address).connection
+
     def drop_wrong_peer(self, address: str) -> None:
-        if self._link(address).is_connected:
+        if self.connection(address) is not None:
             self._links.pop(address).retire()
         self._link(address).pause()
 

@@ -14,6 +14,8 @@ from typing import Any
 
 from neumann.env.wait import wait_until
 from neumann.errors import BackPressure, DiskFull, NeumannError, NotLeader, OutcomeUnknown, Unavailable
+from neumann.format.node_files import Identity
+from neumann.format.status import Problem
 from neumann.node.lifecycle.host import Host
 from neumann.node.replica.ranges import RangedCommand
 from neumann.node.replica.replica import Replica
@@ -34,10 +36,15 @@ class LeaderCalls:
 
     It repeats an operation that was certainly not done, and never one that may have been done. All waiting
     operations share one check for the leader.
+
+    A forwarded request does not name its cluster, and a stale name may lead to the leader of another one. So
+    each connection is verified with a probe before its first request.
     """
 
     def __init__(self, host: Host) -> None:
         self._host = host
+        self._verified: tuple[Identity, object] | None = None
+        self._verifying: dict[str, asyncio.Future[Problem | None]] = {}
 
     async def run(
         self,
@@ -65,6 +72,9 @@ class LeaderCalls:
                     pass
             elif address := replica.leader_elsewhere:
                 try:
+                    if not self._is_verified(replica, address):
+                        await self._verify(replica, address, ends_s - now_s)
+                        now_s = loop.time()
                     return await self._host.env.net.call(address, method, params, ends_s - now_s)
                 except Unavailable as error:
                     if not isinstance(error, NotLeader):
@@ -82,6 +92,32 @@ class LeaderCalls:
             else:
                 await self._host.waiters.until(self._is_worth_a_try, deadline_s - loop.time())
             now_s = loop.time()
+
+    def _is_verified(self, replica: Replica, address: str) -> bool:
+        return self._verified == (replica.identity, self._host.env.net.connection(address))
+
+    async def _verify(self, replica: Replica, address: str, timeout_s: float) -> None:
+        """Unavailable unless the open connection leads to the leader. Concurrent requests share one probe."""
+        if (probed := self._verifying.get(address)) is None:
+            probed = self._verifying[address] = asyncio.get_running_loop().create_future()
+            self._host.spawn(self._probe(replica, replica.raft.leader, address))
+        await asyncio.wait([probed], timeout=timeout_s)
+        if probed.done() and (problem := probed.result()) is not None:
+            raise Unavailable(f"the leader {problem.cause}", remedy=problem.remedy)
+        if not self._is_verified(replica, address):
+            raise Unavailable(f"the leader at {address} has not responded", remedy="try again")
+
+    async def _probe(self, replica: Replica, leader: str, address: str) -> None:
+        net, problem = self._host.env.net, None
+        before = net.connection(address)
+        try:
+            result = await self._host.formation.probe_member(replica, leader, address)
+            if isinstance(result, Problem):
+                problem = result
+            elif (connection := net.connection(address)) is not None and before in (None, connection):
+                self._verified = replica.identity, connection
+        finally:
+            self._verifying.pop(address).set_result(problem)
 
     def _is_worth_a_try(self) -> bool:
         """Whether a leader is known, or this node has stopped running and the operation has to fail."""

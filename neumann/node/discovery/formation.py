@@ -21,6 +21,7 @@ from neumann.format import history as history_format
 from neumann.format.history import History
 from neumann.format.ids import ID_BYTES, Incarnation, Timeline
 from neumann.format.names import Paths
+from neumann.format.node_files import Identity
 from neumann.format.status import Problem
 from neumann.node.discovery import decision, diagnosis, quorum_loss
 from neumann.node.discovery.decision import Data, DiskState, GivenUp, PeerReport
@@ -53,7 +54,7 @@ class Formation:
         self._io_thread = env.io_thread("formation")
         self._storage_id = env.entropy.token(ID_BYTES)
         self.progress = RecoveryProgress(env.clock)
-        self._history: History | None = None
+        self._identity: Identity | None = None
         self._memberships: Memberships | None = None
         self.responding: dict[str, PeerReport] = {}
         self.unreachable: dict[str, Problem] = {}
@@ -63,11 +64,11 @@ class Formation:
         """Take a new storage id, because the old state is set aside and this directory becomes another
         storage."""
         self._storage_id = self._env.entropy.token(ID_BYTES)
-        self._history = self._memberships = None
+        self._identity = self._memberships = None
 
     def expect_members_of(self, replica: Replica) -> None:
-        """From now on, the history and the members of this replica tell which node belongs at an address."""
-        self._history, self._memberships = replica.manifest.history, replica.raft.memberships
+        """From now on, the timeline and members of this replica tell which node belongs at an address."""
+        self._identity, self._memberships = replica.identity, replica.raft.memberships
 
     @property
     def peers(self) -> Mapping[str, str]:
@@ -115,18 +116,17 @@ class Formation:
             return diagnosis.of_wrong_response(node_id, address, f"responds as {result.node_id}")
         return result
 
-    async def probe_member(self, replica: Replica, node_id: str) -> PeerReport | Problem:
+    async def probe_member(self, replica: Replica, node_id: str, address: str) -> PeerReport | Problem:
         """As `probe_one`, but a node of another cluster or timeline is a problem, even with the right id."""
-        address = replica.address_of(node_id)
         result = await self.probe_one(node_id, address)
-        if isinstance(result, PeerReport) and result.history != replica.manifest.history:
+        if isinstance(result, PeerReport) and not _is_of(replica.identity, result.history):
             return diagnosis.of_wrong_response(node_id, address, "is not of this cluster and timeline")
         return result
 
     def _is_misdirected(self, node_id: str, address: str, result: PeerReport | Problem) -> bool:
         if isinstance(result, Problem):
             return result.step in (diagnosis.REFUSED, diagnosis.WRONG_RESPONSE)
-        if None not in (self._history, result.history) and result.history != self._history:
+        if self._identity and result.history and not _is_of(self._identity, result.history):
             return True
         # An outdated `peers` may name another node for the address of a member, whose connection must stay.
         member = self._memberships.configuration.member(result.node_id) if self._memberships else None
@@ -331,6 +331,10 @@ async def remedy_elsewhere(env: Env, config: Config) -> str:
         return formation.revise("", remedy, None)[1]
     finally:
         formation.close()
+
+
+def _is_of(own: Identity, history: History | None) -> bool:
+    return history is not None and (history.cluster_id, history.timeline) == (own.cluster_id, own.timeline)
 
 
 def _replica_report(replica: Replica) -> dict[str, Any]:

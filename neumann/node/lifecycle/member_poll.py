@@ -41,7 +41,8 @@ class MemberPoll:
             await asyncio.gather(asyncio.sleep(_POLL_S), self._poll_leader(), *polls)
 
     async def _probe(self, node_id: str) -> PeerReport | Problem:
-        return await self._host.formation.probe_member(self._replica, node_id)
+        replica = self._replica
+        return await self._host.formation.probe_member(replica, node_id, replica.address_of(node_id))
 
     async def _poll_member(self, node_id: str) -> None:
         """Without a response, the member's last report stays in effect."""

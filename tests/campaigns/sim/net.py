@@ -375,6 +375,10 @@ class SimNet:
         if address in self.resolved or self._network.loop.time() >= self._paused_until_s.get(address, 0.0):
             self._network.send(self, address, payload)
 
+    def connection(self, address: str) -> object | None:
+        known = self.resolved.get(address)
+        return known if known is not None and self._network.listener(known.address) is known else None
+
     def drop_wrong_peer(self, address: str) -> None:
         self.resolved.pop(address, None)
         self._paused_until_s[address] = self._network.loop.time() + WRONG_PEER_PAUSE_S

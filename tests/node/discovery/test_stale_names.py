@@ -1,0 +1,40 @@
+"""The name of a leader leads to a node with the same id in another cluster."""
+
+import asyncio
+
+import pytest
+
+from neumann.config import split_address
+from neumann.errors import Unavailable
+from tests.support.nodes import (
+    cluster,
+    config_of,
+    keys_of,
+    leads,
+    one_node,
+    put,
+    suspend_election_timeouts,
+    until,
+)
+
+
+async def test_nothing_is_forwarded_to_another_cluster(tmp_path, monkeypatch):
+    loop = asyncio.get_running_loop()
+    look_up, stale = loop.getaddrinfo, {}
+    monkeypatch.setattr(loop, "getaddrinfo", lambda *name, **how: look_up(*stale.get(name, name), **how))
+    async with cluster(tmp_path / "own") as running:
+        suspend_election_timeouts(running)
+        follower, _, leader = sorted((one.node for one in running), key=leads)
+        node_id, (host, port) = leader.config.node.id, split_address(leader.config.node.listen)
+        await follower.write(put("before"))
+        other = config_of(tmp_path / "other", node_id, {node_id: f"127.0.0.2:{port}"})
+        async with one_node(other) as namesake:
+            stale[host, port] = "127.0.0.2", port
+            await follower.env.net.close()
+            with pytest.raises(Unavailable):
+                await follower.write(put("stale"))
+            assert await keys_of(namesake) == []
+            await until(lambda: not follower.serving()[0], "it reports that it cannot serve")
+            stale.clear()
+            await follower.write(put("corrected"))
+            assert await keys_of(leader) == ["before", "corrected"]
