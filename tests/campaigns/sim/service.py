@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
-from neumann.errors import NeumannError
+from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format.command import encode_put, pack_value
 from neumann.node.node import Node
 from tests.campaigns.sim.checkers.violation import require
@@ -26,6 +26,7 @@ _TABLE = "liveness"
 _WRITES = 12
 """Through each node in each round, so that seals and snapshots happen too."""
 _PAUSE_S = 0.3
+_RETRY_S = 0.01
 
 
 class Service:
@@ -57,8 +58,7 @@ class Service:
         errors = {m: error for m, error in zip(running, results, strict=True) if error is not None}
         for machine, error in errors.items():
             is_connected = self._reaches(machine, leader) and self._reaches(leader, machine)
-            is_lossy = world.network.weather_between(machine.name, leader.name).loss
-            if machine is leader or (machine in healthy and is_connected and not is_lossy):
+            if machine is leader or (machine in healthy and is_connected):
                 return f"{machine.name} does not serve under {leader.name}: {error!r}"
             if not is_connected and machine.node is not None and machine.node.serving()[0]:
                 return f"{machine.name} is cut off from {leader.name}, and reports that it serves"
@@ -102,9 +102,25 @@ class Service:
             operation = clients.begin_write(f"a write through {key}", command)
             clients.end_write(operation, *await node.write(command))
 
-        for error in await asyncio.gather(*(write() for _ in range(_WRITES)), return_exceptions=True):
+        async def read() -> None:
+            operation = clients.begin_read(f"a read through {key}", is_stale=False)
+            version = await node.get(_TABLE, key)
+            clients.end_read(operation, (_TABLE, key), version and version[:2])
+
+        writes = (self._despite_loss(node, write) for _ in range(_WRITES))
+        for error in await asyncio.gather(*writes, return_exceptions=True):
             if error is not None:
                 raise error
-        operation = clients.begin_read(f"a read through {key}", is_stale=False)
-        version = await node.get(_TABLE, key)
-        clients.end_read(operation, (_TABLE, key), version and version[:2])
+        await self._despite_loss(node, read)
+
+    async def _despite_loss(self, node: Node, request: Callable[[], Awaitable[None]]) -> None:
+        """A lost message breaks a simulated call, where TCP would retransmit it. So a request is repeated if
+        this node forwards it over a lossy link."""
+        while True:
+            try:
+                return await request()
+            except (OutcomeUnknown, Unavailable):
+                own, leader = node.config.node.id, node.replica.raft.leader if node.replica else ""
+                if leader in ("", own) or not self._world.network.weather_between(own, leader).loss:
+                    raise
+            await asyncio.sleep(_RETRY_S)
