@@ -8,8 +8,8 @@ from neumann.errors import Unavailable
 from neumann.node.node import Node
 from neumann.node.replica.replica import Replica
 
-_FLUSH_S_MAX = 600.0
-"""A flush reports no progress, and retries forever if it exceeds a disk quota."""
+_STALL_S_MAX = 600.0
+"""A flush, or one batch with many conditions, shows no progress until it ends. But a disk may also hang."""
 
 
 async def wait_for_replay(node: Node, stop: asyncio.Event | None = None) -> None:
@@ -30,11 +30,11 @@ async def wait_for_replay(node: Node, stop: asyncio.Event | None = None) -> None
                 raise
             if replica.applier.applied_index > applied:
                 advanced_s = loop.time()
-            elif not _is_flushing(replica) or loop.time() - advanced_s > _FLUSH_S_MAX:
+            elif not _can_advance(replica) or loop.time() - advanced_s > _STALL_S_MAX:
                 raise
     await node.host.running_replica().expiry.catch_up()
 
 
-def _is_flushing(replica: Replica) -> bool:
-    """A replay pauses while too many memtables wait for their flush."""
-    return replica.store.backlog > 0 and replica.space.refusal is None
+def _can_advance(replica: Replica) -> bool:
+    """A leader without peers waits only for its own disk and processor."""
+    return replica.raft.role == "leader" and replica.space.refusal is None

@@ -16,8 +16,8 @@ from tests.node.protection.simulated import simulated
 ROWS = 60
 
 
-async def restart_with_a_slow_replay(it, nodes=1, slowness=500):
-    """Each entry of the log has a condition on another block of a table file, and the disk is slow."""
+async def restart_with_a_slow_replay(it, nodes=1, slowness=500, is_one_batch=False):
+    """Each write in the log has a condition on another block of a table file, and the disk is slow."""
     await it.start(nodes=nodes)
     for host in it.world.hosts:
         await host.stop()
@@ -29,8 +29,9 @@ async def restart_with_a_slow_replay(it, nodes=1, slowness=500):
     for number in range(ROWS):
         await it.call("write", command.encode_put("t", str(number), value))
     await it.call("snapshot")
-    for number in range(ROWS):
-        await it.call("write", command.encode(command.put("t", str(number), b"\1", (command.ABSENT,))))
+    puts = [(command.PUT, "t", str(number), (command.ABSENT,), b"\1") for number in range(ROWS)]
+    for batch in [puts] if is_one_batch else ([put] for put in puts):
+        await it.call("write", command.encode_batch(batch))
     await asyncio.sleep(1)
     host.crash(loses_power=False)
     host.pace = Pace()
@@ -50,8 +51,16 @@ async def test_a_replay_may_take_longer_than_a_request(it):
 
 
 @simulated
+async def test_a_single_entry_may_take_longer_than_a_request(it):
+    host = await restart_with_a_slow_replay(it, slowness=30_000, is_one_batch=True)
+    last = host.node.replica.raft.last.index
+    await host.process.call(wait_for_replay(host.node))
+    assert host.node.replica.applier.applied_index >= last
+
+
+@simulated
 async def test_a_stalled_replay_ends_the_wait(it):
-    host = await restart_with_a_slow_replay(it, slowness=10**6)
+    host = await restart_with_a_slow_replay(it, slowness=10**9)
     with pytest.raises(Unavailable):
         await host.process.call(wait_for_replay(host.node))
 
