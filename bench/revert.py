@@ -1,9 +1,8 @@
-"""The CPU time of reverting 100,000 deleted rows, against that of writing them with batches."""
+"""The CPU time of reverting 100,000 deleted orders of the shop, against that of writing them with batches."""
 
 from __future__ import annotations
 
 import os
-import random
 import subprocess
 import time
 from collections.abc import Iterator
@@ -12,17 +11,16 @@ from pathlib import Path
 
 import neumann
 import neumann.sync
-from bench.harness import filled
 from bench.harness.measured import Measured, Round, growth, tell
 from bench.harness.stage import OURS, Stage
 from neumann.env.lock import lock_holder
 from neumann.format.names import Paths
+from tests.support import shop
 from tests.support.cluster import BIN
 from tests.support.process import cpu_seconds
 
 _ROWS = 100_000
 _QUICK_ROWS = 20_000
-_BATCH_ROWS = 1000
 _TIMEOUT_S = 300.0
 
 
@@ -41,22 +39,21 @@ def _round(root: Path, rows: int) -> dict[str, float]:
     data = root / "data"
     backups = root / "backups"
     backups.mkdir(parents=True)
-    rng = random.Random(1)
-    puts = [neumann.Put(filled.TABLE, filled.key(number), filled.value(rng)) for number in range(rows)]
+    batches = list(shop.batches(rows))
     figures: dict[str, float] = {}
     with neumann.sync.open(data, protect=backups, timeout_s=_TIMEOUT_S) as db:
         node = lock_holder(Paths(str(data)).lock)
 
         def delete_table() -> int:
-            assert db.count(filled.TABLE) == rows
+            assert db.count(shop.ORDERS) == rows
             since = db.index()
-            db.delete_all(filled.TABLE)
+            db.delete_all(shop.ORDERS)
             db.wait_protected(_TIMEOUT_S)
             return since
 
         with _timed("write", node, figures):
-            for first in range(0, rows, _BATCH_ROWS):
-                db.batch(puts[first : first + _BATCH_ROWS])
+            for batch in batches:
+                db.batch(batch)
         words = "revert", "--from", str(delete_table()), "--confirm", "--undo-file", root / "undo.jsonl"
         with _timed("command", node, figures):
             subprocess.run(
