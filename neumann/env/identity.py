@@ -14,6 +14,17 @@ def program_name() -> str:
     spec = getattr(main, "__spec__", None)
     if spec is not None and spec.name != "__main__":
         return str(spec.name).removesuffix(".__main__")
-    path = PurePath(getattr(main, "__file__", None) or next(iter(sys.argv), ""))
+    # When a script ends, Python deletes its __file__, although threads and exit handlers may still write.
+    file = getattr(main, "__file__", None) or getattr(getattr(main, "__loader__", None), "path", None)
+    path = PurePath(file or _name_from_command_line())
     name = path.parent.name if path.name == "__main__.py" else path.name  # a directory or a zip file
-    return "python" if name in ("", "-", "-c", "-m", "<stdin>") else name
+    return "python" if name in ("", "-c", "-m", "<stdin>") else name
+
+
+def _name_from_command_line() -> str:
+    """For a package that -m is still importing, or a server that embeds Python, such as uWSGI."""
+    first = next(iter(sys.argv), "")
+    match sys.orig_argv[: len(sys.orig_argv) - len(sys.argv) + 1]:
+        case [*_, "-m", module] if first == "-m":
+            return module
+    return "" if first in sys.orig_argv[1:] else first  # The program may have shifted its arguments.

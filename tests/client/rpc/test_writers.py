@@ -29,13 +29,19 @@ _PRINT_NAME = "from neumann.env.identity import program_name; print(program_name
         (["-m", "shop"], "shop"),
         (["shop"], "shop"),
         (["-c", _PRINT_NAME], "python"),
+        (["-c", f"import sys; del sys.argv[0]; {_PRINT_NAME}"], "python"),
         (["-"], "python"),
+        (["at_exit.py"], "at_exit.py"),
+        (["-m", "importing"], "importing"),
     ],
 )
 def test_the_name_is_that_of_the_file_or_module(tmp_path, words, name):
     (tmp_path / "shop").mkdir()
     for file in ("job.py", "__main__.py"):
         (tmp_path / "shop" / file).write_text(f"import sys; del sys.argv[0]; {_PRINT_NAME}")
+    (tmp_path / "at_exit.py").write_text("import atexit; atexit.register(__import__, 'shop.job')")
+    (tmp_path / "importing").mkdir()
+    (tmp_path / "importing" / "__init__.py").write_text(f"{_PRINT_NAME}; raise SystemExit")
     words = [sys.executable, *words, "--password=secret"]
     assert subprocess.check_output(words, cwd=tmp_path, input=_PRINT_NAME, text=True).strip() == name
 
