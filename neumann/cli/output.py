@@ -21,6 +21,8 @@ Advance = Callable[[int, int], None]
 
 _INTERVAL_S = 0.1
 _CELLS = 20
+_BAR_COLUMNS = 79
+"""A line that wraps cannot be redrawn, and would fill the screen."""
 _CLEAR = "\r\x1b[K"
 _UNITS = ("B", "KB", "MB", "GB", "TB")
 _CONTROL = re.compile(r"(?!\x1b\[[01]m)[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
@@ -169,10 +171,11 @@ def bar(what: str, done: int, of: int, elapsed_s: float, in_bytes: bool = False)
     if of == UNKNOWN:
         return f"{what}  {number(done)}"
     share = min(done / of, 1.0) if of > 0 else 1.0
-    filled = int(share * _CELLS)
     remaining = f"   {duration(elapsed_s * (1 - share) / share)} left" if share > 0 else ""
-    cells = "#" * filled + "." * (_CELLS - filled)
-    return f"{what}  [{cells}]  {share:4.0%}   {number(done)} of {number(max(of, done))}{remaining}"
+    figures = f"{share:4.0%}   {number(done)} of {number(max(of, done))}{remaining}"
+    width = min(_CELLS, _BAR_COLUMNS - len(f"{what}  []  {figures}"))
+    cells = ("#" * int(share * width)).ljust(width, ".")
+    return f"{what}  [{cells}]  {figures}"
 
 
 def timeline_state(state: str) -> str:

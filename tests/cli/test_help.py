@@ -237,6 +237,11 @@ def test_a_bar_stays_within_its_ends(done: int, of: int, cells: int) -> None:
     assert drawn.count("#") == cells and drawn.count(".") >= 20 - cells
 
 
+def test_the_bar_of_a_busy_day_fits_a_line_with_its_time_left() -> None:
+    drawn = output.bar("finding the writers", 40_000_000, 80_000_000, 600.0)
+    assert len(drawn) < 80 and "#." in drawn and "10 min" in drawn
+
+
 def test_a_bar_of_unknown_length_is_a_number() -> None:
     assert output.bar("exporting", 1500, UNKNOWN, 1.0) == "exporting  1,500"
 
