@@ -1,9 +1,12 @@
 """The list of writers, the selection by writer, and the commands of a summary."""
 
 import json
+import os
+import pty
 import re
 import shlex
 import subprocess
+import sys
 import time
 
 import pytest
@@ -143,6 +146,24 @@ def test_the_list_fits_a_screen_and_hides_no_rare_writer(log, history):
     assert history("--limit=2000").out.count("gunicorn:") == 30
 
 
+@pytest.mark.parametrize(("workers", "rows"), [(8, 1), (30, 20)])
+def test_a_script_without_a_name_is_listed_beside_workers_without_one(log, history, workers, rows):
+    for _ in range(workers):
+        log.write(log.open(), *(Put("t", str(number), 1) for number in range(rows)))
+    script = log.open()
+    log.write(script, Put("t", "0", 0))
+    assert f"unnamed:{script} " in history().out
+
+
+@pytest.mark.parametrize("name", ["job.py", None])
+def test_a_window_that_misses_only_the_first_write_has_a_warning(log, name):
+    session = log.open(name)
+    first, _ = [log.write(session, Put("t", key, 1)) for key in "ab"]
+    writer = f"{name or 'unnamed'}:{session}"
+    assert log.repo().history(writer=writer, since=first).warnings
+    assert not log.repo().history(writer=writer, since=first - 1).warnings
+
+
 def test_a_run_that_began_before_the_window(log, history):
     session = log.open()
     log.cluster.seal()
@@ -211,6 +232,21 @@ def test_each_pass_over_the_log_reports_its_progress(log):
     with opened(log.repo().location, "") as (env, files):
         summarize(env, files, Query(Selection(None), Filter(writer="job.py")), steps)
     assert list(shares.values()) == [1, 1, 1]
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_the_command_shows_the_time_left(log, is_terminal):
+    log.write(log.open("job.py"), Put("t", "a", 1))
+    program = (
+        "from neumann.cli.changes import window; window._BAR_S = window._PROGRESS_LINE_S = 0;"
+        "from neumann.cli.admin import main; main()"
+    )
+    words = sys.executable, "-c", program, "history", "--writer=job.py", "--repo", log.repo().location
+    ours, theirs = pty.openpty() if is_terminal else os.pipe()
+    with open(ours, "rb", buffering=0) as errors, open(theirs, "wb"):
+        assert b" left" not in subprocess.check_output(words, stderr=theirs)
+        shown = errors.read(65536)
+    assert b" left" in shown and (b"\x1b[K" in shown) == is_terminal
 
 
 def test_the_shell_gets_stored_text_as_it_is(log, history, tmp_path):

@@ -34,7 +34,8 @@ def list_text(listing: WriterList, limit: int) -> str:
     if not listing.runs:
         return f"{bounds_text(listing)}\n\nno write was found"
     rows = []
-    for one in folded(listing.runs, limit):
+    listed = folded(listing.runs, limit)
+    for one in listed:
         heading = one.title, *_times(one.attempts.first_ns, one.attempts.last_ns)
         for tables, puts, deletes in one.lines:
             more = f" and {len(tables) - 1:,} more" if len(tables) > 1 else ""
@@ -44,6 +45,8 @@ def list_text(listing: WriterList, limit: int) -> str:
     advice = (
         "These are attempts, including those whose condition failed. --writer NAME shows the exact changes."
     )
+    if any(one.selector is None for one in listed):
+        advice += "\n--limit N lists more of the unnamed sessions."
     return f"{bounds_text(listing)}\n\n{table}\n\n{advice}"
 
 

@@ -163,12 +163,17 @@ def select_runs(
 
 
 def warn_of_earlier_runs(writers: Iterable[Writer], start_index: int) -> list[str]:
-    """Return a warning if any run may have written before the window. Its first two entries write nothing."""
-    earlier = [writer for writer in writers if 0 < writer.run < start_index - 1]
+    """Return a warning if any run may have written before the window."""
+    earlier = [writer for writer in writers if writer.run and _first_possible_write(writer) <= start_index]
     if not earlier:
         return []
     since = min(writer.run for writer in earlier)
     return [f"{_listed(earlier)} began before this window; --from {since} includes any earlier writes"]
+
+
+def _first_possible_write(writer: Writer) -> int:
+    """It follows the entry that opens the session, and the one that names it."""
+    return writer.run + (1 if writer.name == UNNAMED else 2)
 
 
 def warn_of_unreadable_names(names: Names) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from functools import reduce
 from operator import add
@@ -86,19 +87,25 @@ def list_writers(env: Env, files: RepositoryFiles, query: Query, steps: Steps = 
 def folded(runs: Runs, limit: int = LINES_LISTED) -> list[Listed]:
     """Fold runs, and then tables, until the list has `limit` lines. The latest to begin comes first.
 
-    Each program keeps a line, even beyond the limit: the one that wrote least may be the culprit."""
-    families: defaultdict[object, list[Writer]] = defaultdict(list)
+    Each program keeps a line, even beyond the limit: the one that wrote least may be the culprit. Sessions
+    without a name may be different programs, so they are folded last, and only for lack of space."""
+    programs: defaultdict[str, list[Writer]] = defaultdict(list)
+    alike: defaultdict[object, list[Writer]] = defaultdict(list)
     for writer, attempts in runs.items():
-        families[_family(writer, attempts)].append(writer)
+        if writer.name == UNNAMED and writer.run:
+            alike[_behavior(attempts)].append(writer)
+        else:
+            programs[writer.name].append(writer)
     lines = sum(len(attempts.tables) for attempts in runs.values())
     groups: list[tuple[list[Writer], Attempts]] = []
-    for family in sorted(families.values(), key=len, reverse=True):
-        if lines > limit or len(family) * _LINES_PER_RUN > limit:
-            total = reduce(add, (runs[writer] for writer in family))
-            lines -= sum(len(runs[writer].tables) for writer in family) - len(total.tables)
-            groups.append((family, total))
-        else:
-            groups += [([writer], runs[writer]) for writer in family]
+    for families, runs_max in ((programs.values(), limit // _LINES_PER_RUN), (alike.values(), limit)):
+        for family in sorted(families, key=len, reverse=True):
+            if lines > limit or len(family) > runs_max:
+                total = reduce(add, (runs[writer] for writer in family))
+                lines -= sum(len(runs[writer].tables) for writer in family) - len(total.tables)
+                groups.append((family, total))
+            else:
+                groups += [([writer], runs[writer]) for writer in family]
     sizes = [len(attempts.tables) for _, attempts in groups]
     lines_each = max(sizes, default=1)
     while lines_each > 1 and sum(min(size, lines_each) for size in sizes) > limit:
@@ -107,11 +114,10 @@ def folded(runs: Runs, limit: int = LINES_LISTED) -> list[Listed]:
     return sorted(listed, key=lambda one: one.attempts.since, reverse=True)
 
 
-def _family(writer: Writer, attempts: Attempts) -> object:
-    """Sessions without a name are folded only with those that did the same to the same tables."""
-    if writer.name == UNNAMED and writer.run:
-        return frozenset(attempts.puts), frozenset(attempts.deletes)
-    return writer.name
+def _behavior(attempts: Attempts) -> object:
+    """Sessions are alike if they did the same to the same tables, within about a factor of ten as often."""
+    writes = attempts.puts.total() + attempts.deletes.total()
+    return frozenset(attempts.puts), frozenset(attempts.deletes), int(math.log10(writes))
 
 
 def _lines_of(attempts: Attempts, limit: int) -> list[TableCounts]:
