@@ -66,3 +66,15 @@ def test_one_client_follows_an_upgrade_and_a_downgrade(tmp_path, tmp_path_factor
             for refusal, call in calls:
                 with pytest.raises(refusal):
                     call()
+
+
+def test_an_import_into_an_old_node_says_that_it_has_no_name(tmp_path, tmp_path_factory):
+    old = check_out(tmp_path_factory.mktemp("release"), "0.6.0")
+    (tmp_path / "rows.csv").write_text("key,n\na,1\nb,1\n")
+    with Cluster(tmp_path, ids=["n1"]) as cluster:
+        cluster.start("--bootstrap", launcher=old.launcher)
+        with neumann.sync.connect(cluster.contact, timeout_s=60) as db:
+            db.put("t", "a", {"n": 1})
+            ended = cluster["n1"].admin("import", tmp_path / "rows.csv", "--table=t")
+            assert ended.code == 0 and ended.err.count("unnamed") == 1, ended.err
+            assert db.count("t") == 2
