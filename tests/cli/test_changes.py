@@ -272,6 +272,19 @@ def test_a_stopped_store_is_reverted_and_its_next_start_uploads_that(admin, tmp_
     assert list(neumann.Repository(repository).history("t", "k"))[-1].after.value == "good"
 
 
+def test_the_revert_of_a_restored_directory_is_a_run(admin, tmp_path):
+    repository, restored = tmp_path / "backups", tmp_path / "restored"
+    with neumann.sync.open(tmp_path / "data", protect=repository, timeout_s=60, writer="job") as store:
+        store.put("t", "k", "wrong")
+    neumann.Repository(repository).restore(restored, until="latest")
+    words = "revert", "--writer=job", "--repo", repository, "--confirm", "--undo-file", tmp_path / "undo"
+    done = admin(*words, "--data-dir", restored)
+    assert done.code == 0, done.err
+    with neumann.sync.open(restored, protect=repository, timeout_s=60) as store:
+        store.wait_protected(60)
+    assert [change.kind for change in neumann.Repository(repository).history(writer="revert")] == ["deleted"]
+
+
 def test_where_and_field_repair_a_field_beside_good_writes(run, db, tmp_path):
     since = db.batch([neumann.Put("zeroed", key, {"total": 70, "state": "new"}) for key in "ab"])
     db.put("zeroed", "a", {"total": 0, "state": "new"})

@@ -147,10 +147,23 @@ def _selected(changes: Iterable[RowChange], tables: tuple[str, ...], prefix: str
 
 @contextmanager
 def _open_stopped(call: Call) -> Iterator[neumann.sync.Store]:
-    """Open it as a script does. Without settings it uploads nothing, and an application can still start."""
+    """Open it as a script does. Without settings it uploads nothing, and an application can still start.
+
+    The node always gets its own process, because a node in this one would not record the writer."""
+    from neumann.embedded.options import default_node_id, options_of  # Windows cannot load these.
+    from neumann.embedded.shared import SharedStore
+
     data_dir = call.data_dir(call.node_dir)
-    with (
-        protection_note.without_warning(),
-        neumann.sync.open(data_dir, timeout_s=call.timeout_s, writer="revert") as store,
-    ):
+    options = options_of(
+        data_dir,
+        default_node_id(data_dir),
+        {},
+        shared=None,
+        restore_if_missing=False,
+        wait_s=call.timeout_s,
+        timeout_s=call.timeout_s,
+        row_cache_bytes=0,
+        writer="revert",
+    )
+    with protection_note.without_warning(), neumann.sync.Store(SharedStore(options)) as store:
         yield store
