@@ -27,6 +27,7 @@ from neumann.backup.files.check_records import remove_checks
 from neumann.backup.files.expired import note_expired
 from neumann.backup.files.extent import forget_log
 from neumann.backup.files.header_cache import open_log, remember_log
+from neumann.backup.files.losses import read_losses
 from neumann.backup.files.repository import BEGUN, LOG, MARKED, PIN, Backup, RepositoryFiles
 from neumann.backup.retention import inventory, policy
 from neumann.backup.retention.inventory import Inventory
@@ -35,6 +36,7 @@ from neumann.backup.retention.policy import DAY_NS, Contents, Keep, RetentionPla
 from neumann.env.files import is_full
 from neumann.errors import ColdObject, Corrupt, DiskFull, Unavailable, repository_full
 from neumann.format import names
+from neumann.format.checksum import crc32c
 from neumann.format.times import NS_PER_S, time_text
 from neumann.progress import Progress
 from neumann.remedy import free_repository
@@ -121,9 +123,8 @@ def prepare(repository: RepositoryFiles, current: Inventory, keep: Keep, now_ns:
             marked |= set(record["files"])
         if age_ns >= WAIT_NS:
             due |= set(record["files"])
-        if not 0 <= age_ns < DAY_NS and not (
-            record.get("corrupt") and any(_is_corrupt(repository, path) for path in record["files"])
-        ):
+        is_old = not 0 <= age_ns < DAY_NS
+        if is_old and not (record.get("corrupt") and _awaits_repair(repository, record["files"])):
             old.append(name)
     deletes = _deletes(repository, current, plan, due, now_ns)
     going = [*plan.going, *_unneeded_tables(repository, current, set(plan.going), now_ns)]
@@ -137,7 +138,9 @@ def mark(repository: RepositoryFiles, paths: list[str], now_ns: int, *, corrupt:
     """Mark files for deletion, so that no new backup reuses them. Table files that are `corrupt` stay marked
     until they are deleted or replaced."""
     record = {"condemned": time_text(now_ns), "condemned_ns": now_ns, "files": paths, "corrupt": corrupt}
-    repository.write_record(MARKED, f"{repository.token.hex()}-{now_ns}", record)
+    # One backup can mark several sets of files with the same time, and no record may replace another.
+    checksum = crc32c("\n".join(paths).encode())
+    repository.write_record(MARKED, f"{repository.token.hex()}-{now_ns}-{checksum:08x}", record)
 
 
 def fits(write: Callable[[], None]) -> bool:
@@ -248,6 +251,14 @@ def _remove_probe_caches(repository: RepositoryFiles, contents: Contents, going:
     staying = {segment.timeline for segment in contents.segments if segment.name not in going}
     for timeline in sorted(expiring - staying):
         repository.remove_record(LOG, f"seals-{timeline}")
+
+
+def _awaits_repair(repository: RepositoryFiles, paths: list[str]) -> bool:
+    """Whether the mark of these corrupt table files must stay. Even if they can be read again, the next check
+    or repair needs it to find the backups that are listed as corrupt because of them."""
+    if read_losses(repository).backups:
+        return any(map(repository.backend.exists, paths))
+    return any(_is_corrupt(repository, path) for path in paths)
 
 
 def _is_corrupt(repository: RepositoryFiles, path: str) -> bool:
