@@ -251,7 +251,7 @@ class SshFiles:
         def request(shell: _Shell) -> FileStat:
             if shell.sftp is not None:
                 return shell.sftp.stat(path, follow=follow)
-            output = _run(shell, f"ls -lnd{'L' if follow else ''} -- {self._quoted(path)}", path)
+            output = _run(shell, f"ls -lndi{'L' if follow else ''} -- {self._quoted(path)}", path)
             return _parse(output.decode(errors="surrogateescape"), path)[1]
 
         return self._using(self._readers, request, _PAUSES_S)
@@ -260,7 +260,7 @@ class SshFiles:
         """The files in a directory, from one command."""
         for _ in range(_LISTINGS):
             try:
-                output = self._query(f"ls -lnA -- {self._quoted(path + '/')}", path)
+                output = self._query(f"ls -lnA -i -- {self._quoted(path + '/')}", path)
             except FileNotFoundError:  # of the directory, or of a file that was deleted meanwhile
                 if not self.exists(path):
                     return {}
@@ -467,12 +467,15 @@ def _start(arguments: list[str], **streams: int | IO[bytes]) -> subprocess.Popen
 
 
 def _parse(line: str, path: str) -> tuple[str, FileStat]:
-    """Parse a line of `ls -ln`. `links` is 0 for a symbolic link, about which the line says nothing else."""
+    """Parse a line of `ls -lni`. `links` is 0 for a symbolic link, about which the line says nothing else."""
     try:
-        kind = KINDS[line[:1]]
+        inode, rest = line.rstrip("\n").split(maxsplit=1)
+        kind = KINDS[rest[:1]]
         is_device = kind == "device"  # a device has two numbers in place of a size
-        _, links, _, _, size, _, _, *_, name = line.rstrip("\n").split(maxsplit=9 if is_device else 8)
-        stat = FileStat(0 if is_device else int(size), 0 if kind == "link" else int(links), 0, kind, 0)
+        _, links, _, _, size, _, _, *_, name = rest.split(maxsplit=9 if is_device else 8)
+        stat = FileStat(
+            0 if is_device else int(size), 0 if kind == "link" else int(links), 0, kind, int(inode)
+        )
     except (KeyError, ValueError):
         raise OSError(errno.EIO, f"unexpected output of ls: {line!r:.80}", path) from None
     return name.partition(" -> ")[0] if kind == "link" else name, stat

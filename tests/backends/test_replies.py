@@ -294,7 +294,7 @@ def test_ssh_reports_each_failure_of_each_program_of_an_operation(shell, name):
         ("append much", "cat", "command head -c 1"),
         ("read", "tail", "command printf 012"),
         ("list", "ls", "echo '<html>Back soon</html>'"),
-        ("list", "ls", "echo '-rw-r--r-- 1 0 0 10 Jan'"),
+        ("list", "ls", "echo '7 -rw-r--r-- 1 0 0 10 Jan'"),
         ("exists", "ls", ":"),
         ("exists", "ls", "echo '<html>Back soon</html>' >&2; return 1"),
     ],

@@ -85,12 +85,19 @@ def record_losses(
     lost = before.backups.difference(intact).union(backups)
     listed = repository.backups(with_records=False) if lost else []
     lost &= {backup.id for backup in listed}  # some may have expired
-    now = Losses(dict(sorted(known.items())), lost, _lost_spans(repository, listed, lost) if lost else {})
-    if now != before and now == Losses():
+    now = Losses(dict(sorted(known.items())), lost, before.spans if lost else {})
+    if now != before:  # before the spans, which need the log: reading it takes long, and may fail
+        _write(repository, now)
+    if lost and (spans := _lost_spans(repository, listed, lost)) != now.spans:
+        _write(repository, read_losses(repository)._replace(spans=spans))
+
+
+def _write(repository: RepositoryFiles, losses: Losses) -> None:
+    if not losses.messages and not losses.backups:
         repository.remove_record(LOG, _NAME)
-    elif now != before:
-        record = {"losses": [loss._asdict() for loss in now.messages], "errors": [*now.messages.values()]}
-        repository.write_record(LOG, _NAME, record | {"backups": sorted(now.backups), "spans": now.spans})
+        return
+    record = {"losses": [loss._asdict() for loss in losses.messages], "errors": [*losses.messages.values()]}
+    repository.write_record(LOG, _NAME, record | {"backups": sorted(losses.backups), "spans": losses.spans})
 
 
 def is_loss(problem: NeumannError) -> bool:
@@ -204,9 +211,9 @@ def _parse_0_3(message: str) -> Loss | None:
 
 
 def file_identity(repository: RepositoryFiles, path: str) -> tuple[str, int] | str:
-    """What all hard links to a file have in common. Over ssh, the link count stands in for the inode."""
+    """What all hard links to a file have in common."""
     with contextlib.suppress(FileNotFoundError):
         stat = repository.files.stat(path)
-        if stat.links > 1:
-            return path.rpartition("/")[2], stat.inode or stat.links
+        if stat.links > 1 and stat.inode:
+            return path.rpartition("/")[2], stat.inode
     return path

@@ -293,7 +293,7 @@ def test_a_name_that_goes_away_during_a_listing(odd_ls: Callable[[str], None], t
     there = tmp_path / "there"
     there.mkdir()
     (there / "x").write_bytes(b"1")
-    gone = "echo \"ls: cannot access '$3/y.tmp': No such file or directory\" >&2; exit 1"
+    gone = "echo \"ls: cannot access '$4/y.tmp': No such file or directory\" >&2; exit 1"
     odd_ls(f"rm {tmp_path}/once 2>/dev/null && {{ {gone}; }}; exit 0")
     (tmp_path / "once").write_text("")
     places = Backends(DISK)
