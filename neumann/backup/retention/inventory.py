@@ -8,6 +8,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from neumann.backup.archive import timelines
@@ -158,7 +159,12 @@ def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timelin
         if backup.manifest is not None:
             times[backup.manifest.history.timeline].append(state_ns(backup))
     items = {}
-    for lineage in timelines.lineages_in(catalog):
+    lineages = timelines.lineages_in(catalog)
+    for lineage, successor in pairwise(lineages):
+        # Its last readable frame may be much older than its end, and an I/O error may pass.
+        if _has_unusable_end(catalog, lineage.timeline):
+            times[lineage.timeline].append(successor.made_ns)
+    for lineage in lineages:
         newest, timeline = lineage.history.records[-1], lineage.timeline
         items[timeline] = TimelineItem(
             timeline,
@@ -171,6 +177,16 @@ def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timelin
             not _has_fork(catalog, newest),
         )
     return items
+
+
+def _has_unusable_end(catalog: Catalog, timeline: Timeline) -> bool:
+    """Whether the last file of this timeline's log is corrupt or cannot be read."""
+    if not (starts := catalog.first_indexes(timeline)):
+        return False
+    segment = catalog.last_to_begin(timeline)
+    if segment is None or segment.first_index != starts[-1]:
+        return True
+    return catalog.is_corrupt(segment, catalog.scan(segment, bodies=False))
 
 
 def _has_fork(catalog: Catalog, record: HistoryRecord) -> bool:

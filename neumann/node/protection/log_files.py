@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import NamedTuple
 
+from neumann.backends import bad_sectors
 from neumann.backends.base import Backend, Entry, missing
 from neumann.backup.archive import writer
 from neumann.backup.archive.log_keys import after_index, key_of, parse_name
@@ -49,11 +50,15 @@ class Uploaded(NamedTuple):
 def read_seal(backend: Backend, name: str, entry: Entry) -> FrameHeader | None:
     """The last frame of a sealed segment, from the end of its file. None if that is missing or corrupt."""
     key = key_of(name)
-    try:
+
+    def read_end() -> bytes:
         size = entry.size if backend.capabilities.exact_sizes else backend.open(key, entry).size()
         if entry.kind != "file" or size <= SEGMENT_HEADER_BYTES:
-            return None
-        frame = seal_frame(backend.read_range(key, max(0, size - SEAL_BYTES_MAX), SEAL_BYTES_MAX))
+            return b""
+        return backend.read_range(key, max(0, size - SEAL_BYTES_MAX), SEAL_BYTES_MAX)
+
+    try:
+        frame = seal_frame(bad_sectors.checked(backend, key, read_end))
     except (Corrupt, FileNotFoundError):
         return None
     return frame.header if frame is not None else None
