@@ -4,13 +4,14 @@ Afterwards the target can restore everything that the source could when the copy
 partial segments at the end of each timeline, which stay partial forever if the cluster was lost. The
 exceptions are what has expired at the target, and `backups_only`: see copy_selection.py.
 
-Everything is verified in transit: the log by `archive/push.py`, and each backup by `create.py`, which writes
+Everything is verified in transit: the log by `archive/push.py`, and each backup by `upload.py`, which writes
 the manifest last. A copy can therefore be killed, repeated, or run concurrently with another. It deletes
 neither backups nor log at the target: `expire` runs separately in each repository.
 """
 
 from __future__ import annotations
 
+import contextlib
 import posixpath
 from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
@@ -42,9 +43,9 @@ from neumann.backup.files.retire import shared_writes
 from neumann.backup.integrity import missing_backup, read_backup
 from neumann.backup.manage import write_pin
 from neumann.backup.retention import inventory
+from neumann.backup.tables import BackupTables
 from neumann.backup.verify import Scope, verify
 from neumann.env.files import read_file, size_of
-from neumann.env.interfaces import ReadableFile
 from neumann.errors import (
     BadInput,
     Corrupt,
@@ -62,7 +63,6 @@ from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.times import time_text
 from neumann.progress import Progress
 from neumann.remedy import admin_command, repository_options
-from neumann.storage.snapshot.publish import table_path
 from neumann.storage.wal.segment_file import End, intact_frames, scan_part
 
 _Work = dict[str, Callable[[], int | None]]
@@ -419,10 +419,16 @@ def _replace_history(source: RepositoryFiles, target: RepositoryFiles, name: str
 def _copy_lost_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
     """A segment that a check of the target has reported. If it is still corrupt, the other files are copied
     nevertheless."""
+    remedy = "move it away, and copy again"
+    try:
+        with contextlib.suppress(FileNotFoundError):  # `push` would take a bad sector for an outage
+            read_file(target.files, f"{target.location}/{names.WAL}/{name}")
+    except Corrupt as error:
+        raise Corrupt(error.message, remedy=remedy) from error
     try:
         pushed = push(source.files, f"{source.location}/{names.WAL}/{name}", target.folder(names.WAL))
     except RefusedByState as error:
-        raise Corrupt(error.message, remedy="move it away, and copy again") from error
+        raise Corrupt(error.message, remedy=remedy) from error
     return None if pushed.did == "there" else pushed.bytes
 
 
@@ -494,7 +500,7 @@ def _copy_backup(
     verified. One that `has_failed` a check there must pass a check of its rows instead."""
     path, now_ns = backup.published.path, clock()
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
-    made = upload.create(target, upload.Source(manifest, _Tables(source, path)), now_ns, intact=intact)
+    made = upload.create(target, upload.Source(manifest, BackupTables(source, path)), now_ns, intact=intact)
     _remove_partial_tables(target, backup)
     if has_failed:
         for problem in verify(target, Scope(backup=backup.id, record=True)).problems:
@@ -533,16 +539,3 @@ def _copy_records(source: RepositoryFiles, target: RepositoryFiles, backup_ids: 
         elif name in backup_ids and until_ns > held_until.get(name, 0):
             write_pin(target, name, until_ns)
     return unreadable
-
-
-class _Tables:
-    """Opens the table files of a backup by name, wherever its repository stores them."""
-
-    def __init__(self, repository: RepositoryFiles, directory: str) -> None:
-        self._files = repository.files
-        self._directory = directory
-
-    def open(self, path: str) -> ReadableFile:
-        table = names.parse_table(path)
-        assert table is not None
-        return self._files.open(table_path(self._files, self._directory, table))

@@ -31,6 +31,14 @@ class Copies(NamedTuple):
     intact: frozenset[str] = frozenset()
 
 
+def copies_of(repository: RepositoryFiles, tables: Sequence[str]) -> list[str]:
+    """The paths of all stored copies of the table files with these names."""
+    backups = filter(names.parse_snapshot, repository.files.list(repository.snapshots))
+    folders = [names.TABLES, *(f"{names.SNAPSHOTS}/{backup}" for backup in backups)]
+    paths = (f"{folder}/{name}" for folder in folders for name in tables)
+    return list(filter(repository.backend.exists, paths))
+
+
 def examine(repository: RepositoryFiles, corrupt: Collection[str], suspects: Iterable[str] = ()) -> Copies:
     """Sort all copies of some table files into corrupt and intact ones. Hard links are read once.
 
@@ -39,14 +47,8 @@ def examine(repository: RepositoryFiles, corrupt: Collection[str], suspects: Ite
     wanted = sorted({*map(posixpath.basename, corrupt), *suspects})
     if not wanted:
         return Copies()
-    files, root = repository.files, repository.location
-    folders = [names.TABLES, *(f"{names.SNAPSHOTS}/{name}" for name in files.list(repository.snapshots))]
-    paths = [f"{folder}/{name}" for folder in folders for name in wanted]
-    identities = {
-        path: losses.file_identity(repository, f"{root}/{path}")
-        for path in paths
-        if repository.backend.exists(path)
-    }
+    root, paths = repository.location, copies_of(repository, wanted)
+    identities = {path: losses.file_identity(repository, f"{root}/{path}") for path in paths}
     verdicts: dict[object, bool | None] = {
         identity: False for path, identity in identities.items() if f"{root}/{path}" in corrupt
     }

@@ -13,33 +13,47 @@ from collections.abc import Callable
 
 from neumann.backup import damage
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.tables import Moved, copy_table
+from neumann.backup.tables import BackupTables, Moved, copy_table
 from neumann.env.interfaces import Openable
 from neumann.errors import NeumannError
+from neumann.format import names
 from neumann.format.manifest import TableRef
+from neumann.storage.store.table_reader import Table
 
 _log = logging.getLogger("neumann.backup")
 Original = tuple[Openable, TableRef]
-"""A table file outside the repository, and what opens it by its name."""
+"""A table file that can replace a corrupt one, and what opens it by its name."""
 
 
 def repair(
     repository: RepositoryFiles, find_original: Callable[[str], Original | None], now_ns: int, moved: Moved
 ) -> list[str]:
-    """Replace each marked file for whose name there is an original. Returns the ids of the backups that are
-    intact again. A file that cannot be replaced stays marked, and does not stop the others."""
+    """Replace each marked file of which there is an original or another copy. Returns the ids of the backups
+    that are intact again. A file that cannot be replaced stays marked, and does not stop the others."""
     marked: defaultdict[str, list[str]] = defaultdict(list)
     for path in sorted(repository.marked().corrupt):
         marked[posixpath.basename(path)].append(path)
     replaced: set[str] = set()
     for name, paths in marked.items():
         try:
-            if (original := find_original(name)) is not None:
+            if (original := find_original(name) or _other_copy(repository, name, paths)) is not None:
                 _replace(repository, original, list(filter(repository.backend.exists, paths)), now_ns, moved)
                 replaced.update(paths)
         except (NeumannError, OSError) as error:
             _log.warning("the corrupt file %s in %s was not repaired: %s", name, repository.location, error)
     return damage.clear(repository, frozenset(replaced), now_ns)
+
+
+def _other_copy(repository: RepositoryFiles, name: str, marked: list[str]) -> Original | None:
+    """A backup may have its own copy, as after an `rsync` without hard links. It may be the last intact one,
+    and expire before the backups that need it."""
+    for path in damage.copies_of(repository, [name]):
+        if path not in marked:
+            full_path = f"{repository.location}/{path}"
+            ref = Table(repository.files, full_path, None).ref
+            if names.table_name(ref.digest) == name:
+                return BackupTables(repository, posixpath.dirname(full_path)), ref
+    return None
 
 
 def _replace(

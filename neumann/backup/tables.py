@@ -18,6 +18,7 @@ from neumann.env.interfaces import Openable, ReadableFile
 from neumann.errors import Corrupt, NeumannError
 from neumann.format import names
 from neumann.format.manifest import TableRef
+from neumann.storage.snapshot.publish import table_path
 from neumann.storage.store.table_reader import Table
 
 PART_BYTES = 16 * 1024 * 1024
@@ -59,6 +60,19 @@ def copy_table(
         raise
 
 
+class BackupTables:
+    """Opens the table files of a backup by name, wherever its repository stores them."""
+
+    def __init__(self, repository: RepositoryFiles, directory: str) -> None:
+        self._files = repository.files
+        self._directory = directory
+
+    def open(self, path: str) -> ReadableFile:
+        table = names.parse_table(path)
+        assert table is not None
+        return self._files.open(table_path(self._files, self._directory, table))
+
+
 class _Copied:
     """A file that is written elsewhere while it is read."""
 
@@ -68,6 +82,7 @@ class _Copied:
         self._moved = moved
         self._end = 0
         self._held = bytearray()
+        self._read_early: dict[int, bytes] = {}
 
     def pread(self, length: int, offset: int) -> bytes:
         data = self._file.pread(length, offset)
@@ -76,6 +91,8 @@ class _Copied:
             self._held += data
             if len(self._held) >= PART_BYTES:
                 self._flush()
+        elif offset > self._end:
+            self._read_early[offset] = data
         return data
 
     def size(self) -> int:
@@ -85,8 +102,12 @@ class _Copied:
         self._file.close()
 
     def finish(self) -> None:
-        """Copy what no check has read in order: the index and the footer, which were read first."""
-        self.pread(self.size() - self._end, self._end)
+        """Copy what no check has read in order: the index and the footer, which were read first. A second
+        read of them would be unverified, and could replace an intact object with wrong bytes."""
+        while data := self._read_early.get(self._end):
+            self._end += len(data)
+            self._held += data
+        assert self._end == self.size(), "the check of a table file reads every byte"
         self._flush()
 
     def _flush(self) -> None:

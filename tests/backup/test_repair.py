@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import shutil
 from pathlib import Path
 
 import pytest
@@ -12,16 +13,20 @@ import pytest
 import neumann.sync
 from neumann import Put, Repository
 from neumann.backends.router import Backends
-from neumann.backup import upload
+from neumann.backup import damage, upload
 from neumann.backup.copy import copy
-from neumann.backup.files.check_records import READ, Check, write_check
+from neumann.backup.expire import expire
+from neumann.backup.files.check_records import READ, Check, read_checks, verified, write_check
 from neumann.backup.files.header_cache import remember_log
 from neumann.backup.files.losses import read_losses
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.verify import CHECKSUMS, ONE_BACKUP, verify
+from neumann.backup.retention.policy import Keep
+from neumann.backup.tables import copy_table
+from neumann.backup.verify import CHECKSUMS, FULL, ONE_BACKUP, verify
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.errors import Corrupt, Unavailable
+from neumann.node.protection.log_files import read_seal
 from tests.backup.months import DAY, Months, in_memory
 from tests.campaigns.protection.scenario import new_key_file
 from tests.support.histories import T0
@@ -86,6 +91,13 @@ def months(tmp_path):
     months = Months(tmp_path)
     months.pass_days(3)
     return months
+
+
+def share_newest_table(months, repository):
+    """Add a backup that has the table file of the newest one. Returns the name of that file."""
+    newest = repository.find("latest")
+    upload.create(repository, months.same_rows(newest.id), T0)
+    return min(newest.tables)
 
 
 def flip(path: Path, offset: int = 100_000) -> None:
@@ -232,3 +244,133 @@ def test_a_copy_from_the_second_site_repairs_the_first(months):
     assert not verify(first, ONE_BACKUP._replace(backup=oldest.id)).ok
     assert copy(second, first, lambda: T0).ok
     assert verify(first, CHECKSUMS).ok and not read_losses(first).backups
+
+
+def test_a_failed_repair_keeps_the_marks_of_other_files(months):
+    storage, repository = in_memory(months)
+    newest = repository.find("latest")
+    storage.garbled = {key for key in storage.objects if key.endswith(".table")}
+    damage.record(repository, storage.garbled, T0)
+    with pytest.raises(Corrupt):
+        upload.create(repository, months.same_rows(newest.id), T0)
+    assert repository.marked().corrupt == storage.garbled
+
+
+def test_no_wrong_read_of_the_source_overwrites_an_intact_object(months):
+    (wrong, source), (storage, target) = in_memory(months), in_memory(months)
+    newest = source.find("latest")
+    [ref] = newest.manifest.tables
+    key = f"tables/{min(newest.tables)}"
+    intact = storage.objects[key]
+
+    class ChangingFooter:
+        """Only the first read of the footer is right."""
+
+        def open(self, path):
+            return self
+
+        def pread(self, length, offset):
+            data = source.backend.read_range(key, offset, length)
+            if wrong.objects[key] == intact:
+                wrong.corrupt(key)
+            return data
+
+        def size(self):
+            return len(intact)
+
+        def close(self):
+            pass
+
+    copy_table(ChangingFooter(), ref, target, key, T0, lambda size: None)
+    assert storage.objects[key] == intact
+
+
+def test_a_good_check_clears_all_backups_even_after_an_expiry(months):
+    storage, repository = in_memory(months)
+    storage.garbled = {f"tables/{share_newest_table(months, repository)}"}
+    assert not verify(repository, ONE_BACKUP).ok and len(read_losses(repository).backups) > 1
+    storage.garbled.clear()
+    expire(repository, Keep(), lambda: read_checks(repository)[0].ended_ns + 2 * DAY, confirm=True)
+    assert verify(repository, ONE_BACKUP).ok and not read_losses(repository).backups
+
+
+def test_damage_is_recorded_although_the_log_cannot_be_read(months):
+    storage, repository = in_memory(months)
+    storage.corrupt(f"tables/{share_newest_table(months, repository)}", 20)
+    storage.unreadable = {key for key in storage.objects if key.endswith(".wal")}
+    with pytest.raises(OSError, match="Input/output"):
+        verify(repository, ONE_BACKUP)
+    assert len(read_losses(repository).backups) == 2
+    assert not verified(read_checks(repository))[repository.find("latest").id]
+
+
+def test_the_intact_copy_of_another_backup_repairs_a_file_that_the_node_lacks(months):
+    repository = months.repository()
+    name = share_newest_table(months, repository)
+    newest, middle, *_, oldest = repository.backups()
+    path = Path(middle.published.path, name)
+    path.unlink()
+    shutil.copy(Path(newest.published.path, name), path)
+    flip(path, 20)
+    months.cluster.put("k", 0)
+    assert not verify(repository, ONE_BACKUP._replace(backup=middle.id)).ok
+    assert upload.create(repository, months.same_rows(oldest.id), T0).repaired == (middle.id,)
+    assert verify(repository, ONE_BACKUP._replace(backup=middle.id)).ok
+
+
+@pytest.mark.parametrize(
+    "location", ["directory", pytest.param("host", marks=pytest.mark.slow)], indirect=True
+)
+def test_a_repair_that_was_killed_halfway_is_completed(repository, tmp_path):
+    """The intact copy and the corrupt one then have the same number of links."""
+    months = Months(tmp_path / "source")
+    months.pass_days(1)
+    [original] = months.repository().backups()
+    name, ids = min(original.tables), []
+    for _ in range(4):
+        months.cluster.put("k", 0)
+        ids.append(upload.create(repository, months.same_rows(original.id), T0).manifest.snapshot_id)
+    paths = [f"snapshots/{one}/{name}" for one in ids]
+    flip(tmp_path / "repo" / paths[0], 20)
+    damage.record(repository, paths, T0)
+    repository.remove(paths[0])
+    shutil.copy(Path(original.published.path, name), tmp_path / "repo" / paths[0])
+    repository.backend.link_over(paths[0], paths[1])
+    assert verify(repository, ONE_BACKUP._replace(backup=ids[0])).ok
+    assert read_losses(repository).backups == set(ids[2:])
+    months.cluster.put("k", 0)
+    assert set(upload.create(repository, months.same_rows(original.id), T0).repaired) == set(ids[2:])
+    assert all(verify(repository, ONE_BACKUP._replace(backup=one)).ok for one in ids)
+
+
+@pytest.mark.parametrize("offset", [0, -1])
+def test_a_bad_sector_does_not_make_an_abandoned_timeline_expire(months, bad_sectors, offset):
+    index = months.repository().find("latest").published.index
+    months.day += 5
+    months.pass_days(1, every=100)
+    last = max(months.path.glob("wal/*.wal"))
+    months.restore(index)
+    months.pass_days(1)
+    bad_sectors[last.stat().st_ino] = offset % last.stat().st_size
+    expiry = expire(months.repository(), Keep(2, 2), lambda: T0, confirm=False)
+    assert expiry.marked and f"wal/{last.name}" not in expiry.marked
+
+
+def test_a_bad_sector_in_the_log_of_the_target_is_one_problem_of_a_copy(months, bad_sectors):
+    (months.root / "second").mkdir()
+    target = months.repository(months.root / "second")
+    assert copy(months.repository(), target, lambda: T0).ok
+    segment = sorted(months.root.glob("second/wal/*.wal"))[1]
+    bad_sectors[segment.stat().st_ino] = segment.stat().st_size - 1
+    assert not verify(target, FULL).ok
+    months.pass_days(1)
+    result = copy(months.repository(), target, lambda: T0)
+    assert result.backups and [type(problem) for problem in result.problems] == [Corrupt]
+    segment.rename(months.root / "moved")
+    assert copy(months.repository(), target, lambda: T0).ok and verify(target, FULL).ok
+
+
+def test_the_leader_takes_a_seal_in_a_bad_sector_for_corrupt(months, bad_sectors):
+    backend, segment = months.repository().backend, max(months.path.glob("wal/*.wal"))
+    bad_sectors[segment.stat().st_ino] = segment.stat().st_size - 1
+    assert read_seal(backend, segment.name, backend.stat(f"wal/{segment.name}")) is None
