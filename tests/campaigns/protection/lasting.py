@@ -1,17 +1,20 @@
 """One seed with damage that stays. Each round adds a fault, lets checks and jobs meet it, and lets days pass.
 
-`properties.py` judges the repository after each of these steps, and the cluster must return to SAFE.
+`properties.py` judges the repository after each of these steps, and the cluster must return to SAFE. Half of
+the seeds also copy it to a second site in each round, which has its own damage and is judged in the same way.
 """
 
 import asyncio
 import contextlib
-import re
 from dataclasses import replace
+from functools import partial
 from unittest import mock
 
 from neumann.backends.s3 import _MultipartUpload
-from neumann.backup import expire, manage, verify
+from neumann.backup import manage, verify
 from neumann.backup.automatic_restore import restore_latest
+from neumann.backup.copy import copy
+from neumann.backup.expire import expire, fits
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.retention.policy import Keep
 from neumann.errors import DiskFull, NeumannError, RefusedByState
@@ -36,7 +39,10 @@ class Lasting(Scenario):
     def __init__(self, loop, seed, key_file, faults):
         super().__init__(loop, seed, key_file, faults or FAULTS)
         world = self.world
-        self.properties = Properties(world)
+        self.writes = []
+        self.properties = Properties(world, world.location, self.writes)
+        self.second = Properties(world, world.new_repository(), self.writes)
+        self.has_copies = seed % 4 < 2
         world.backend_type = Rotting
         retention = {"keep_snapshot_days": 2, "keep_full_days": 3, "keep_weekly_days": 14}
         world.backup = replace(world.backup, backup_every=DAY_S, backup_log_bytes=0, **retention)
@@ -49,7 +55,8 @@ class Lasting(Scenario):
         def observed_verify(repository, scope, **options):
             report = real_verify(repository, scope, **options)
             if scope.record:
-                self.properties.note_check(scope, report)
+                site = self.second if repository.location == self.second.location else self.properties
+                site.note_check(scope, report)
             return report
 
         with mock.patch.object(verify, "verify", observed_verify), mock.patch.object(verify, "sleep"):
@@ -58,6 +65,8 @@ class Lasting(Scenario):
             await self._write(40)  # a table file that outlasts the compaction of the small ones
             for _ in range(self.random.randint(2, 5)):
                 await self._work_and_wait(days=self.random.choice((1, 2)))
+            if self.has_copies:
+                assert self._copy().ok
             for _ in range(self.random.randint(2, 3)):
                 await self._round(self.random.choice(self.faults))
             await self.recover()
@@ -68,16 +77,30 @@ class Lasting(Scenario):
         await getattr(self, fault)()
         self._damaged()
         self.properties.check_latest()
-        if self.random.random() < 0.7:
-            self._check(is_full=self.random.random() < 0.3)
-            self.properties.check_listing()
         with self.properties.losing_nothing():
+            if self.random.random() < 0.7:
+                self._check(self.properties, is_full=self.random.random() < 0.3)
+                self.properties.check_listing()
+            if self.has_copies:
+                await self._damage_and_copy()
             await self._work_and_wait(days=1)
         self.world.storage.garbled.clear()
         with self.properties.losing_nothing():
             await self.until_safe()
-        self.world.storage.capacity_bytes = None  # the leader's own expiry may have been enough
+        self.world.storage.capacity_bytes = None  # the fault ends with its round
         self.properties.check_listing()
+
+    async def _damage_and_copy(self):
+        """The copy also meets the fault of this round, at its source."""
+        site = self.second
+        await self.random.choice((self.flipped_bit, self.bad_sector, self.wrong_reads))(site)
+        with site.losing_nothing():
+            if self.random.random() < 0.7:
+                self._check(site, is_full=self.random.random() < 0.3)
+            fits(self._copy)  # a full source has no space for the record of the copy
+        site.storage.garbled.clear()
+        site.check_latest()
+        site.check_listing()
 
     async def _boot(self):
         await asyncio.gather(*(host.boot() for host in self.world.hosts))
@@ -91,7 +114,7 @@ class Lasting(Scenario):
             start_ns, before = world.clock.wall_ns(), len(world.acknowledged)
             await world.write()
             for _, index in world.acknowledged[before:]:
-                self.properties.writes.append((index, start_ns, world.clock.wall_ns()))
+                self.writes.append((index, start_ns, world.clock.wall_ns()))
             await asyncio.sleep(0.01)
 
     async def _work_and_wait(self, days):
@@ -101,79 +124,102 @@ class Lasting(Scenario):
 
     # --- the operator ------------------------------------------------------------------------------
 
-    def _operator(self):
+    def _operator(self, site):
         """(Env, repository) of a command, which meets the same faults as the cluster."""
         world = self.world
         env = world.file_env(SimDisk())
-        return env, RepositoryFiles(env.backends, world.location, self.random.randbytes(8), world.key_file)
+        return env, RepositoryFiles(env.backends, site.location, self.random.randbytes(8), world.key_file)
 
-    def _check(self, *, is_full):
-        if self.world.storage.capacity_bytes is not None:  # there is no space for its result
-            return
-        env, repository = self._operator()
+    def _check(self, site, *, is_full):
+        env, repository = self._operator(site)
         one = verify.ONE_BACKUP._replace(backup=self.random.choice(repository.backups()).id)
-        report = verify.verify(repository, verify.FULL._replace(cluster=False) if is_full else one, env=env)
-        self.world.note("checked", *(problem.message for problem in report.problems))
+        scope = verify.FULL._replace(cluster=False) if is_full else one
+
+        def check():
+            problems = verify.verify(repository, scope, env=env).problems
+            self.world.note("checked", *(problem.message for problem in problems))
+
+        fits(check)  # a full disk has no space for its result
         self._damaged()
 
     def check_repository(self):
-        self._check(is_full=True)
+        self._check(self.properties, is_full=True)
+
+    def _copy(self):
+        (_, source), (_, target) = self._operator(self.properties), self._operator(self.second)
+        result = copy(source, target, self.world.clock.wall_ns)
+        self.world.note("copied", *(problem.message for problem in result.problems))
+        return result
 
     async def follow_remedy(self, status):
-        if self.world.storage.capacity_bytes is not None and re.search("space|expire", status.remedy):
+        if self.world.storage.capacity_bytes is not None and "backup-delete" in status.remedy:
             self.world.note("remedy", status.remedy)
-            self._free_space()
+            if self._free_space():
+                self.world.note("space freed")
+            else:
+                assert "enlarge" in status.remedy
+                self.world.note("disk enlarged")
+                self.world.storage.capacity_bytes = None
+            await asyncio.sleep(_JOBS_S)
         await super().follow_remedy(status)
 
     def _free_space(self):
-        """The commands must work on the full disk. It grows afterwards, because the log will need more."""
-        world, (_, repository) = self.world, self._operator()
-        with contextlib.suppress(DiskFull):  # retention keeps every backup
-            expire.expire(repository, Keep.of(world.backup), world.clock.wall_ns, confirm=True)
-        with contextlib.suppress(RefusedByState):  # a window needs it
-            manage.delete(repository, repository.backups()[-1].id, world.clock.wall_ns())
-        world.storage.capacity_bytes = None
+        """Run the commands of the remedy. False if they find nothing to delete that no window needs."""
+        world, (_, repository) = self.world, self._operator(self.properties)
+        before = len(repository.backups())
+        run_expiry = partial(expire, repository, Keep.of(world.backup), world.clock.wall_ns)
+        try:
+            run_expiry(confirm=True)
+        except DiskFull:
+            left = run_expiry(confirm=False)
+            going = {*left.deleted, *left.marked, *left.waiting}
+            assert going.isdisjoint(f"snapshots/{one.id}" for one in repository.backups() if one.is_complete)
+        for backup in reversed(repository.backups()[1:]):
+            with contextlib.suppress(RefusedByState):  # a window needs it
+                manage.delete(repository, backup.id, world.clock.wall_ns())
+        return len(repository.backups()) < before
 
     # --- faults ------------------------------------------------------------------------------------
 
-    def _intact_key(self, suffixes=(".table", ".table", ".table", ".wal", "manifest")):
+    def _intact_key(self, site, suffixes=(".table", ".table", ".table", ".wal", "manifest")):
         suffix = self.random.choice(suffixes)
-        keys = [key for key in sorted(self.world.storage.objects) if key.endswith(suffix)]
-        key = self.random.choice([key for key in keys if not self.properties.is_damaged(key)] or [""])
-        self.world.note("file chosen", key)
+        keys = [key for key in sorted(site.storage.objects) if key.endswith(suffix)]
+        key = self.random.choice([key for key in keys if not site.is_damaged(key)] or [""])
+        self.world.note("file chosen", site.location, key)
         return key
 
-    async def flipped_bit(self):
-        storage = self.world.storage
-        if key := self._intact_key():
-            original = storage.objects[key]
-            storage.corrupt(key, self.random.randrange(len(original)))
-            self.properties.damage.append(Damage(storage.objects[key], original))
+    async def flipped_bit(self, site=None):
+        site = site or self.properties
+        if key := self._intact_key(site):
+            original = site.storage.objects[key]
+            site.storage.corrupt(key, self.random.randrange(len(original)))
+            site.damage.append(Damage(site.storage.objects[key], original))
 
-    async def bad_sector(self):
-        storage = self.world.storage
+    async def bad_sector(self, site=None):
+        site = site or self.properties
         if not self.world.capabilities.directories:  # a bucket has no sectors
-            await self.flipped_bit()
-        elif key := self._intact_key():
-            stored = storage.objects[key]
-            storage.bad_sectors.append((stored, self.random.randrange(len(stored))))
-            self.properties.damage.append(Damage(stored, bytes(bytearray(stored))))
+            await self.flipped_bit(site)
+        elif key := self._intact_key(site):
+            stored = site.storage.objects[key]
+            site.storage.bad_sectors.append((stored, self.random.randrange(len(stored))))
+            site.damage.append(Damage(stored, bytes(bytearray(stored))))
 
-    async def wrong_reads(self):
-        """They last through a check and the next backup."""
-        if key := self._intact_key([".table"]):
-            self.world.storage.garbled.update(self.world.storage.links(key))
+    async def wrong_reads(self, site=None):
+        """They last through a check and the next backup or copy."""
+        site = site or self.properties
+        if key := self._intact_key(site, [".table"]):
+            site.storage.garbled.update(site.storage.links(key))
 
     async def lost_end(self):
         """As after an interrupted rsync, the newest log is missing, and perhaps part of the last backup."""
         objects = self.world.storage.objects
         await self._write(3)
         await self._stop()
-        self._check(is_full=True)
+        self.check_repository()
         log = sorted(key for key in objects if key.endswith((".wal", ".part")))
         lost = log[-self.random.randint(1, 4) :]
         if self.random.random() < 0.5:
-            newest, *older = self._operator()[1].backups()
+            newest, *older = self._operator(self.properties)[1].backups()
             own = tuple(newest.tables.difference(*(backup.tables for backup in older)))
             lost += [key for key in objects if key.endswith(own)]
         for key in lost:

@@ -32,21 +32,21 @@ class Damage:
 class Properties:
     """`writes` has the index of each acknowledged write, with the times of its request and its response."""
 
-    def __init__(self, world):
-        self.world = world
+    def __init__(self, world, location, writes):
+        self.world, self.location, self.storage = world, location, world.storages[location]
         self.damage: list[Damage] = []
-        self.writes: list[tuple[int, int, int]] = []
+        self.writes: list[tuple[int, int, int]] = writes
 
     def note_check(self, scope, report):
         """Damage counts as recorded once a check has read everything, or has named one of its paths."""
         messages = " ".join(error.message for error in (*report.problems, *report.failures))
-        objects = self.world.storage.objects
+        objects = self.storage.objects
         named = [data for key, data in objects.items() if key.removeprefix("encrypted/") in messages]
         for damage in self.damage:
             damage.is_recorded |= bool(scope.tables) or any(data is damage.stored for data in named)
 
     def is_damaged(self, key):
-        return any(self.world.storage.objects[key] is damage.stored for damage in self.damage)
+        return any(self.storage.objects[key] is damage.stored for damage in self.damage)
 
     def check_listing(self):
         """Every verified backup, and random times in every window, restore exactly. Damage that no check
@@ -104,16 +104,16 @@ class Properties:
         return [damage for damage in self.damage if not damage.is_recorded]
 
     def _intact_tables(self):
-        keys = [key for key in self.world.storage.objects if key.endswith(".table")]
+        keys = [key for key in self.storage.objects if key.endswith(".table")]
         return {posixpath.basename(key) for key in keys if not self.is_damaged(key)}
 
     def _copy(self, undone=()):
         """(Env, repository) of the stored bytes, without the `undone` damage."""
         world, originals = self.world, {id(damage.stored): damage.original for damage in undone}
-        objects = {key: originals.get(id(data), data) for key, data in world.storage.objects.items()}
-        storage = Storage(objects, bad_sectors=world.storage.bad_sectors)
-        env = world.file_env(SimDisk(), {world.location: storage})
-        return env, RepositoryFiles(env.backends, world.location, b"judge", world.key_file)
+        objects = {key: originals.get(id(data), data) for key, data in self.storage.objects.items()}
+        storage = Storage(objects, bad_sectors=self.storage.bad_sectors)
+        env = world.file_env(SimDisk(), {self.location: storage})
+        return env, RepositoryFiles(env.backends, self.location, b"judge", world.key_file)
 
     def _restore(self, undone, target, timeline=""):
         cut, keys = restore_target(*self._copy(undone), target, timeline)
