@@ -27,6 +27,8 @@ _WRITES = 12
 """Through each node in each round, so that seals and snapshots happen too."""
 _PAUSE_S = 0.3
 _RETRY_S = 0.01
+_RETRIES_S = 10.0
+"""The worst weather breaks half of all calls, and delays a message by up to a second."""
 
 
 class Service:
@@ -86,7 +88,7 @@ class Service:
         process, node = machine.running
 
         async def limited() -> Any:
-            async with asyncio.timeout(self._request_s):
+            async with asyncio.timeout(self._request_s + (_RETRIES_S if self._has_lossy_link(node) else 0)):
                 return await request(node)
 
         try:
@@ -120,7 +122,10 @@ class Service:
             try:
                 return await request()
             except (OutcomeUnknown, Unavailable):
-                own, leader = node.config.node.id, node.replica.raft.leader if node.replica else ""
-                if leader in ("", own) or not self._world.network.weather_between(own, leader).loss:
+                if not self._has_lossy_link(node):
                     raise
             await asyncio.sleep(_RETRY_S)
+
+    def _has_lossy_link(self, node: Node) -> bool:
+        own, leader = node.config.node.id, node.replica.raft.leader if node.replica else ""
+        return leader not in ("", own) and self._world.network.weather_between(own, leader).loss > 0
