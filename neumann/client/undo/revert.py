@@ -19,6 +19,7 @@ from neumann.client import arguments, reads
 from neumann.client.transport import Transport
 from neumann.client.undo.change import Change, change_of
 from neumann.client.undo.decision import WRITES, Decision
+from neumann.client.undo.extras import keeps_extras
 from neumann.client.undo.report import Report
 from neumann.client.undo.report_warnings import warnings_of
 from neumann.client.undo.revert_batch import OPERATIONS_BYTES_MAX, Step, batch_of_steps
@@ -59,6 +60,7 @@ class _ResultFields(NamedTuple):
     conflicts: list[RowChange]
 
 
+@keeps_extras
 class RevertResult(_ResultFields):
     """What a revert did, or what a preview would do. It unpacks as `reverted, conflicts`.
 

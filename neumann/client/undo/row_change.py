@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, Self
+from typing import NamedTuple
 
 from neumann.client.rows import Row
+from neumann.client.undo.extras import keeps_extras
 
 
 class _Fields(NamedTuple):
@@ -28,6 +29,7 @@ class _Fields(NamedTuple):
     """How much of `before_expires_ns` is due to restores, which postpone every expiry."""
 
 
+@keeps_extras
 class RowChange(_Fields):
     """One row in two states. `before` is None for an insert, and `after` is None for a delete.
 
@@ -37,15 +39,6 @@ class RowChange(_Fields):
     writer: str | None = None
     """The run that made the change, such as "offboard.py:8312". None for diffs, expiries and restores.
     It is not an item of the tuple, and does not affect equality."""
-
-    def _replace(self, /, **fields: Any) -> Self:
-        writer = fields.pop("writer", self.writer)
-        change = super()._replace(**fields)
-        if writer is not None:
-            change.writer = writer
-        return change
-
-    __replace__ = _replace
 
     @property
     def kind(self) -> str:

@@ -1,7 +1,9 @@
 """`Store.revert` previews, logs and returns what the command prints."""
 
 import copy
+import io
 import pickle
+from collections import namedtuple
 
 import pytest
 
@@ -96,7 +98,18 @@ def test_the_extra_attributes_survive_copies_and_leave_the_tuples_as_they_were()
     change = plain._replace(writer="job.py:7")._replace(key="k")
     result = neumann.RevertResult(1, [change])
     result.warnings = ["a warning"]
-    for other in (pickle.loads(pickle.dumps(result)), copy.deepcopy(result)):
+    for other in (pickle.loads(pickle.dumps(result)), copy.deepcopy(result), result._replace(reverted=1)):
         assert other == (1, [plain])
         assert (other.warnings, other.conflicts[0].writer) == (["a warning"], "job.py:7")
     assert (len(change), plain.writer) == (11, None)
+
+
+def test_a_release_whose_classes_are_plain_tuples_loads_the_pickles():
+    class Released(pickle.Unpickler):
+        def find_class(self, module, name):
+            found = super().find_class(module, name)
+            return namedtuple(name, found._fields) if module.startswith("neumann") else found
+
+    change = neumann.RowChange("t", "k", None, None, None, None, "cluster")._replace(writer="job.py:7")
+    result = neumann.RevertResult(1, [change])._replace(warnings=["a warning"])
+    assert Released(io.BytesIO(pickle.dumps(result))).load() == result
