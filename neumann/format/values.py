@@ -64,24 +64,6 @@ def _are_equal(one: Any, other: Any) -> bool:
     return isinstance(one, bool) == isinstance(other, bool) and bool(one == other)
 
 
-def are_identical(one: Any, other: Any) -> bool:
-    """Whether two unpacked values differ at most in the order of their keys. 5 and 5.0 differ."""
-    packed, other_packed = pack_value(one), pack_value(other)
-    if len(packed) != len(other_packed):
-        return False
-    try:
-        return packed == other_packed or _typed(one) == _typed(other)
-    except RecursionError:
-        return False
-
-
-def _typed(value: Any) -> object:
-    """Replace each scalar with its bytes, so that Python's equality respects the types."""
-    if isinstance(value, dict):
-        return {pack_value(key): _typed(item) for key, item in value.items()}
-    return list(map(_typed, value)) if isinstance(value, list) else pack_value(value)
-
-
 def parse(data: bytes, items_max: int | None = None, remedy: str = "") -> Any:
     """JSON text as Python values. BadInput for anything else, and for text that would lose a part of itself:
     a number beyond a float's range, or an object with the same name twice.

@@ -71,7 +71,8 @@ def typical(changes: Sequence[RowChange]) -> RowChange:
     """Return the first change that has the most common pattern."""
     patterns = [
         pattern_of(
-            change.before.value, change.after.value, change.before_expires_ns != change.after_expires_ns
+            differences(change.before.value, change.after.value),
+            change.before_expires_ns != change.after_expires_ns,
         )
         if change.before and change.after
         else ""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from typing import Any
 
 from neumann.format import values
+from neumann.format.command import pack_value
 from neumann.format.times import time_text
 
 MISSING: Any = object()
@@ -14,6 +15,8 @@ MISSING: Any = object()
 
 Path = tuple[Any, ...]
 """The keys that lead to a nested field. The empty path means the whole value."""
+Difference = tuple[Path, Any, Any]
+"""A nested field, with its old and its new value."""
 
 _EXACT_TYPES = frozenset({str, int, bool, bytes, type(None), type(MISSING)})
 """Two equal values of one of these types are identical. That is not so for -0.0, or for [1] and [1.0]."""
@@ -25,9 +28,28 @@ _LEVELS_MAX = 100
 
 def is_same(one: Any, other: Any) -> bool:
     """Whether two values have the same types and contents. The order of a map's keys does not matter."""
-    if type(one) is not type(other):
+    kind = type(one)
+    if kind is not type(other):
         return False
-    return bool(one == other) if type(one) in _EXACT_TYPES else values.are_identical(one, other)
+    if kind in _EXACT_TYPES:
+        return bool(one == other)
+    packed, other_packed = pack_value(one), pack_value(other)
+    if packed == other_packed:
+        return True
+    # Another order of keys would only move bytes.
+    if len(packed) != len(other_packed) or sum(packed) != sum(other_packed):
+        return False
+    try:
+        return _typed(one) == _typed(other)
+    except RecursionError:
+        return False
+
+
+def _typed(value: Any) -> object:
+    """Replace each scalar with its bytes, so that Python's equality respects the types."""
+    if isinstance(value, dict):
+        return {pack_value(key): _typed(item) for key, item in value.items()}
+    return list(map(_typed, value)) if isinstance(value, list) else pack_value(value)
 
 
 def changed_fields(old: Any, new: Any) -> tuple[str, ...]:
@@ -36,21 +58,20 @@ def changed_fields(old: Any, new: Any) -> tuple[str, ...]:
     return tuple(sorted(map(str, keys)))
 
 
-def differences(old: Any, new: Any, path: Path = ()) -> Iterator[tuple[Path, Any, Any]]:
-    """Yield each nested field that differs, with its two values. A list is one value."""
+def differences(old: Any, new: Any, names: Collection[str] = ()) -> list[Difference]:
+    """Return each nested field that differs. A list is one value. `names` limits the top-level fields."""
+    found: list[Difference] = []
+    for path in [(name,) for name in names] or [()]:
+        _compare(value_at(old, path), value_at(new, path), path, found)
+    return found
+
+
+def _compare(old: Any, new: Any, path: Path, found: list[Difference]) -> None:
     if has_fields(old) and has_fields(new) and len(path) < _LEVELS_MAX:
         for key in _changed_keys(old, new):
-            yield from differences(old.get(key, MISSING), new.get(key, MISSING), (*path, key))
+            _compare(old.get(key, MISSING), new.get(key, MISSING), (*path, key), found)
     elif not is_same(old, new):
-        yield path, old, new
-
-
-def differences_in(old: Any, new: Any, names: Collection[str]) -> Iterator[tuple[Path, Any, Any]]:
-    """Yield the differences within these top-level fields, or all of them if there are no names."""
-    if not names:
-        yield from differences(old, new)
-    for name in names:
-        yield from differences(value_at(old, (name,)), value_at(new, (name,)), (name,))
+        found.append((path, old, new))
 
 
 def has_fields(value: Any) -> bool:
@@ -83,5 +104,4 @@ def expiry_text(expires_ns: int | None) -> str:
 
 
 def _changed_keys(old: dict[Any, Any], new: dict[Any, Any]) -> list[Any]:
-    changed = [key for key, value in old.items() if not is_same(value, new.get(key, MISSING))]
-    return changed + [key for key in new if key not in old]
+    return [key for key in old | new if not is_same(old.get(key, MISSING), new.get(key, MISSING))]

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from neumann.client.undo.change import Change, RowState
 from neumann.client.undo.decision import Action, Decision, FieldConflict, expiry_conflict, field_conflict
-from neumann.client.undo.fields import MISSING, Path, differences_in, has_fields, is_same, value_at
+from neumann.client.undo.fields import MISSING, Path, differences, has_fields, is_same, value_at
 from neumann.client.undo.revert_check import Current, has_passed
 from neumann.format.command import pack_value
 
@@ -40,7 +40,7 @@ class Fold:
     def add(self, older: Change) -> tuple[FieldConflict, ...]:
         """Take the next older change. Return its fields that another write separates from the chain."""
         conflicts = []
-        for path, old, new in differences_in(older.before.value, older.after.value, self._names):
+        for path, old, new in differences(older.before.value, older.after.value, self._names):
             later = value_at(self._before, path)
             if not self._begun.overlaps(path):
                 _assign(self._after, path, new)
@@ -84,7 +84,7 @@ def merge(change: Change, current: Current, names: Collection[str], now_ns: int)
         return None
     conflicts: dict[Path, FieldConflict] = {}
     needs_write = False
-    for path, old, new in differences_in(before, after, names):
+    for path, old, new in differences(before, after, names):
         reached = _reachable(value, path)
         later = value_at(value, reached)
         if reached == path and is_same(later, new):

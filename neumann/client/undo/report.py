@@ -8,7 +8,7 @@ from itertools import chain
 from neumann.client.undo.change import Change
 from neumann.client.undo.conflicts import Conflict, Conflicts
 from neumann.client.undo.decision import WRITES, Action, Decision, field_conflict
-from neumann.client.undo.fields import differences_in, is_same, value_at
+from neumann.client.undo.fields import differences, is_same, value_at
 from neumann.client.undo.revert_batch import Step
 from neumann.client.undo.revert_rules import Rules, altered_fields
 from neumann.client.undo.source import Kept, Source, SplitTransactions
@@ -148,7 +148,7 @@ class Report:
         value = current.value
         changed = (
             field_conflict(path, new, later)
-            for path, _, new in differences_in(change.before.value, change.after.value, self.rules.fields)
+            for path, _, new in differences(change.before.value, change.after.value, self.rules.fields)
             if not is_same(new, later := value_at(value, path))
         )
         return [field.name for field in changed if field.is_number]

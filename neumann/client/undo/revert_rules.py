@@ -119,9 +119,8 @@ def _decide_row(change: Change, current: Current | None, by_value: bool, now_ns:
         return Decision(Action.CONFLICT)
     if _have_same_value(current, change.before) and current.has_expiry_of(change.before):
         return Decision(Action.NONE)
-    if not _have_same_value(
-        current, change.after
-    ):  # Two timelines can give one revision to different writes.
+    # The revision is not enough, because two timelines can give one revision to different writes.
+    if not _have_same_value(current, change.after):
         return Decision(Action.CONFLICT)
     if not by_value and not is_same_write(current, change):
         return Decision(Action.REWRITTEN)

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from neumann.client.undo.change import Change
-from neumann.client.undo.fields import MISSING, changed_fields, differences_in, path_text, shortened, value_at
+from neumann.client.undo.fields import (
+    MISSING,
+    Difference,
+    changed_fields,
+    differences,
+    path_text,
+    shortened,
+    value_at,
+)
 from neumann.client.undo.spool import Spool, scratch_errors
 from neumann.format.command import pack_value, unpack_value
 
@@ -56,14 +64,15 @@ class Updates(Spool):
     def add(self, change: Change) -> None:
         table, old, new = change.table, change.before.value, change.after.value
         self.totals[table] += 1
-        if pattern := pattern_of(new, old, change.alters_expiry and not self._names, self._names):
+        undone = differences(new, old, self._names)
+        if pattern := pattern_of(undone, change.alters_expiry and not self._names):
             self._counts[table, "pattern", pattern, b""] += 1
-        changed = changed_fields(old, new)
         if self._names and change.writes == 1:  # A diff merges unrelated writes.
-            self._counts[table, "fields", shortened(", ".join(changed), _PATTERN_CHARACTERS), b""] += 1
-        for name in changed:
-            if not self._names or name in self._names:
-                self._add_value(table, name, value_at(old, (name,)), value_at(new, (name,)))
+            changed = ", ".join(changed_fields(old, new))
+            self._counts[table, "fields", shortened(changed, _PATTERN_CHARACTERS), b""] += 1
+        for path in {path[:1] for path, _, _ in undone}:
+            if path and isinstance(path[0], str):
+                self._add_value(table, path[0], value_at(old, path), value_at(new, path))
         if len(self._counts) >= _COUNTS_IN_MEMORY:
             self._flush()
 
@@ -126,11 +135,12 @@ class Updates(Spool):
         self._counts.clear()
 
 
-def pattern_of(old: Any, new: Any, alters_expiry: bool, names: Collection[str] = ()) -> str:
+def pattern_of(changed: Iterable[Difference], alters_expiry: bool) -> str:
     """Return the nested fields that an update changes, with any change of their types."""
     parts = ["the expiry"] if alters_expiry else []
-    for path, old_field, new_field in differences_in(old, new, names):
-        old_type, new_type = (_TYPE_NAMES.get(type(one), "extension") for one in (old_field, new_field))
+    for path, old, new in changed:
+        old_type = _TYPE_NAMES.get(type(old), "extension")
+        new_type = _TYPE_NAMES.get(type(new), "extension")
         name = path_text(path) or "the value"
         parts.append(name if old_type == new_type else f"{name} ({old_type} -> {new_type})")
     return shortened(", ".join(sorted(parts)), _PATTERN_CHARACTERS)
