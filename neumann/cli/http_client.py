@@ -57,9 +57,9 @@ def describe_cluster(get: Callable[[str, Mapping[str, object]], Reply]) -> Reply
 
 
 def is_unanswered(error: NeumannError) -> bool:
-    """Whether a request timed out or was cut off. The node may then be running, but slow."""
+    """Whether a request timed out, was cut off, or was turned away by a busy node, which may be running."""
     causes = TimeoutError, BlockingIOError, ConnectionResetError, BrokenPipeError, http.client.HTTPException
-    return isinstance(error.__cause__, causes)
+    return isinstance(error.__cause__, causes) or bool(error.detail.get("busy"))
 
 
 class Endpoint:

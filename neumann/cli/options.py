@@ -230,11 +230,23 @@ def query_cluster(call: Call, timeout_s: float = _QUERY_TIMEOUT_S) -> ClusterVie
     return ClusterView(stored, is_running=False, failure=failure)
 
 
-def running_timeline(call: Call) -> str:
-    """The timeline of the running cluster, or "". Warns if a node is there and refuses the request."""
-    cluster = query_cluster(call)
-    if cluster.refusal is not None:
-        call.note(f"the timeline of the running cluster is unknown: {cluster.refusal}")
+def running_timeline(call: Call, *, is_guard: bool = False) -> str:
+    """The timeline of the running cluster, or "". Warns if a node is there and does not report it.
+
+    With `is_guard`, it protects the cluster's backups from this command. A slow node then gets the whole
+    --timeout, after which the command fails."""
+    from neumann.cli.http_client import is_unanswered
+
+    cluster = query_cluster(call, call.timeout_s if is_guard else _QUERY_TIMEOUT_S)
+    failure = cluster.failure
+    if failure is not None and (cluster.refusal is not None or is_unanswered(failure)):
+        unknown = "the timeline of the running cluster is unknown"
+        if is_guard and is_unanswered(failure):
+            raise Unavailable(
+                f"nothing was changed, because {unknown}: {failure.message}",
+                remedy="give a longer --timeout, name another node with --admin, or stop that node",
+            ) from failure
+        call.note(f"{unknown}: {failure}")
     return cluster.timeline
 
 

@@ -18,7 +18,8 @@ header."""
 _REFUSAL = (
     b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n"
     b"Content-Type: application/json\r\n\r\n"
-    b'{"error": "all connections are in use", "code": "unavailable", "remedy": "try again soon"}\n'
+    b'{"error": "all connections are in use", "code": "unavailable", "remedy": "try again soon",'
+    b' "detail": {"busy": true}}\n'
 )
 _BUSY = float("inf")
 

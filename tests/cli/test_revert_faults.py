@@ -70,14 +70,26 @@ def test_a_batch_whose_response_is_lost_stays_in_the_undo_file(admin, db, tmp_pa
     assert db.get("t", "k").value == {"total": 0}
 
 
-def test_a_silent_node_is_not_taken_for_a_stopped_one(admin, db, tmp_path):
+@pytest.mark.parametrize(
+    "command",
+    [
+        "diff --from 0",
+        pytest.param("diff --from 0 --timeline {timeline}", marks=pytest.mark.slow),
+        pytest.param("expire --confirm", marks=pytest.mark.slow),
+        pytest.param("backup-delete latest", marks=pytest.mark.slow),
+        pytest.param("timeline-retire {timeline}", marks=pytest.mark.slow),
+    ],
+)
+def test_a_silent_node_is_not_taken_for_a_stopped_one(admin, db, tmp_path, command):
     db.put("t", "k", 1)
     db.wait_protected()
+    timeline = admin("status", "--data-dir", tmp_path / "data", "--format=json").json["timeline"]
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        words = "diff", "--from", "0", "--repo", tmp_path / "backups", "--admin", url, "--timeout", "0.1"
-        assert admin(*words).code == Unavailable.exit_code
-    assert admin(*words).code == 0
+        options = "--repo", tmp_path / "backups", "--admin", url, "--timeout", "0.1"
+        assert admin(*command.format(timeline=timeline).split(), *options).code == Unavailable.exit_code
+    assert admin("diff", "--from", "0", *options).code == 0
+    assert admin("expire", "--confirm", *options).code == 0
 
 
 def test_a_line_without_an_end_is_refused(db, tmp_path):

@@ -114,7 +114,7 @@ def expire(
     can still keep a backup. If the repository is too full for the marks, expired backups are deleted
     immediately, oldest first, until the marks fit.
     """
-    keep, running = _keep(call, repo, keep_days, keep_min), running_timeline(call)
+    keep, running = _keep(call, repo, keep_days, keep_min), running_timeline(call, is_guard=confirm)
     if keep_weekly_days is not None:
         keep = keep._replace(weekly_days=keep_weekly_days)
     with open_repository(call, repo) as repository, output.progress("deleting", quiet=call.quiet) as advance:
@@ -179,7 +179,11 @@ def backup_delete(call: Call, wanted: str, force: bool, repo: str | None) -> Non
     """
     with open_repository(call, repo) as repository:
         deleted = manage.delete(
-            repository, wanted, time.time_ns(), force=force, running=running_timeline(call)
+            repository,
+            wanted,
+            time.time_ns(),
+            force=force,
+            running=running_timeline(call, is_guard=not force),
         )
     call.show(deleted._asdict(), lambda: ", although ".join([f"deleted {deleted.id}", *deleted.overridden]))
 
@@ -198,7 +202,7 @@ def timeline_retire(call: Call, wanted: tuple[str, ...], undo: bool, repo: str |
     `latest` would or might also lose writes of a timeline that was retired earlier. To change sides, --undo
     that retirement first. To discard both sides, name both.
     """
-    running, now_ns = running_timeline(call), time.time_ns()
+    running, now_ns = running_timeline(call, is_guard=not undo), time.time_ns()
     with open_repository(call, repo) as there:
         done = retire.reinstate(there, wanted) if undo else retire.retire(there, wanted, now_ns, running)
     body = {"timelines": [str(timeline) for timeline in done], "retired": not undo}

@@ -90,7 +90,7 @@ def check(
     call: Call, repository: RepositoryFiles | Source, scope: Scope, files: Backends | None = None
 ) -> Verification:
     """Run the verification engine, with a progress bar. A Source is read through `files`."""
-    cluster = query_cluster(call) if scope.log else NO_CLUSTER
+    cluster = query_cluster(call, call.timeout_s) if scope.log else NO_CLUSTER
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as progress:
         return engine.verify(repository, scope, env=file_env(files), cluster=cluster, progress=progress)
 

@@ -215,7 +215,8 @@ class Window(NamedTuple):
             except RefusedByState as error:  # The store does not upload, but wal-receive may.
                 failure = error
             except NeumannError as error:
-                self._refuse_open_end(error)
+                if not self.timeline or is_unanswered(error):
+                    self._refuse_open_end(error)
                 failure = error
         if failure is not None:
             output.remark(f"warning: the repository may lack the newest writes: {failure.message}")
@@ -223,7 +224,7 @@ class Window(NamedTuple):
 
     def _refuse_open_end(self, error: NeumannError) -> None:
         """Any other bound is refused later, if the repository does not reach it."""
-        if self.until in (None, "latest") and not self.timeline:
+        if self.until in (None, "latest"):
             raise type(error)(
                 f"the store may not have uploaded its newest writes: {error.message}",
                 remedy="see neumann-admin status, or give a longer --timeout or an earlier --to",
