@@ -101,6 +101,13 @@ def test_a_line_without_an_end_is_refused(db, tmp_path):
     assert ended.returncode == BadInput.exit_code, ended.stderr
 
 
+def test_a_large_array_on_one_line_is_refused(db, tmp_path):
+    (tmp_path / "wrong").write_bytes(b"[" + b"{}," * 10_000_000 + b"{}]")
+    words = "revert", "--data-dir", tmp_path / "data", "--input", tmp_path / "wrong"
+    ended = run_limited(resource.RLIMIT_DATA, 400_000_000, *words)
+    assert ended.returncode == BadInput.exit_code, ended.stderr
+
+
 def test_a_summary_does_not_spool_every_deleted_value(db, tmp_path):
     keys = [str(number) for number in range(300)]
     db.batch([neumann.Put("t", key, os.urandom(20_000)) for key in keys])

@@ -68,6 +68,9 @@ def read_changes(lines: Iterable[bytes], name: str, *, may_be_torn: bool = False
     for number, line in enumerate(lines, 1):
         if len(line) > LINE_BYTES_MAX:
             raise _invalid_line(name, number, BadInput(f"the line is longer than {LINE_BYTES_MAX:,} bytes"))
+        if line.startswith(b"["):  # Parsing it could take many times its size in memory.
+            remedy = "give one change on each line, as jq -c '.[]' prints them"
+            raise _invalid_line(name, number, BadInput("this is a JSON array", remedy=remedy))
         if not line.strip():
             continue
         try:
