@@ -1,5 +1,6 @@
 """revert and history with a node that does not respond, and with little memory or disk space."""
 
+import asyncio
 import os
 import resource
 import signal
@@ -12,6 +13,7 @@ import pytest
 
 import neumann.sync
 from neumann.cli.changes.undo_file import UndoFile
+from neumann.cli.http_client import Endpoint, is_unanswered
 from neumann.client.undo.revert import Revert
 from neumann.embedded import protection_note
 from neumann.env.lock import lock_holder
@@ -19,6 +21,7 @@ from neumann.errors import BadInput, OutcomeUnknown, Unavailable
 from neumann.format.names import Paths
 from neumann.offline.tools.journal import open_journal
 from neumann.progress import no_progress
+from neumann.server.connections import _Refusal
 from neumann.sync.transport import finish
 from tests.support.cluster import BIN
 
@@ -90,6 +93,18 @@ def test_a_silent_node_is_not_taken_for_a_stopped_one(admin, db, tmp_path, comma
         assert admin(*command.format(timeline=timeline).split(), *options).code == Unavailable.exit_code
     assert admin("diff", "--from", "0", *options).code == 0
     assert admin("expire", "--confirm", *options).code == 0
+
+
+async def test_a_node_without_a_free_connection_may_be_running():
+    async def refuse(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")  # An unread request would reset the connection.
+        _Refusal().connection_made(writer.transport)
+
+    async with await asyncio.start_server(refuse, "127.0.0.1", 0) as server:
+        node = Endpoint(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", timeout_s=60)
+        with pytest.raises(Unavailable) as refused:
+            await asyncio.to_thread(node.get, "/admin/status")
+    assert is_unanswered(refused.value)
 
 
 def test_a_line_without_an_end_is_refused(db, tmp_path):
