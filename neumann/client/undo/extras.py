@@ -14,10 +14,11 @@ def keeps_extras(cls: _Class) -> _Class:
 
     A plain named tuple, as in release 0.6.0, cannot load a pickle with attributes. So they are attached to
     the argument of `_make`, where that release ignores them."""
+    extended: Any = cls
     names = tuple(cls.__annotations__)
 
     def _make(subclass: Any, iterable: Iterable[Any]) -> Any:
-        made = super(cls, subclass)._make(iterable)
+        made = super(extended, subclass)._make(iterable)
         vars(made).update(getattr(iterable, "extras", {}))
         return made
 
@@ -28,11 +29,11 @@ def keeps_extras(cls: _Class) -> _Class:
 
     def replace(self: Any, /, **fields: Any) -> Any:
         extras = {name: fields.pop(name) for name in names if name in fields}
-        made = super(cls, self)._replace(**fields)
+        made = super(extended, self)._replace(**fields)
         vars(made).update(vars(self) | extras)
         return made
 
-    cls._make = classmethod(_make)
-    cls.__reduce__ = reduce
-    cls._replace = cls.__replace__ = replace
+    extended._make = classmethod(_make)
+    extended.__reduce__ = reduce
+    extended._replace = extended.__replace__ = replace
     return cls

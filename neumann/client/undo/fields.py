@@ -61,7 +61,8 @@ def changed_fields(old: Any, new: Any) -> tuple[str, ...]:
 def differences(old: Any, new: Any, names: Collection[str] = ()) -> list[Difference]:
     """Return each nested field that differs. A list is one value. `names` limits the top-level fields."""
     found: list[Difference] = []
-    for path in [(name,) for name in names] or [()]:
+    paths: list[Path] = [(name,) for name in names]
+    for path in paths or [()]:
         _compare(value_at(old, path), value_at(new, path), path, found)
     return found
 
