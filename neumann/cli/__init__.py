@@ -13,6 +13,7 @@ http_client.py  the client of a node's HTTP port
 offline.py      reads rows without a node
 certificates.py issues node certificates
 output.py       tables, numbers and progress bars
+termination.py  SIGTERM and SIGHUP
 extras.py       the message for a package that is not installed
 
 The other modules hold commands. They parse and print, and leave most logic to the library.

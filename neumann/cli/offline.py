@@ -18,6 +18,7 @@ from neumann.cli.options import (
     open_archive,
     running_timeline,
 )
+from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput
 from neumann.format.times import time_text
@@ -65,6 +66,7 @@ def open_directory(data_dir: str) -> PastState:
 def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_dir: str | None) -> PastState:
     """The rows at a recovery target. The snapshots in the node's data directory may serve as a base too."""
     root = find_node(call, NodeOptions(data_dir), needed=False).node.data_dir
+    exit_with_error_on_sigterm()
     request = Request(
         target.parse(),
         repo=configured_repo(call, archive),

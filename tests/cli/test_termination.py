@@ -40,9 +40,25 @@ def signalled_drill(repository, scratch, disposition, signals):
     return drill.returncode
 
 
-@pytest.mark.parametrize("signals", [[signal.SIGHUP], [signal.SIGTERM], [signal.SIGTERM, signal.SIGHUP]])
-def test_temporary_files_are_removed(repository, tmp_path, signals):
-    assert signalled_drill(repository, tmp_path, "default", signals) == 1
+@pytest.mark.parametrize(
+    ("signals", "codes"),
+    [
+        ([signal.SIGHUP], {-signal.SIGHUP}),
+        ([signal.SIGTERM], {1}),
+        ([signal.SIGTERM, signal.SIGHUP], {1, -signal.SIGHUP}),
+    ],
+)
+def test_temporary_files_are_removed(repository, tmp_path, signals, codes):
+    assert signalled_drill(repository, tmp_path, "default", signals) in codes
+
+
+def test_other_commands_die_of_sigterm(repository):
+    with serving(repository) as bucket:
+        bucket.wait_for_link = lambda size: listing.terminate()
+        listing = subprocess.Popen(
+            [BIN / "neumann-admin", "backup-list", "--repo", LOCATION], env=os.environ | bucket.environ
+        )
+        assert listing.wait() == -signal.SIGTERM
 
 
 def test_an_ignored_signal_stays_ignored(repository, tmp_path):

@@ -19,6 +19,7 @@ from neumann.backup.verify import Scope, Verification
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import open_repository, query_cluster, repo_option
+from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.env import priority
 from neumann.format.times import time_text
 from neumann.runtime import file_env
@@ -90,6 +91,8 @@ def check(
     call: Call, repository: RepositoryFiles | Source, scope: Scope, files: Backends | None = None
 ) -> Verification:
     """Run the verification engine, with a progress bar. A Source is read through `files`."""
+    if scope.restore:
+        exit_with_error_on_sigterm()
     cluster = query_cluster(call, call.timeout_s) if scope.log else NO_CLUSTER
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as progress:
         return engine.verify(repository, scope, env=file_env(files), cluster=cluster, progress=progress)

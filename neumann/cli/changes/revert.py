@@ -18,6 +18,7 @@ from neumann.cli.changes.text import bounds_text
 from neumann.cli.changes.undo_file import read_input
 from neumann.cli.changes.window import Window, filter_options, selection_options, window_options
 from neumann.cli.connecting import connect, connect_option, is_stopped_store
+from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.client.undo.revert import Revert
 from neumann.client.undo.row_change import RowChange
 from neumann.embedded import protection_note
@@ -98,6 +99,7 @@ def revert(
         )
     if call.admin is None and call.config is None and call.node_dir is None:
         call = replace(call, admin=call.node.url)  # The node on the default port must upload its log too.
+    exit_with_error_on_sigterm()
     with ExitStack() as stack:
         is_stopped = addresses is None and is_stopped_store(call)
         store = stack.enter_context(_open_stopped(call) if is_stopped else connect(call, addresses))

@@ -19,6 +19,7 @@ from neumann.cli.options import (
     target_options,
 )
 from neumann.cli.rows.node_rows import NodeRows, count
+from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.offline.tools.export_rows import export_rows
 from neumann.offline.tools.export_sources import Source
 from neumann.offline.tools.streams import private_output
@@ -62,6 +63,7 @@ def export(
     with = + - or @ gets a leading apostrophe, so that a spreadsheet does not evaluate it; import removes it.
     """
     as_csv = as_csv or (path or "").endswith(".csv")
+    exit_with_error_on_sigterm()
     source = _source(call, **given)
     if path is None and isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.isatty():
         sys.stdout.reconfigure(encoding="utf-8")  # as with --output, whatever the locale
