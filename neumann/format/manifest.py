@@ -121,7 +121,7 @@ def decode(data: bytes, where: str) -> Manifest:
     payload = record.decode(MAGIC, data, where)
     try:
         manifest = _build(payload)
-    except ValueError as error:
+    except (ValueError, TypeError) as error:
         raise Corrupt(f"{where}: not a manifest: {error}") from error
     check_level(manifest.feature_level, where)
     return manifest

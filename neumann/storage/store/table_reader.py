@@ -225,6 +225,8 @@ class Table:
             content, block = self._decode(self._stored(number, number + 1), number)
             digest.update(content)
             keys = block.keys
+            if set(map(type, keys)) != {str}:
+                raise Corrupt(f"{where}: the address of a row is not a string")
             if keys[0] != first_key or keys[0] <= before or any(map(ge, keys, keys[1:])):
                 raise Corrupt(f"{where}: the rows are out of order")
             before = keys[-1]

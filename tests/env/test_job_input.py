@@ -1,0 +1,27 @@
+"""A job reports invalid content under a good checksum as corruption, and not as its own bug."""
+
+import msgpack
+import pytest
+
+from neumann.env.worker import run_here
+from neumann.errors import Corrupt
+from neumann.format import manifest, record, table
+from neumann.storage.store.helper_jobs import VERIFY
+
+
+def test_a_table_with_a_number_as_an_address(tmp_path):
+    content = msgpack.packb([["a", 1], [b"", b""], [1, 2], [1, 2]])
+    blocks = table.MAGIC + table.encode_block(content)
+    index = table.Index(("a",), [len(blocks)], [2], "b")
+    ref = manifest.TableRef(bytes(32), 2, 0, len(content), "a", "b")
+    end = table.encode_end(index, 2, 0, len(content), ref.digest)
+    path = tmp_path / "invalid.table"
+    path.write_bytes(blocks + table.encode_filter(table.fingerprints_of("ab")) + end)
+    with pytest.raises(Corrupt, match=f"offset {len(table.MAGIC)}:"):
+        run_here(VERIFY, {"tables": [(str(path), ref)]})
+
+
+def test_a_manifest_with_a_number_as_its_term_gaps():
+    fields = ((), (), 0, (), None, (), (), None, 3, 1, (), 7)
+    with pytest.raises(Corrupt):
+        manifest.decode(record.encode(manifest.MAGIC, fields), "manifest")
