@@ -126,7 +126,9 @@ def _offering_the_rest(
             "--to": "" if request.is_automatic else destination.to,  # a node stages its restore there
             "--until-index": str(error.detail["last_index"]),
         }
+        makes_latest = request.is_automatic and error.detail["has_log"]
         flags = {
+            "--make-latest": makes_latest,
             "--as-new-cluster": destination.as_new_cluster,
             "--start-paused": destination.start_paused,
             "--dry-run": dry_run,
@@ -134,9 +136,10 @@ def _offering_the_rest(
         words = repository_options(repository.location, repository.key_file) if repository else []
         words += [word for option, value in options.items() if value for word in (option, value)]
         words += [flag for flag, is_set in flags.items() if is_set]
+        start = "start it again" if makes_latest else "start it on that directory"
         error.remedy += (
             "; to restore that state and lose the later writes, run this with the node stopped, and then "
-            f"start it on that directory: {admin_command('restore', *words)}"
+            f"{start}: {admin_command('restore', *words)}"
         )
         raise
 

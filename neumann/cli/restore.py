@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.make_latest import require_repeatable, upload_history
 from neumann.backup.planning import planned_restore
 from neumann.backup.restore.coverage import NO_CLUSTER, compare_restored
 from neumann.backup.restore.destination import Destination, RestorePlan
@@ -76,12 +77,17 @@ from neumann.runtime import file_env
     metavar="DIR",
     help="After the archive, replay the log of this stopped node, committed or not.",
 )
+@click.option(
+    "--make-latest",
+    is_flag=True,
+    help="Record the restore in the repository, so that a start without a volume continues from it.",
+)
 @click.option("--again", is_flag=True, help="Restore again, even if this target was restored here before.")
 @if_log_end_option
 @click.option(
     "--yes", is_flag=True, help="Do not ask before old state is set aside. Only a terminal is asked."
 )
-def wal_replay(call: Call, *, dry_run: bool, yes: bool, **options: Any) -> None:
+def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **options: Any) -> None:
     """Restore an archive (--repo or --wal-dir) to a time, an index or a name (--until...), or to a BACKUP.
 
     Stop the server first. The old state of the data directory goes to aside/.
@@ -93,12 +99,17 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, **options: Any) -> None:
     """
     request, destination = _parse(call, dry_run=dry_run, **options)
     with changing(destination.root), open_archive(call, request.repo) as (files, repository):
-        summary, report = _run(call, file_env(files), repository, request, destination, dry_run, yes)
+        env = file_env(files)
+        summary, report = _run(call, env, repository, request, destination, dry_run, yes, make_latest)
+        if report is not None:
+            give_to_owner(destination.root)
+            if make_latest and repository is not None:
+                upload_history(env.disk, destination.root, repository)
+                call.note(f"recorded timeline {report.restored.timeline} in {repository.location}")
     if report is None:
         text = "\n".join([*plan_lines(summary), "the same command without --dry-run will reach this point"])
         call.show({"dry_run": True, "plan": summary}, lambda: text)
         return
-    give_to_owner(destination.root)
     done = _report_json(report)
     call.show(
         {"dry_run": False, "plan": summary, "restored": done}, lambda: _report_text(report, destination)
@@ -144,9 +155,12 @@ def _run(
     destination: Destination,
     dry_run: bool,
     yes: bool,
+    make_latest: bool,
 ) -> tuple[dict[str, Any], RestoreReport | None]:
     cluster = query_cluster(call) if dry_run or destination.is_restore_test else NO_CLUSTER
     with planned_restore(env, request, destination, repository, cluster=cluster, dry_run=dry_run) as plan:
+        if make_latest:
+            require_repeatable(plan)
         summary = plan_json(plan)
         if dry_run:
             return summary, None

@@ -14,6 +14,7 @@ from typing import Protocol, TypeVar
 
 from neumann.backup.automatic_restore import restore_latest
 from neumann.backup.files.access import backends_of
+from neumann.backup.restore.lost_end import LOST_END
 from neumann.backup.standing import Leftover
 from neumann.config import Config
 from neumann.embedded import leftover, protection_note
@@ -141,6 +142,8 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
         except (DiskFull, InUse):
             raise
         except NeumannError as error:
+            if error.detail.get("reason") == LOST_END:  # this directory lacks even more protected writes
+                raise
             log.error("%s is outdated, but is not replaced, because the restore failed: %s", root, error)
 
 

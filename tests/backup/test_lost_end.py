@@ -9,12 +9,14 @@ import neumann.sync
 from neumann import Repository
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.check_records import DRILL, Check, write_check
+from neumann.backup.files.evidence import require_end
 from neumann.backup.files.extent import note_log
 from neumann.backup.files.header_cache import open_log, remember_log
 from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.planning import planned
 from neumann.backup.restore.plan import Request
-from neumann.errors import ArchiveGap
+from neumann.backup.verify import LOG, QUICK, verify
+from neumann.errors import ArchiveGap, Corrupt
 from neumann.runtime import file_env
 from neumann.storage.wal.segment_file import intact_frames
 from tests.backup.months import Months
@@ -81,6 +83,8 @@ def test_each_record_shows_a_lost_segment(months, record, has_part):
         data = last.read_bytes()
         last.with_suffix(".wal.part").write_bytes(data[: intact_frames(data[:-1], "").bytes])
     last.unlink()
+    assert Repository(months.path).list().problems
+    assert not verify(months.repository(), LOG).ok
     assert refused_after(months) == last_scan(months.repository())[1].last.index
 
 
@@ -119,10 +123,12 @@ def test_a_later_backup_replaces_the_lost_log(months):
 
 def test_a_record_that_is_newer_than_the_listing_is_not_a_loss(months):
     repository = months.repository()
-    catalog = open_log(repository)
+    log = verify(repository, QUICK).log
+    catalog = log.catalog
     months.cluster.put("later", 1)
     months.cluster.seal()
     note_log(repository)
+    require_end(repository, catalog, log.snapshots, log.latest, ())
     with planned(file_env(), Request(LATEST), repository, catalog=catalog) as plan:
         assert plan.path.cut.index == months.cluster.archived_end.last
 
@@ -138,7 +144,8 @@ def test_the_record_of_a_lost_backup_counts_without_any_log(tmp_path):
         Repository(tmp_path / "repo").open_at("latest")
 
 
-def test_starts_work_again_after_the_printed_command(months, monkeypatch):
+@pytest.mark.parametrize("directory", ["the first", "an empty one"])
+def test_starts_work_again_after_the_printed_command(months, monkeypatch, directory):
     def start(name):
         return neumann.sync.open(months.root / name, protect=months.path, restore_if_missing=True)
 
@@ -149,7 +156,47 @@ def test_starts_work_again_after_the_printed_command(months, monkeypatch):
         start("the first")
     words = shlex.split(refused.value.remedy.partition("neumann-admin")[2])
     assert run_admin(words, {}, monkeypatch).code == 0
-    with start("the first") as db:
+    with start(directory) as db:
         db.put("t", "after", 1)
     with start("the next") as db:
         assert [row.key for row in db.scan("t")] == ["after", "k1", "k2", "last"]
+
+
+def test_an_outdated_directory_does_not_serve_in_place_of_a_run_whose_log_is_lost(months, monkeypatch):
+    def start(name):
+        return neumann.sync.open(months.root / name, protect=months.path, restore_if_missing=True)
+
+    start("outdated").close()
+    earlier = set(months.path.glob("wal/*.wal*")) | set(months.path.glob("snapshots/*"))
+    with start("newer") as db:
+        db.put("t", "lost", 1)
+    record_probe(months.repository())
+    for segment in set(months.path.glob("wal/*.wal*")) - earlier:
+        segment.unlink()
+    for backup in set(months.path.glob("snapshots/*")) - earlier:
+        shutil.rmtree(backup)
+    for name in ("empty", "outdated"):
+        with pytest.raises(ArchiveGap) as refused:
+            start(name)
+    words = shlex.split(refused.value.remedy.partition("neumann-admin")[2])
+    assert run_admin(words, {}, monkeypatch).code == 0
+    with start("empty") as db:
+        assert [row.key for row in db.scan("t")] == ["k1", "k2", "last", "late"]
+
+
+@pytest.mark.parametrize(("flag", "code"), [("--dry-run", 0), ("--as-new-cluster", 2)])
+def test_neither_a_dry_run_nor_a_clone_becomes_latest(months, monkeypatch, flag, code):
+    before = set(months.path.rglob("*"))
+    words = ["restore", "--repo", str(months.path), "--to", str(months.root / "new"), "--until", "latest"]
+    assert run_admin([*words, "--make-latest", flag], {}, monkeypatch).code == code
+    assert set(months.path.rglob("*")) == before
+    assert not (months.root / "new").exists()
+
+
+def test_a_recorded_segment_that_arrived_without_its_seal_is_not_left_out(months):
+    note_log(months.repository())
+    last = segments(months)[-1]
+    data = last.read_bytes()
+    last.write_bytes(data[: intact_frames(data[:-1], "").bytes])
+    with pytest.raises(Corrupt):
+        restore(months)

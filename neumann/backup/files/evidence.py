@@ -6,22 +6,52 @@ No restore needs a record, so one that cannot be read is skipped with a warning.
 from __future__ import annotations
 
 import logging
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Sequence
+from functools import partial
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.files.check_records import check_names, read_check
 from neumann.backup.files.extent import last_segment
+from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.probe_cache import ProbeCache
 from neumann.backup.files.repository import BACKUP, RepositoryFiles
-from neumann.backup.restore.lost_end import Evidence
-from neumann.backup.restore.path import RecoveryPath
+from neumann.backup.restore.lost_end import Evidence, evidence_beyond, refusal
+from neumann.backup.restore.path import RecoveryPath, Snapshot, empty_snapshots, outline_latest, snapshots_in
 from neumann.errors import AccessDenied, Corrupt, RefusedByState
 from neumann.format import names
+from neumann.format.history import History
 from neumann.format.ids import Timeline
 
 _CHECKS_MAX = 8
 """Frequent checks of one backup must not slow its restore down, and the newest ones reach furthest."""
 _log = logging.getLogger("neumann.restore")
+
+
+def require_end(
+    repository: RepositoryFiles,
+    catalog: Catalog,
+    snapshots: Sequence[Snapshot],
+    latest: History,
+    lost: Container[str],
+) -> None:
+    """For a check: raise the refusal that a restore of `latest` would get because its end is lost. `lost` has
+    the ids of the corrupt backups."""
+
+    def outline(catalog: Catalog, snapshots: Sequence[Snapshot]) -> RecoveryPath:
+        catalog.add_history(latest)
+        intact = [one for one in snapshots if one.manifest.snapshot_id not in lost]
+        return outline_latest(catalog, intact + empty_snapshots(catalog, intact, 1), latest)
+
+    recorded = partial(recorded_evidence, repository)
+    evidence = evidence_beyond(catalog, outline(catalog, snapshots), repository.snapshots, recorded)
+    if evidence is None:
+        return
+    # A running cluster may have written the evidence after the log was listed.
+    snapshots, _ = snapshots_in(repository.files, repository.snapshots)
+    catalog = open_log(repository)
+    path = outline(catalog, snapshots)
+    if path.cut.index < evidence.reached_index:
+        raise refusal(catalog, path, evidence)
 
 
 def recorded_evidence(

@@ -56,7 +56,7 @@ def evidence_beyond(
     return max(beyond, key=lambda one: one.reached_index, default=None)
 
 
-def refusal(path: RecoveryPath, evidence: Evidence) -> ArchiveGap:
+def refusal(catalog: Catalog, path: RecoveryPath, evidence: Evidence) -> ArchiveGap:
     """The error for a path that ends before the evidence."""
     cut = path.cut
     when = time_text(cut.time_ns) if cut.time_ns else "the empty initial state"
@@ -70,5 +70,6 @@ def refusal(path: RecoveryPath, evidence: Evidence) -> ArchiveGap:
             "last_index": cut.index,
             "last_time_ns": cut.time_ns,
             "known_index": evidence.reached_index,
+            "has_log": not catalog.is_empty,
         },
     )

@@ -174,6 +174,7 @@ class Survey(NamedTuple):
     unreachable    why a restore to `latest` would be refused, unless `check` reports it already. It is an
                    error only if the survey saw all snapshots
     notes          snapshots that can't be used, and why
+    snapshots      the other ones
     """
 
     catalog: Catalog
@@ -183,6 +184,7 @@ class Survey(NamedTuple):
     recoverable: dict[str, list[Window]]
     unreachable: list[NeumannError]
     notes: list[str]
+    snapshots: list[Snapshot]
 
 
 def find_path(
@@ -268,6 +270,8 @@ def _path_on(
     target: Target,
     stretches: list[Stretch],
     stop: Stop | None = None,
+    *,
+    bodies: bool = True,
 ) -> RecoveryPath:
     own = on_lineage(snapshots, stretches)
     stop = stop or _stop(catalog, stretches, target)
@@ -278,7 +282,7 @@ def _path_on(
             catalog, snapshots, stretches, f"{target.text} is before the first snapshot"
         )
     try:
-        reach = follow_log(catalog, stretches, snapshot, stop, bodies=True)
+        reach = follow_log(catalog, stretches, snapshot, stop, bodies=bodies)
         if not reach.complete:
             raise _refusal(catalog, snapshots, stretches, target, reach)
     except ColdObject:  # a thaw takes hours, so one command must cover the log and the snapshot
@@ -287,7 +291,9 @@ def _path_on(
         catalog.require_warm(_likely_segments(catalog, stretches, snapshot, stop), tables)
         raise
     history = stretches[reach.number].history
-    last_frame = reach.last_frame or (_last_frame(catalog, reach.parts[-1]) if reach.parts else None)
+    last_frame = reach.last_frame
+    if last_frame is None and reach.parts and bodies:
+        last_frame = _last_frame(catalog, reach.parts[-1])
     cut = CutPoint(history, reach.cursor.index, reach.time_ns, last_frame, reach.next_frame)
     seen = _highest_seen(catalog, snapshots)
     return RecoveryPath(target, snapshot, tuple(stretches), tuple(reach.parts), cut, seen, tuple(rejected))
@@ -696,7 +702,7 @@ def survey(
         for lineage in lineages
         if lineage.timeline in own or lineage.history == latest
     }
-    return Survey(catalog, log, lineages, latest, recoverable, unreachable, notes)
+    return Survey(catalog, log, lineages, latest, recoverable, unreachable, notes, snapshots)
 
 
 def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -> NeumannError | None:
@@ -795,6 +801,11 @@ def latest_refusal(catalog: Catalog, snapshots: Sequence[Snapshot], history: His
         )
     reach = follow_log(catalog, stretches, newest, Stop(), bodies=False)
     return None if reach.complete else _refusal(catalog, snapshots, stretches, LATEST, reach)
+
+
+def outline_latest(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> RecoveryPath:
+    """The path to the end of this lineage, for a check. Reads headers only, and may omit `cut.last_frame`."""
+    return _path_on(catalog, snapshots, LATEST, timelines.stretches(history), bodies=False)
 
 
 def snapshots_in(

@@ -126,7 +126,7 @@ class PathFinder:
         # A running cluster may have written the evidence after the log was listed.
         again, _ = self._plan(request, None, plan.corrupt)
         if again.path.cut.index < evidence.reached_index:
-            raise lost_end.refusal(plan.path, evidence)
+            raise lost_end.refusal(again.catalog, again.path, evidence)
         return again
 
     def _plan(
