@@ -24,6 +24,7 @@ from neumann.backup.archive.backups_only import start as start_backups_only
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.ownership import require_own
 from neumann.backup.archive.push import push
+from neumann.backup.archive.writer import read_intact
 from neumann.backup.copy_selection import (
     Selection,
     Site,
@@ -464,7 +465,8 @@ def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, data
 
 
 def _remove_sealed_parts(target: RepositoryFiles, current: Iterable[str], copied: Iterable[str]) -> None:
-    """Remove the parts from earlier copies that a sealed segment has replaced."""
+    """Remove the parts from earlier copies that a sealed segment has replaced. Those of a corrupt segment
+    stay, because they may be the last intact copy of its entries."""
     if not any(map(names.parse_segment, copied)):
         return
     listed = _log(target)
@@ -479,7 +481,8 @@ def _remove_sealed_parts(target: RepositoryFiles, current: Iterable[str], copied
             continue
         path = f"{names.WAL}/{names.segment_name(*before[-1])}"
         if path not in ends:
-            ends[path] = intact_frames(target.read(path) or b"", f"{target.location}/{path}").last.index
+            stored = read_intact(target.backend, path)
+            ends[path] = intact_frames(stored.data, f"{target.location}/{path}").last.index if stored else 0
         if part[1] <= ends[path]:
             target.remove(f"{names.WAL}/{name}")
 

@@ -374,3 +374,19 @@ def test_the_leader_takes_a_seal_in_a_bad_sector_for_corrupt(months, bad_sectors
     backend, segment = months.repository().backend, max(months.path.glob("wal/*.wal"))
     bad_sectors[segment.stat().st_ino] = segment.stat().st_size - 1
     assert read_seal(backend, segment.name, backend.stat(f"wal/{segment.name}")) is None
+
+
+@pytest.mark.parametrize("fault", ["bad sector", "flipped bit"])
+def test_a_copy_keeps_the_part_of_a_corrupt_segment(months, bad_sectors, fault):
+    (months.root / "second").mkdir()
+    target = months.repository(months.root / "second")
+    assert copy(months.repository(), target, lambda: T0).ok
+    segment, intact = sorted(months.root.glob("second/wal/*.wal"))[:2]
+    needed, replaced = (Path(shutil.copy(path, f"{path}.part")) for path in (segment, intact))
+    if fault == "bad sector":
+        bad_sectors[segment.stat().st_ino] = segment.stat().st_size - 1
+    else:
+        flip(segment, -1)
+    months.pass_days(1)
+    assert copy(months.repository(), target, lambda: T0).backups
+    assert needed.exists() and not replaced.exists()
