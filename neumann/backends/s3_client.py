@@ -11,7 +11,6 @@ from typing import Any
 from neumann.backends import s3_listing
 from neumann.backends.s3_secrets import Secrets, install_log_filter
 from neumann.errors import ConfigError, NeumannError, Unavailable
-from neumann.remedy import install_extra
 
 CONNECTIONS_MAX = 32
 _TIMEOUT_S, _DIAL_TIMEOUT_S = 60, 10
@@ -92,7 +91,9 @@ def _connect(
         from botocore.config import Config
         from botocore.session import Session
     except ModuleNotFoundError as error:
-        raise NeumannError("botocore is not installed", remedy=install_extra("s3")) from error
+        # A running 0.4.0 or 0.5.0 loads this file, and has no `remedy.install_extra`.
+        remedy = "in the clone of neumann, run: pip install '.[s3]'"
+        raise NeumannError("botocore is not installed", remedy=remedy) from error
     config = Config(
         connect_timeout=_DIAL_TIMEOUT_S,
         read_timeout=_TIMEOUT_S,
