@@ -25,6 +25,8 @@ Fact = str | dict[str, str]
 """A value, or the parts of a thing. A later release may add parts, but none that a caller has to give."""
 
 _NEEDED = "needed"
+_NOT_SAMPLED = ("/metrics", "/openapi.json", "/admin/changes")
+"""The first two are read separately. The last needs a repository, which this node does not have."""
 
 
 def facts(node: Member) -> dict[str, Fact]:
@@ -52,7 +54,9 @@ def broken(earlier: Mapping[str, Fact], now: Mapping[str, Fact]) -> list[str]:
 
 
 def _is_kept(earlier: str, now: str) -> bool:
-    """A Python parameter that was required may get a default, if it is passed in the same way."""
+    """A parameter that was required may become optional, if it is passed in the same way."""
+    if earlier == _NEEDED:
+        return now != "gone"
     if earlier.endswith(f" {_NEEDED}"):
         return now.split(maxsplit=1)[0] == earlier.split(maxsplit=1)[0]
     return now == earlier
@@ -128,7 +132,7 @@ def _routes(node: Member) -> Iterator[tuple[str, Fact]]:
                     f"route {method.upper()} {path}",
                     _names(p["name"] for p in operation.get("parameters", ())),
                 )
-        if "get" in methods and path not in ("/metrics", "/openapi.json") and _needs_no_input(methods["get"]):
+        if "get" in methods and path not in _NOT_SAMPLED and _needs_no_input(methods["get"]):
             yield f"answer GET {path}", _names(_fields(node.must_request("GET", path)))
 
 
