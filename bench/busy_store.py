@@ -1,8 +1,8 @@
-"""Recovery of a busy shop of 300,000 orders, beside 0.6.0 and Litestream; with --large, of 3,000,000.
+"""Recovery of a busy shop of 300,000 orders, beside 0.6.0 and Litestream; with --large, of 3,000,000."""
 
-Both releases restore a recorded log of real clients. This release also restores the longest log that its
-defaults allow. For 0.6.0, whose limit is `backup_log_bytes`, that time is extrapolated from the recorded log.
-"""
+# Both releases restore a recorded log of real clients. This release also restores the longest log that its
+# defaults allow. For 0.6.0, whose limit is `backup_log_bytes`, that time is extrapolated from the recorded
+# log.
 
 from __future__ import annotations
 

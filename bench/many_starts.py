@@ -1,7 +1,6 @@
-"""Requests and CPU time of a job without a volume, with 1,000 timelines in its repository and with 10.
+"""Requests and CPU time of a job without a volume, with 1,000 timelines in its repository and with 10."""
 
-Also the memory of its largest process, after a year of hourly runs and after 30 runs.
-"""
+# Also the memory of its largest process, after a year of hourly runs and after 30 runs.
 
 from __future__ import annotations
 

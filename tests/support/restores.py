@@ -18,7 +18,9 @@ class RestoreOptions:
     """The fields of a `Request` and a `Destination` in one list, as on the command line."""
 
     def __init__(self, target: Target, data_dir: str, node_id: str, address: str, **options: Any) -> None:
-        self._given = dict(options, target=target, data_dir=data_dir, node_id=node_id, address=address)
+        self._given: dict[str, Any] = dict(
+            options, target=target, data_dir=data_dir, node_id=node_id, address=address
+        )
         search = {field.name: options.pop(field.name) for field in fields(Request) if field.name in options}
         self.request = Request(target, data_dir=data_dir, **search)
         self.destination = Destination(data_dir, node_id, address, **options)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 import subprocess
 import threading
@@ -13,6 +14,7 @@ import pytest
 from neumann.backends.router import Backends
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore.execute import RestoreReport
+from neumann.backup.restore.plan import PathFinder, verify_base
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt, InUse, RefusedByState
 from tests.support import programs, remotes
@@ -108,8 +110,11 @@ def test_however_a_restore_ends_its_threads_do(cluster: Cluster, tmp_path: Path)
         request = RestoreOptions(
             wanted, str(target), "n1", "h1:7878", wal_dir=cluster.archive, jobs=4, index_jump=1, to=to
         )
+        with contextlib.closing(PathFinder(env, request.request, verify_base)) as finder:
+            finder.plan(request.request)
+            assert fetching(), "planning uses threads"
         plan = plan_restore(env, request)
-        assert fetching(), "they are there while it is not known what becomes of the plan"
+        assert not fetching(), "a plan that is never executed leaves none behind"
         return asyncio.run(restore(env, plan))
 
     target = tmp_path / "target"

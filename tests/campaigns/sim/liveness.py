@@ -117,6 +117,7 @@ def _repair(world: World, machine: Machine) -> None:
     machine.pace.slowness, machine.pace.sync_s = 1, 0.0
     machine.is_full = machine.is_held = False
     if machine.is_up:
+        assert machine.process is not None
         machine.process.resume()
         if machine.disk.is_read_only:
             world.crash(machine)

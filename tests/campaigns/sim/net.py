@@ -388,7 +388,8 @@ class SimNet:
         """Where the open connection for this address leads, or else a new one."""
         network, known = self._network, self.resolved.get(address)
         is_alive = known is not None and network.listener(known.address) is known
-        if is_alive and network.can_dial(self.host, host_of(known.address)):  # TCP gives up on a silent peer
+        # TCP gives up on a silent peer.
+        if known and is_alive and network.can_dial(self.host, host_of(known.address)):
             return known.address
         self.resolved.pop(address, None)
         target = network.stale_names.get(address, address)

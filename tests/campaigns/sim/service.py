@@ -53,7 +53,9 @@ class Service:
     async def _round(self, healthy: Collection[Machine]) -> str:
         """The first rule that is broken now, or ""."""
         world = self._world
-        running = [m for m in world.machines if m.node is not None and m.process.stalled is None]
+        running = [
+            m for m in world.machines if m.node is not None and m.process and m.process.stalled is None
+        ]
         if world.leader() is None or (leader := world.leading()) not in running:
             return "there is no leader"
         results = await asyncio.gather(*(self._ask(machine, self._write_and_read) for machine in running))
@@ -107,7 +109,12 @@ class Service:
         async def read() -> None:
             operation = clients.begin_read(f"a read through {key}", is_stale=False)
             version = await node.get(_TABLE, key)
-            clients.end_read(operation, (_TABLE, key), version and version[:2])
+            row = None
+            if version is not None:
+                value, revision = version[:2]
+                assert value is not None, "a read returned a tombstone"
+                row = value, revision
+            clients.end_read(operation, (_TABLE, key), row)
 
         writes = (self._despite_loss(node, write) for _ in range(_WRITES))
         for error in await asyncio.gather(*writes, return_exceptions=True):

@@ -97,7 +97,7 @@ def test_a_failing_seed_prints_the_command_that_repeats_it(
     assert "repeat it with: scripts/campaign sim --seeds 5 --kinds clock,crash\n" in capsys.readouterr().out
 
 
-def _count(seed: int, kinds: tuple[str, ...], keep_trace: bool) -> campaign.Outcome:
+def _count(seed: int, kinds: tuple[str, ...], keep_trace: bool, is_liveness: bool) -> campaign.Outcome:
     """Takes the place of a seed: the number of operations is its number."""
     report = Report(seed, ("clock",), "", 1, 1.0, seed, {})
     if seed == 5:

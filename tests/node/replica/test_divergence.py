@@ -202,8 +202,8 @@ async def test_an_install_does_not_replace_a_diverged_replica(tmp_path: Path) ->
             point, term = published.point, _replica_of(leading).raft.term
             offer = SnapshotOffer(term, point.index, point.term, point.chain, 1)
 
-            async def ends(*given: Any) -> install.FetchedSnapshot:
-                fetched = await fetch(*given)
+            async def ends(*given: Any, **options: Any) -> install.FetchedSnapshot:
+                fetched = await fetch(*given, **options)
                 replica.diverged("snapshot 7 differs from the majority's")
                 return fetched
 
