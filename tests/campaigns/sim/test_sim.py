@@ -131,7 +131,7 @@ def test_a_seed_whose_process_ends_fails_and_the_others_continue(
 ) -> None:
     """A pool of processes waits for ever for the result of one that the kernel killed."""
 
-    def die(seed: int, kinds: tuple[str, ...], keep_trace: bool) -> campaign.Outcome:
+    def die(seed: int, kinds: tuple[str, ...], keep_trace: bool, is_liveness: bool) -> campaign.Outcome:
         if seed == 3:
             os.kill(os.getpid(), signal.SIGKILL)
         return campaign.Outcome(seed, Report(seed, ("clock",), "", 1, 1.0, 1, {}), "", 0.0)
@@ -161,6 +161,6 @@ def test_a_pool_takes_no_more_seeds_than_it_has_processes_for() -> None:
             taken.append(seed)
             yield seed
 
-    outcomes = campaign._outcomes(seeds(), lambda seed: _count(seed + 10, (), False), 3)
+    outcomes = campaign._outcomes(seeds(), lambda seed: _count(seed + 10, (), False, False), 3)
     assert [next(outcomes).seed for _ in range(4)] == [10, 11, 12, 13]
     assert len(taken) <= 4 + 3
