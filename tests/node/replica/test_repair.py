@@ -434,8 +434,10 @@ async def test_a_leader_repairs_a_segment_before_it_sends_it(tmp_path: Path, how
         await follower.stop()
         assert leading.replica is not None
         leading.replica.wal._cache.bytes_max = 1000
+        wal, limit = leading.replica.wal, leading.config.wal.segment_bytes_max
         for number in range(8):
             await write_rows(leading, range(number * 50, (number + 1) * 50), "x" * 5000)
+            await until(lambda: wal.open_segment_bytes < limit, "the next tick has sealed a full segment")
         path = sealed(tmp_path, leading.config.node.id)[1]
         good = path.read_bytes()
         if how == "flipped":
