@@ -184,7 +184,7 @@ class Survey(NamedTuple):
     recoverable: dict[str, list[Window]]
     unreachable: list[NeumannError]
     notes: list[str]
-    snapshots: list[Snapshot]
+    snapshots: Sequence[Snapshot] = ()
 
 
 def find_path(
