@@ -245,8 +245,9 @@ def test_a_batch_of_puts_is_what_its_operations_are(operations: Any, session: tu
         state.sessions.open(1)
         return apply_data(state, data_frame(b"-").header, [command], rows, {}.get), rows
 
-    quick = outcome()
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(apply_module, "_BULK_OPERATIONS_MIN", 0)  # so that these small batches take it
+        quick = outcome()
         patch.setattr(apply_module, "_plain_puts", lambda _: None)
         assert quick == outcome()
 
