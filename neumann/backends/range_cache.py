@@ -6,9 +6,11 @@ import os
 import threading
 from collections import Counter
 from collections.abc import Iterable
+from functools import partial
 from itertools import groupby
 
 from neumann.backends.prefetch import read_each
+from neumann.backends.reader_pool import ReaderPool
 from neumann.backends.router import open_exact
 from neumann.env.interfaces import Files
 from neumann.env.scratch import scratch_file
@@ -33,8 +35,8 @@ class RangeCache:
     def __init__(self, files: Files, path: str) -> None:
         self._files = files
         self._path = path
-        self._idle_readers = [open_exact(files, path)]  # A reader has buffers, so threads cannot share one.
-        self._size = self._idle_readers[0].size()
+        self._source = ReaderPool(partial(open_exact, files, path))
+        self._size = self._source.size()
         self._has_page = bytearray(_pages_in(self._size))
         self._extents = range(-(-len(self._has_page) // _EXTENT_PAGES))
         self._misses = Counter[int]()
@@ -58,8 +60,7 @@ class RangeCache:
 
     def close(self) -> None:
         self._copy.close()
-        for reader in self._idle_readers:
-            reader.close()
+        self._source.close()
 
     def _fetch(self, extent: int, wanted: list[int]) -> None:
         if extent in self._complete_extents:  # by the first part of the same read
@@ -102,14 +103,7 @@ class RangeCache:
 
     def _download_run(self, run: list[int]) -> None:
         offset = run[0] * _PAGE_BYTES
-        try:
-            reader = self._idle_readers.pop()
-        except IndexError:
-            reader = open_exact(self._files, self._path)
-        try:
-            data = reader.pread(len(run) * _PAGE_BYTES, offset)
-        finally:
-            self._idle_readers.append(reader)
+        data = self._source.pread(len(run) * _PAGE_BYTES, offset)
         while data:
             written = os.pwrite(self._copy.fileno(), data, offset)
             data, offset = data[written:], offset + written

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher, read_each
+from neumann.backends.reader_pool import ReaderPool
 from neumann.backends.router import entry_of, parallel_reads
 from neumann.env import helpers
 from neumann.env.files import size_of
@@ -105,13 +107,12 @@ class _Copy:
 
     def __init__(self, files: Files, original: Original, ref: TableRef, disk: Disk, directory: str) -> None:
         self.missing = set(range(-(-original.size // RANGE_BYTES)))
-        self._files = files
+        self._source = ReaderPool(partial(files.open, original.path))
         self._original = original
         self._ref = ref
         self._disk = disk
         self._path = f"{directory}/{names.table_name(ref.digest)}"
         self._temporary = self._path + names.TEMPORARY
-        self._idle_readers: list[ReadableFile] = []  # a remote file has buffers, so threads can't share one
         if disk.exists(self._temporary):
             disk.unlink(self._temporary)
         self._target = disk.open(self._temporary, write=True, create=True)
@@ -126,14 +127,7 @@ class _Copy:
         """Copy one range, and return its size."""
         offset = number * RANGE_BYTES
         with _required(self._original.path):
-            try:
-                reader = self._idle_readers.pop()
-            except IndexError:
-                reader = self._files.open(self._original.path)
-            try:
-                data = reader.pread(min(RANGE_BYTES, self._original.size - offset), offset)
-            finally:
-                self._idle_readers.append(reader)
+            data = self._source.pread(min(RANGE_BYTES, self._original.size - offset), offset)
         self._target.pwrite(data, offset)
         if (number + 1) % _RANGES_PER_SYNC == 0:
             self._target.sync()
@@ -151,17 +145,13 @@ class _Copy:
         table = Table(_Arriving(read, self._original.size), self._original.path, self._ref)
         table.check(on_two_cores=helpers.useful_count(self._disk) > 0)
         assert not self.missing, "the check reads every byte"
-        self._close_readers()
+        self._source.close()
         self._target.sync()
         self._disk.rename(self._temporary, self._path)
 
     def close(self) -> None:
-        self._close_readers()
+        self._source.close()
         self._target.close()
-
-    def _close_readers(self) -> None:
-        while self._idle_readers:
-            self._idle_readers.pop().close()
 
 
 class _Arriving:
