@@ -88,6 +88,21 @@ def test_each_record_shows_a_lost_segment(months, record, has_part):
     assert refused_after(months) == last_scan(months.repository())[1].last.index
 
 
+@pytest.mark.parametrize("record", RECORDERS)
+def test_each_record_shows_a_segment_whose_seal_was_zeroed(months, record):
+    """Bug: it passed for a copy of an open segment, so `latest` silently left all its entries out."""
+    record(months.repository())
+    last = segments(months)[-1]
+    data = last.read_bytes()
+    unsealed = data[: intact_frames(data[:-1], "").bytes]
+    last.write_bytes(unsealed)
+    with pytest.raises(Corrupt):  # Without the zeros, the file itself shows the damage.
+        restore(months, dry_run=True)
+    last.write_bytes(unsealed.ljust(len(data), b"\0"))
+    assert not verify(months.repository(), LOG).ok
+    assert refused_after(months) == months.cluster.manifest.point.index
+
+
 @pytest.mark.parametrize("dry_run", [False, True])
 def test_a_fallback_must_reach_the_corrupt_backup(months, dry_run):
     newest, older = months.repository().backups()

@@ -74,12 +74,15 @@ def recorded_evidence(
 
 
 def _from_extent(repository: RepositoryFiles, catalog: Catalog, timeline: Timeline) -> Iterator[Evidence]:
-    """The record has only the segment's first index. If parts of it are left, its seal came after them."""
+    """The record has only the segment's first index. If parts of it are left, its seal came after them.
+
+    A segment that is still listed counts too, because a restore skips it if it has lost its seal."""
     name = last_segment(repository, timeline)
-    if name in catalog.names or (key := names.parse_segment(name)) is None:
+    if (key := names.parse_segment(name)) is None:
         return
     _, index = key
-    for segment in catalog.walk(timeline, index):
+    parts = () if name in catalog.names else catalog.walk(timeline, index)
+    for segment in parts:
         if segment.first_index == index:
             scan = catalog.scan(segment, bodies=False)
             if scan.seal is not None:

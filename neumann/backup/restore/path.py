@@ -105,6 +105,8 @@ class RecoveryPath(NamedTuple):
     seen: Seen
     rejected: tuple[WrongHistory, ...] = ()
     """The newer snapshots that the log contradicts."""
+    note: str = ""
+    """Why the archive's last segment is not used, if the path ends before it."""
 
     @property
     def origin(self) -> tuple[Timeline, int]:
@@ -296,7 +298,9 @@ def _path_on(
         last_frame = _last_frame(catalog, reach.parts[-1])
     cut = CutPoint(history, reach.cursor.index, reach.time_ns, last_frame, reach.next_frame)
     seen = _highest_seen(catalog, snapshots)
-    return RecoveryPath(target, snapshot, tuple(stretches), tuple(reach.parts), cut, seen, tuple(rejected))
+    return RecoveryPath(
+        target, snapshot, tuple(stretches), tuple(reach.parts), cut, seen, tuple(rejected), reach.note
+    )
 
 
 def _newest_uncontradicted(
@@ -525,7 +529,10 @@ def _add_segment(
         _end(catalog, stretches, stop, reach)
         return False
     if scan.end is End.OPEN and not is_partial:
-        reach.note = f"{segment.path} was copied while it was open, its entries may never have been committed"
+        reach.note = (
+            f"{segment.path} has lost its end or was copied while it was open; it is not used, "
+            "because its entries may never have been committed"
+        )
         _end(catalog, stretches, stop, reach)
         return False
     last_index = stretch.fork_index

@@ -154,6 +154,8 @@ class PathFinder:
             notes += _notes_on_missing_log(source.wal_directory or f"{request.repo}/wal", path, has_snapshots)
         notes += [f"not used: {error.message}" for error in path.rejected]
         notes += catalog.unused_tail + _notes_on_tail(catalog, path) + _notes_on_restores(catalog, path)
+        if path.note:
+            notes.append(path.note)
         if request.running and not request.timeline:
             notes += _notes_on_running(catalog, path)
         notes += [str(problem.error) for problem in catalog.problems]

@@ -138,6 +138,7 @@ def test_an_open_segment_is_not_taken_for_archived(cluster: Cluster) -> None:
     open_one = cluster.log.segments()[-1]
     shutil.copy(open_one.path, cluster.archive)
     assert plan(cluster).path.cut.index == 12
+    assert any(Path(open_one.path).name in note for note in plan(cluster).notes)
     text = refusal(cluster, BeyondArchive, 3, parse_target(until_index=13))
     assert "was copied while it was open" in text
 
