@@ -25,24 +25,36 @@ DEPENDENCIES_MAX = 20_000
 def needed_entries(
     catalog: Catalog, parts: Sequence[LogPart], start_index: int, selection: Selection
 ) -> set[int] | None:
-    """Return the indexes of the entries that decide the selected changes after `start_index`, or None if
-    they are too many."""
+    """Return the indexes of the entries whose conditions decide the selected changes after `start_index`, or
+    None if they are too many."""
     rows = set() if selection.key is None else {command.expiry_key(*selection.row)}
     entries: set[int] = set()
     for index, entry in _newest_first(catalog, parts):
+        if _is_plain_write_elsewhere(entry, selection):
+            continue
         is_observed = index > start_index and selection.has_session(command.session_in(entry))
-        if not is_observed and not has_conditions(entry):
+        is_conditional = has_conditions(entry)
+        if not is_observed and not is_conditional:
             continue  # It is applied in any case, and reads nothing.
         steps = steps_of(entry)
         writes = [step for step in steps if step[0] != CHECK]
         if is_observed:
             rows.update(_observed_rows(entry, writes, selection))
-        if rows and not rows.isdisjoint([_identity(address) for _, address, _, _ in writes]):
+        if is_conditional and rows and any(_identity(address) in rows for _, address, _, _ in writes):
             entries.add(index)
             rows.update(_identity(address) for _, address, condition, _ in steps if condition)
         if len(rows) + len(entries) >= DEPENDENCIES_MAX:
             return None
     return entries
+
+
+def _is_plain_write_elsewhere(entry: object, selection: Selection) -> bool:
+    """HOT PATH. Most entries write one other row without a condition. Taking them apart would cost several
+    times as much as their replay."""
+    match entry:
+        case (command.PUT | command.DELETE, table, key, None, _, _, _) if type(table) is type(key) is str:
+            return table != EXPIRY_TABLE and not selection.has(table, key)
+    return False
 
 
 def _observed_rows(entry: Command, writes: list[Step], selection: Selection) -> list[str]:

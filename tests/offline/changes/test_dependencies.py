@@ -1,6 +1,7 @@
 """Evaluating only the conditions that a question depends on gives the answer of the full replay."""
 
 import random
+from unittest import mock
 
 import pytest
 
@@ -161,6 +162,24 @@ def test_a_table_that_only_other_entries_wrote_is_not_reported_as_missing(tmp_pa
     traffic.cluster.seal()
     assert traffic.repo.diff(since, tables=["old", "new"]).notes == ()
     assert traffic.repo.diff(since, tables=["mistyped"]).notes
+
+
+def test_plain_writes_of_other_rows_are_not_taken_apart(tmp_path):
+    """Bug: that made the history of one row three times as slow as its replay."""
+    traffic = Traffic(tmp_path)
+    traffic.send(Put("t", "wanted", 1))
+    traffic.commit()
+    traffic.back_up()
+    for number in range(100):
+        traffic.send(Put("t", f"other {number}", 1))
+        traffic.send(Delete("u", "wanted"))
+    traffic.send(Put("t", "wanted", 2))
+    traffic.commit()
+    traffic.cluster.seal()
+    with mock.patch.object(dependencies, "steps_of", wraps=dependencies.steps_of) as steps_of:
+        [change] = traffic.repo.history("t", "wanted", traffic.session)
+    assert (change.before.value, change.after.value) == (1, 2)
+    assert 0 < steps_of.call_count < 10
 
 
 def test_a_small_question_downloads_little_of_the_backup(tmp_path, monkeypatch):
