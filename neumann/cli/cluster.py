@@ -114,9 +114,8 @@ def position(member: dict[str, Any]) -> str:
     if member.get("lag_entries") is None:
         return "no contact" if "lag_entries" in member else ""
     age = member.get("contact_age_s")
-    return f"-{output.count(member['lag_entries'])} entries" + (
-        "" if age is None else f" ({output.duration(age)})"
-    )
+    lag = f"lag {output.count(member['lag_entries'])} entries"
+    return lag if age is None else f"{lag} ({output.duration(age)})"
 
 
 # --- configuration -------------------------------------------------------------------------------
