@@ -1,4 +1,4 @@
-"""The CPU time of reverting 100,000 deleted orders of the shop, against that of writing them with batches."""
+"""The CPU time of reverting 100,000 deleted or updated orders of the shop, against that of writing them."""
 
 from __future__ import annotations
 
@@ -51,17 +51,26 @@ def _round(root: Path, rows: int) -> dict[str, float]:
             db.wait_protected(_TIMEOUT_S)
             return since
 
+        def zero_totals() -> int:
+            since = db.index()
+            for batch in batches:
+                db.batch([neumann.Put(put.table, put.key, put.value | {"total": 0}) for put in batch])
+            db.wait_protected(_TIMEOUT_S)
+            return since
+
         with _timed("write", node, figures):
             for batch in batches:
                 db.batch(batch)
-        words = "revert", "--from", str(delete_table()), "--confirm", "--undo-file", root / "undo.jsonl"
-        with _timed("command", node, figures):
-            subprocess.run(
-                [BIN / "neumann-admin", *words, "--data-dir", data], check=True, capture_output=True
-            )
-        since = delete_table()
-        with _timed("library", node, figures):
-            assert db.revert(neumann.Repository(backups).diff(since)).reverted == rows
+        for prefix, make_mistake in (("", delete_table), ("updates_", zero_totals)):
+            undo_file = root / f"{prefix}undo.jsonl"
+            words = "revert", "--from", str(make_mistake()), "--confirm", "--undo-file", undo_file
+            with _timed(f"{prefix}command", node, figures):
+                subprocess.run(
+                    [BIN / "neumann-admin", *words, "--data-dir", data], check=True, capture_output=True
+                )
+            since = make_mistake()
+            with _timed(f"{prefix}library", node, figures):
+                assert db.revert(neumann.Repository(backups).diff(since)).reverted == rows
     return figures
 
 
