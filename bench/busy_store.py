@@ -71,7 +71,9 @@ def measure(stage: Stage) -> Measured:
         return Measured.of_ratios("busy_store", _MEANINGS, rounds, _BASELINE)
 
     scratch = stage.root / "busy_store"
-    baseline = _install_baseline(stage.root / _BASELINE) if THEIRS in stage.sides else None
+    # In a large store, the replay of the recorded log is lost in the noise of copying the backup.
+    has_baseline = THEIRS in stage.sides and not stage.large
+    baseline = _install_baseline(stage.root / _BASELINE) if has_baseline else None
     count = 1 if stage.large else stage.rounds
     for number in range(1, count + 1):
         figures = _restores(shop, baseline, scratch, backup_log_bytes)
@@ -112,16 +114,17 @@ def _restores(
 ) -> dict[str, dict[str, float]]:
     """The cost of a replay is that of a restore, less that of a restore without log."""
     log = shop.logs[RECORDED]
-    fixed, recorded, longest = (_restore(shop, name, ROOT, scratch) for name in (NO_LOG, RECORDED, LONGEST))
+    fixed, longest = (_restore(shop, name, ROOT, scratch) for name in (NO_LOG, LONGEST))
     ours = {
         "no_log_restore_s": fixed.wall_s,
-        "replay_us_per_write": (recorded.cpu_s - fixed.cpu_s) / log.writes * 1e6,
         "longest_replay_us_per_write": (longest.cpu_s - fixed.cpu_s) / shop.logs[LONGEST].writes * 1e6,
         "longest_restore_s": longest.wall_s,
         "longest_restore_peak_mib": longest.peak_mib,
     }
     if baseline is None:
         return {OURS: ours}
+    recorded = _restore(shop, RECORDED, ROOT, scratch)
+    ours["replay_us_per_write"] = (recorded.cpu_s - fixed.cpu_s) / log.writes * 1e6
     fixed, recorded = (_restore(shop, name, baseline, scratch) for name in (NO_LOG, RECORDED))
     replay_s = (recorded.wall_s - fixed.wall_s) * backup_log_bytes / log.size_bytes
     theirs = {
