@@ -77,6 +77,8 @@ def measure(stage: Stage) -> Measured:
     count = 1 if stage.large else stage.rounds
     for number in range(1, count + 1):
         figures = _restores(shop, baseline, scratch, backup_log_bytes)
+        if stage.large:
+            del figures[OURS]["replay_us_per_write"]
         if replica is not None:
             used = shop_sqlite.restore(replica, scratch, visits)
             figures[OURS] |= {
@@ -114,17 +116,16 @@ def _restores(
 ) -> dict[str, dict[str, float]]:
     """The cost of a replay is that of a restore, less that of a restore without log."""
     log = shop.logs[RECORDED]
-    fixed, longest = (_restore(shop, name, ROOT, scratch) for name in (NO_LOG, LONGEST))
+    fixed, recorded, longest = (_restore(shop, name, ROOT, scratch) for name in (NO_LOG, RECORDED, LONGEST))
     ours = {
         "no_log_restore_s": fixed.wall_s,
+        "replay_us_per_write": (recorded.cpu_s - fixed.cpu_s) / log.writes * 1e6,
         "longest_replay_us_per_write": (longest.cpu_s - fixed.cpu_s) / shop.logs[LONGEST].writes * 1e6,
         "longest_restore_s": longest.wall_s,
         "longest_restore_peak_mib": longest.peak_mib,
     }
     if baseline is None:
         return {OURS: ours}
-    recorded = _restore(shop, RECORDED, ROOT, scratch)
-    ours["replay_us_per_write"] = (recorded.cpu_s - fixed.cpu_s) / log.writes * 1e6
     fixed, recorded = (_restore(shop, name, baseline, scratch) for name in (NO_LOG, RECORDED))
     replay_s = (recorded.wall_s - fixed.wall_s) * backup_log_bytes / log.size_bytes
     theirs = {
