@@ -119,6 +119,8 @@ def test_two_empty_disks_of_three_begin_no_other_cluster_and_join_the_one_that_i
         lambda: headline() == "no quorum: n1 has a vote, but there is no leader yet",
         "an empty node names who has a vote",
     )
+    # Each node probes on its own schedule, and gives no advice before it has probed the others.
+    until(lambda: "--new-timeline" in left.request("GET", "/health").body.get("remedy", ""), "n1 has probed")
     down = left.admin("cluster-status")
     assert down.code == 8 and "init-cluster --bootstrap --new-timeline" in down.out, down
     remedy = one.request("GET", "/health").body["remedy"]

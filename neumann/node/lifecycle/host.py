@@ -282,7 +282,8 @@ class Host:
         peers = self.peers_and_voters(replica)
         reports = self.formation.responding
         if peers.keys() - reports.keys() - self.formation.unreachable.keys():
-            return "try again"  # a peer that has not been probed since the leader was lost may be serving
+            # A peer that has not been probed since the leader was lost may be serving.
+            return "try again in a few seconds, when this node has probed its peers"
         return remedy_without_leader(on_disk, self.config.node.id, peers, reports, self.config.backup.repo)
 
     def peers_and_voters(self, replica: Replica) -> dict[str, str]:
