@@ -32,6 +32,7 @@ def run(stage: Stage, row: Row) -> None:
             deployed = _write(db, good)
             rolled_back = _write(db, bad)
             _write(db, later | unselected)
+            stage.say("undo: later writes conflict on purpose, so the revert must warn of split batches")
             with stage.restoring(row):
                 db.wait_protected(_TIMEOUT_S)
                 changes = neumann.Repository(stage.backup).diff(deployed, rolled_back, [_TABLE])
@@ -50,6 +51,8 @@ def run(stage: Stage, row: Row) -> None:
     conflicts = [change.key for change in result.conflicts]
     if conflicts != [*later, *racing] or result.reverted + len(conflicts) != len(_KEYS):
         raise DrillFailed(f"the revert reported {result.reverted} rows, and the conflicts {conflicts}")
+    if not result.warnings:
+        raise DrillFailed("the revert did not warn that it undid only a part of some batches")
     state = stage.record.state()
     stage.check(row, state, cluster.members, state.last)
 
