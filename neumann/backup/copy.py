@@ -23,7 +23,7 @@ from neumann.backup.archive import claim
 from neumann.backup.archive.backups_only import start as start_backups_only
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.ownership import require_own
-from neumann.backup.archive.push import push
+from neumann.backup.archive.push import PushResult, push
 from neumann.backup.archive.writer import read_intact
 from neumann.backup.copy_selection import (
     Selection,
@@ -403,8 +403,18 @@ def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[
 
 
 def _copy_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
+    return _push_log(source, target, name).bytes
+
+
+def _push_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> PushResult:
+    """In a repository, a segment without a seal is corrupt, so it must not stop the copy of other files."""
     path, is_history = f"{source.location}/{names.WAL}/{name}", names.parse_history(name) is not None
-    return push(source.files, path, target.folder(names.WAL), create=is_history).bytes
+    try:
+        return push(source.files, path, target.folder(names.WAL), create=is_history)
+    except RefusedByState as error:
+        if error.detail.get("reason") != "open":
+            raise
+        raise Corrupt(error.message, remedy="copy it back from a node or another repository") from error
 
 
 def _replace_history(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
@@ -427,7 +437,7 @@ def _copy_lost_log(source: RepositoryFiles, target: RepositoryFiles, name: str) 
     except Corrupt as error:
         raise Corrupt(error.message, remedy=remedy) from error
     try:
-        pushed = push(source.files, f"{source.location}/{names.WAL}/{name}", target.folder(names.WAL))
+        pushed = _push_log(source, target, name)
     except RefusedByState as error:
         raise Corrupt(error.message, remedy=remedy) from error
     return None if pushed.did == "there" else pushed.bytes

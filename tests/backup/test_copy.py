@@ -16,7 +16,7 @@ from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.integrity import read_backup
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, Corrupt, WrongHistory
-from tests.backup.corrupting import corrupt
+from tests.backup.corrupting import corrupt, zero_seal
 from tests.backup.months import Months, files_in
 from tests.support.histories import segment_files
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
@@ -128,6 +128,18 @@ def test_a_segment_that_was_found_corrupt_at_the_target_fails_the_copy(tmp_path,
     assert source.copy_to(target).log_files == (segment.name,)
     again = source.copy_to(target)
     assert again.ok and not again.log_files and target.verify().ok
+
+
+def test_a_zeroed_seal_at_the_source_stops_no_other_file(tmp_path, offsite):
+    """Bug: every copy ended at that segment, so no later log reached the target."""
+    months = Months(tmp_path / "cluster")
+    months.pass_days(3)
+    first, damaged, *later = segment_files(f"{months.path}/wal")
+    zero_seal(damaged)
+    done = Repository(months.path).copy_to(offsite)
+    assert [type(error) for error in done.problems] == [Corrupt]
+    assert later
+    assert [one.name for one in segment_files(f"{offsite}/wal")] == [one.name for one in (first, *later)]
 
 
 def test_a_timeline_that_is_retired_only_at_the_target_fails_the_copy(tmp_path, offsite):
