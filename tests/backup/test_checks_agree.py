@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import neumann.sync
+from tests.backup.corrupting import zero_seal
 from tests.support.cli import Server, run_admin
 
 ALL = {"headers", "log", "backups", "newest tables", "tables"}
@@ -120,6 +121,7 @@ FAULTS = {
         5,
         lambda repo, other: segments(repo)[-1].write_bytes(segments(repo)[-1].read_bytes()[:-5]),
     ),
+    "seal zeroed": ("headers", 5, lambda repo, other: zero_seal(segments(repo)[-1])),
     "foreign segment": ("headers", 6, lambda repo, other: shutil.copy(segments(other)[0], repo / "wal")),
     "log entry corrupt": ("log", 5, lambda repo, other: flip(segments(repo)[-1], b"x" * 100)),
 }

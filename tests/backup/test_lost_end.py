@@ -19,6 +19,7 @@ from neumann.backup.verify import LOG, QUICK, verify
 from neumann.errors import ArchiveGap, Corrupt
 from neumann.runtime import file_env
 from neumann.storage.wal.segment_file import intact_frames
+from tests.backup.corrupting import zero_seal
 from tests.backup.months import Months
 from tests.support.cli import run_admin
 from tests.support.histories import segment_files
@@ -101,6 +102,17 @@ def test_each_record_shows_a_segment_whose_seal_was_zeroed(months, record):
     last.write_bytes(unsealed.ljust(len(data), b"\0"))
     assert not verify(months.repository(), LOG).ok
     assert refused_after(months) == months.cluster.manifest.point.index
+
+
+@pytest.mark.parametrize("position", [-2, -1])
+def test_a_refusal_names_the_segment_whose_seal_was_zeroed(months, position):
+    """Bug: it asked for missing files, although all were there."""
+    months.cluster.put("later", 2)
+    months.cluster.seal()
+    remember_log(months.repository())
+    zero_seal(damaged := segments(months)[position])
+    with pytest.raises(ArchiveGap, match=damaged.name):
+        restore(months)
 
 
 @pytest.mark.parametrize("dry_run", [False, True])

@@ -60,9 +60,10 @@ def refusal(catalog: Catalog, path: RecoveryPath, evidence: Evidence) -> Archive
     """The error for a path that ends before the evidence."""
     cut = path.cut
     when = time_text(cut.time_ns) if cut.time_ns else "the empty initial state"
+    note = f"; {path.note}" if path.note else ""
     return ArchiveGap(
         f"the end of timeline {cut.history.timeline} is missing: it can be restored up to index {cut.index} "
-        f"({when}), but {evidence.source} shows that it reached index {evidence.reached_index}",
+        f"({when}), but {evidence.source} shows that it reached index {evidence.reached_index}{note}",
         remedy=f"copy the missing files there, or choose index {cut.index} instead of `latest`",
         detail={
             "reason": LOST_END,

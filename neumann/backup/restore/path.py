@@ -436,6 +436,8 @@ def _refusal(
             reach.error.remedy = (
                 f"{_recoverable(catalog, snapshots, stretches)}; or restore the missing files"
             )
+            if reach.note:
+                reach.error.remedy += f"; {reach.note}"
         return reach.error
     end = f"{time_text(reach.time_ns)} (index {reach.cursor.index})"
     what = f"{target.text} is after the archive's end, {end}"

@@ -95,7 +95,7 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
     elif segment.closed:
         end, corruption = End.SEALED, ""
     elif len(data) > segment.end_bytes or may_be_open:
-        end, corruption = End.OPEN, f"{location}: zeros to the end, the segment is still open"
+        end, corruption = End.OPEN, f"{location}: it ends in zeros, so it is still open or has lost its seal"
     else:
         end, corruption = End.BROKEN, f"{location}: it ends here and is not sealed, so it is a part of a file"
     return SegmentScan(
