@@ -18,12 +18,13 @@ from neumann.backup.expire import expire, fits
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.retention.policy import Keep
 from neumann.errors import DiskFull, NeumannError, RefusedByState
+from neumann.storage.wal.segment_file import SEAL_BYTES_MAX, seal_frame
 from tests.campaigns.protection.properties import Damage, Properties
 from tests.campaigns.protection.scenario import Scenario
 from tests.campaigns.protection.world import DAY_S, Unversioned
 from tests.campaigns.sim.disk import SimDisk
 
-FAULTS = ("flipped_bit", "bad_sector", "lost_end", "full_disk", "wrong_reads", "pause")
+FAULTS = ("flipped_bit", "bad_sector", "zeroed_seal", "lost_end", "full_disk", "wrong_reads", "pause")
 _JOBS_S = 7.0
 """Enough for a backup, its check and an expiry."""
 
@@ -203,6 +204,26 @@ class Lasting(Scenario):
             stored = site.storage.objects[key]
             site.storage.bad_sectors.append((stored, self.random.randrange(len(stored))))
             site.damage.append(Damage(stored, bytes(bytearray(stored))))
+
+    async def zeroed_seal(self):
+        """The last segment keeps its size but ends in zeros, like one that is still open."""
+        site, objects = self.properties, self.world.storage.objects
+        await self._write(3)
+        leader = self.world.leader()
+        await leader.process.call(leader.node.archive_flush())
+        await self._stop()
+        self.check_repository()
+        key = max(key for key in objects if key.endswith(".wal"))
+        original = objects[key]
+        seal = seal_frame(original[-SEAL_BYTES_MAX:])  # None if the file is encrypted
+        count = seal.header.frame_bytes if seal else len(original) // 2
+        objects[key] = original[:-count] + bytes(count)
+        site.damage.append(Damage(objects[key], original))
+        if self.random.random() < 0.5:  # Without the later parts, no gap shows the damage.
+            for part in [key for key in objects if key.endswith(".part")]:
+                del objects[part]
+        site.check_latest()
+        await self._boot()
 
     async def wrong_reads(self, site=None):
         """They last through a check and the next backup or copy."""
