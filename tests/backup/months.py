@@ -99,10 +99,10 @@ class _In:
         return RealDisk().open(f"{self._directory}/{path}")
 
 
-def in_memory(months):
-    """A copy of the repository in an object store that counts requests."""
+def in_memory(months, capabilities=OBJECT_STORE):
+    """A copy of the repository in a backend that counts requests."""
     storage, backends = Storage(), Backends(RealDisk())
-    backends.mount(MemoryBackend("s3://memory/repo", storage, OBJECT_STORE))
+    backends.mount(MemoryBackend("s3://memory/repo", storage, capabilities))
     repository = RepositoryFiles(backends, "s3://memory/repo", b"x")
     copy(months.repository(), repository, lambda: 0)
     return storage, repository

@@ -30,6 +30,7 @@ from neumann.node.protection.log_files import read_seal
 from tests.backup.months import DAY, Months, in_memory
 from tests.campaigns.protection.scenario import new_key_file
 from tests.support.histories import T0
+from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE
 
 
 class Backups:
@@ -244,6 +245,19 @@ def test_a_copy_from_the_second_site_repairs_the_first(months):
     assert not verify(first, ONE_BACKUP._replace(backup=oldest.id)).ok
     assert copy(second, first, lambda: T0).ok
     assert verify(first, CHECKSUMS).ok and not read_losses(first).backups
+
+
+@pytest.mark.parametrize("capabilities", [FILE_SYSTEM, OBJECT_STORE], ids=["directory", "bucket"])
+def test_a_backup_does_not_reuse_a_file_whose_repair_failed(months, capabilities):
+    storage, repository = in_memory(months, capabilities)
+    newest = repository.find("latest")
+    key = next(key for key in storage.objects if key.endswith(min(newest.tables)))
+    storage.corrupt(key, 20)
+    assert not verify(repository, ONE_BACKUP).ok
+    storage.fail("put", key)
+    made = upload.create(repository, months.same_rows(newest.id), T0)
+    assert not made.repaired
+    assert verify(repository, ONE_BACKUP._replace(backup=made.manifest.snapshot_id)).ok
 
 
 def test_a_failed_repair_keeps_the_marks_of_other_files(months):

@@ -97,7 +97,7 @@ BUGS = (
         "backup/upload.py",
         "ref in paths or path in marked:",
         "ref in paths:",
-        "backup/test_upload.py::test_a_corrupt_table_file_is_uploaded_again",
+        "backup/test_repair.py::test_a_backup_does_not_reuse_a_file_whose_repair_failed",
     ),
     Bug(
         "cleanup after a killed writer deletes a backup that has its manifest",
