@@ -13,7 +13,6 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 
-from neumann.backends.router import parallel_reads
 from neumann.backup.archive import backups_only
 from neumann.backup.archive.catalog import Catalog, restore_points
 from neumann.backup.archive.targets import Target, TargetKind
@@ -31,7 +30,6 @@ from neumann.backup.restore.plan import (
     check_repository_alone,
     verify_base,
 )
-from neumann.env.allocator import stop_keeping_large_buffers
 from neumann.env.interfaces import Env
 from neumann.errors import ArchiveGap, BadInput, Corrupt, NeumannError
 from neumann.format import names
@@ -84,9 +82,6 @@ def planned_restore(
     A dry run reads every byte that the restore will use, and must also work on a machine that has only the
     repository. A restore of `latest` next to a running `cluster` must reach all that it has archived.
     """
-    location = request.wal_dir if repository is None else repository.location
-    if (request.jobs or parallel_reads(env.backends, location)) > 1:
-        stop_keeping_large_buffers()
     request = replace(request, running=request.running or cluster.timeline)
     with (
         _offering_the_rest(request, destination, repository, dry_run=dry_run),
