@@ -21,6 +21,7 @@ RELEASED = {
     "0.4.0": ("2d2d68c", 3),
     "0.5.0": ("b1704de", 3),
     "0.6.0": ("e6b82dc", 3),
+    "0.7.0": ("68a62f5", 3),
 }
 """Version -> its commit and its feature level."""
 VERSION_PATTERN = r'(?m)^__version__ = ".*"$'
