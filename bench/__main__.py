@@ -20,14 +20,14 @@ import bench
 from bench.harness.load import LoadFailed, Missing
 from bench.harness.machine import describe
 from bench.harness.stage import OURS, THEIRS, Stage
+from tests.procedures.releases import RELEASED
 from tests.support.process import StartFailed
 
 FAILURES = (LoadFailed, StartFailed, OSError)  # a TimeoutError is an OSError
 """The errors of a question that may succeed on another machine."""
-MAIN = (
-    *("put_single", "put_pipelined", "put_connections", "bulk_load", "http_kv", "get_linearizable"),
-    *("put_open_loop", "point_get", "restore", "idle"),
-)
+CLUSTER_LOADS = ("put_single", "put_pipelined", "put_connections", "bulk_load", "http_kv", "get_linearizable")
+"""The benchmarks in which `--against` replaces etcd with an earlier release."""
+MAIN = (*CLUSTER_LOADS, "put_open_loop", "point_get", "restore", "idle")
 """What `--quick` asks without a name. These take less than five minutes together."""
 
 
@@ -55,6 +55,9 @@ def arguments(known: dict[str, Any]) -> argparse.Namespace:
     parser.add_argument("--megabytes", type=int, metavar="N", help="the size of the store of store_size")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep and reuse busy_store's repositories")
     parser.add_argument("--prepare", action="store_true", help="with --keep: only create them")
+    parser.add_argument(
+        "--against", choices=RELEASED, metavar="VERSION", help="compare with this release instead of etcd"
+    )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results there as well")
     parser.add_argument("--only", choices=(OURS, THEIRS), help="measure one side, for finding things out")
     parser.add_argument("--profile", type=Path, metavar="DIR", help="cProfile our nodes; slows them")
@@ -64,6 +67,8 @@ def arguments(known: dict[str, Any]) -> argparse.Namespace:
         parser.error(f"no question is called {unknown[0]!r}; there are {', '.join(known)}")
     if options.prepare and not (options.keep and options.names == ["busy_store"]):
         parser.error("--prepare needs busy_store and --keep DIR")
+    if options.against and not (options.names and set(options.names) <= set(CLUSTER_LOADS)):
+        parser.error(f"--against works only with these benchmarks: {', '.join(CLUSTER_LOADS)}")
     return options
 
 
@@ -101,6 +106,7 @@ def main() -> int:
         options.megabytes,
         options.keep and options.keep.resolve(),
         options.prepare,
+        options.against,
     )
     try:
         machine = describe(root)

@@ -6,19 +6,19 @@
 
 from __future__ import annotations
 
-import compileall
 import os
 import shutil
 from pathlib import Path
 
 from bench.harness import shop_node, shop_repositories, shop_sqlite, usage
+from bench.harness.baseline import install
 from bench.harness.grown_store import TIMEOUT_S, copy_repository
 from bench.harness.load import Missing
 from bench.harness.measured import Measured, Round, progress, tell
 from bench.harness.shop_repositories import LONGEST, MISTAKES, NO_LOG, RECORDED, Shop
 from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.config import BackupConfig
-from tests.procedures.releases import ROOT, check_out
+from tests.procedures.releases import ROOT
 from tests.support import bucket as buckets
 from tests.support.cluster import BIN
 from tests.support.shop import ORDERS, WRITES_PER_VISIT
@@ -73,7 +73,7 @@ def measure(stage: Stage) -> Measured:
     scratch = stage.root / "busy_store"
     # In a large store, the replay of the recorded log is lost in the noise of copying the backup.
     has_baseline = THEIRS in stage.sides and not stage.large
-    baseline = _install_baseline(stage.root / _BASELINE) if has_baseline else None
+    baseline = install(stage.root, _BASELINE).directory if has_baseline else None
     count = 1 if stage.large else stage.rounds
     for number in range(1, count + 1):
         figures = _restores(shop, baseline, scratch, backup_log_bytes)
@@ -102,13 +102,6 @@ def _litestream_replica(root: Path, rows: int, visits: int) -> Path | None:
         progress(f"busy_store: without Litestream: {error}")
         return None
     return root / "litestream"
-
-
-def _install_baseline(directory: Path) -> Path:
-    directory.mkdir()
-    check_out(directory, _BASELINE)
-    compileall.compile_dir(directory, quiet=1)
-    return directory
 
 
 def _restores(

@@ -16,7 +16,7 @@ from typing import Any
 from bench.harness import load as generator
 from bench.harness.etcd import Etcd
 from bench.harness.load import Figures, Load, Missing
-from bench.harness.neumann import Neumann
+from bench.harness.neumann import Neumann, Released
 from bench.harness.side import Kind, Side
 from bench.harness.stage import OURS, THEIRS, Stage
 
@@ -95,7 +95,7 @@ def compare(
 ) -> Result:
     """Start both clusters, put every key once, and drive them in turn."""
     generator.build()
-    with both_sides(stage, name, peer, ours) as sides:
+    with both_sides(stage, name, Released if stage.against else peer, ours) as sides:
         for side in sides.values():
             side.fill(load)
         rounds: list[dict[str, Figures]] = []
@@ -107,7 +107,7 @@ def compare(
                     f"{name}: round {number}/{stage.rounds} {side.name:12}"
                     f"{figures.rate:9,.0f}/s p50 {figures.p50_ms:.2f} p99 {figures.p99_ms:.2f} ms"
                 )
-    return Result(name, figure, peer.name, tuple(rounds))
+    return Result(name, figure, stage.against or peer.name, tuple(rounds))
 
 
 @contextmanager

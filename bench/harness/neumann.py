@@ -9,6 +9,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from bench.harness import baseline
 from bench.harness.load import Load
 from bench.harness.side import Server
 from bench.harness.stage import Stage
@@ -94,6 +95,19 @@ class Neumann(Server):
 
     def cpu_seconds(self) -> float:
         return sum(member.process.cpu_seconds() for member in self._cluster.members if member.process)
+
+
+class Released(Neumann):
+    """The earlier release that `--against` names."""
+
+    def __init__(self, stage: Stage, root: Path) -> None:
+        super().__init__(stage, root)
+        assert stage.against is not None
+        self.name = stage.against
+        self._release = baseline.install(stage.root, stage.against)
+
+    def _launcher(self, node_id: str) -> Sequence[str | Path]:
+        return self._release.launcher
 
 
 class WithoutSnapshots(Neumann):

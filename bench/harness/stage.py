@@ -32,3 +32,5 @@ class Stage:
     """The directory in which `busy_store` keeps its repositories for later runs."""
     prepare: bool = False
     """Only create those repositories."""
+    against: str | None = None
+    """An earlier release that replaces the usual peer of a load on a cluster."""

@@ -1,0 +1,34 @@
+"""An earlier release from the Git history, to measure this one against."""
+
+from __future__ import annotations
+
+import compileall
+import json
+import os
+import subprocess
+import sys
+from functools import cache
+from pathlib import Path
+
+from bench.harness.load import LoadFailed
+from tests.procedures.releases import ROOT, Release, check_out
+
+
+@cache
+def install(root: Path, version: str) -> Release:
+    """Unpack and compile a release below `root`, once for all benchmarks of a run."""
+    directory = root / version
+    directory.mkdir()
+    release = check_out(directory, version)
+    compileall.compile_dir(directory, quiet=1)
+    return release
+
+
+def run_module(release: Path, module: str, *arguments: object) -> dict[str, float]:
+    """Run a module of this tree on the release in that directory, and return the JSON that it prints."""
+    command = [sys.executable, "-P", "-m", module, *map(str, arguments)]
+    environ = {**os.environ, "PYTHONPATH": f"{release}:{ROOT}"}
+    done = subprocess.run(command, env=environ, stdout=subprocess.PIPE, text=True, check=False)
+    if done.returncode:
+        raise LoadFailed(f"{module} on the release in {release} exited with status {done.returncode}")
+    return dict(json.loads(done.stdout))
