@@ -34,6 +34,14 @@ def program_of(writer: str) -> str:
     return writer if name == UNNAMED else name
 
 
+def is_default_http_name(name: str) -> bool:
+    """Return whether a name has the form `http/PRODUCT@WHO`, which a node gives to a client that sent none.
+
+    Like every name, it has no colon: `name_like` replaces those of an IPv6 address.
+    """
+    return name.startswith("http/") and "@" in name
+
+
 def checked_name(name: object) -> str:
     """Return a name that a user chose, or raise BadInput."""
     if not isinstance(name, str) or not _is_name(name):
