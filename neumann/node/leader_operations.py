@@ -29,7 +29,7 @@ from neumann.format import limits, names
 from neumann.format import manifest as manifest_format
 from neumann.format.ids import LEARNER, VOTER, Configuration, Member
 from neumann.format.manifest import layout_digest
-from neumann.format.special import Break, Pause, Resume
+from neumann.format.special import Break, Pause, Publish, Resume
 from neumann.format.times import time_text
 from neumann.node import status
 from neumann.node.replica.replica import Replica
@@ -49,8 +49,14 @@ _SECOND_NS = 1_000_000_000
 async def snapshot(replica: Replica, timeout_s: float) -> dict[str, Any]:
     """Publish a snapshot on a majority. On timeout OutcomeUnknown has its id."""
     check_leads(replica)
-    term = replica.raft.term
-    index = replica.duties.propose_marker(snapshot=True, asked=True)
+    index = replica.duties.propose_marker(snapshot=True, publish=Publish.REQUESTED)
+    result = await wait_for_snapshot(replica, index, replica.raft.term, timeout_s)
+    replica.snapshots.requested_index = max(replica.snapshots.requested_index, index)
+    return result
+
+
+async def wait_for_snapshot(replica: Replica, index: int, term: int, timeout_s: float) -> dict[str, Any]:
+    """Wait until a majority has published the snapshot of this leader's marker, and describe it."""
     snapshot_id = f"{index}-{term}"
     replica.pump()
     try:
@@ -70,7 +76,6 @@ async def snapshot(replica: Replica, timeout_s: float) -> dict[str, Any]:
             remedy=f"look for {snapshot_id} in neumann-admin snapshot-list",
             detail={"id": snapshot_id},
         ) from None
-    replica.snapshots.requested_index = max(replica.snapshots.requested_index, index)
     return {
         "id": snapshot_id,
         "index": index,

@@ -27,7 +27,7 @@ from neumann.format.history import History
 from neumann.format.ids import VOTER, LogPoint, Member
 from neumann.format.manifest import Archiving
 from neumann.format.segment import SegmentHeader, encode_header
-from neumann.format.special import Archived, Break
+from neumann.format.special import Archived, Break, Publish
 from neumann.format.status import Problem, ProtectionStatus
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.context import Context
@@ -391,7 +391,7 @@ class ReplicaLog:
 
     def force_snapshot(self) -> None:
         if self._context.leads and self._context.state.pause is None:
-            self._duties.propose_marker(snapshot=True, asked=True)
+            self._duties.propose_marker(snapshot=True, publish=Publish.REQUESTED)
 
     async def propose(self, special: Archived | Break) -> int:
         if not self._context.leads:

@@ -104,16 +104,12 @@ class Duties:
             self.propose_marker(seal=True)
 
     def propose_marker(
-        self, *, snapshot: bool = False, seal: bool = False, name: str = "", asked: bool = False
+        self, *, snapshot: bool = False, seal: bool = False, name: str = "", publish: Publish = Publish.NO
     ) -> int:
-        """Create a marker's frame now, and return its index. `asked`: a client requested this snapshot."""
-        publish = Publish.NO
-        if snapshot:
-            due_ns = self._context.config.snapshot.publish_interval_s * _SECOND_NS
-            published_ns = max(self._publish_ns, self._snapshots.published_ns)
-            is_due = self._clock.monotonic_ns() - published_ns >= due_ns or self._snapshots.published is None
-            is_due = is_due or self._unpublished_bytes() > self._context.config.wal.retain_bytes_max
-            publish = Publish.REQUESTED if asked else Publish.PERIODIC if is_due else Publish.NO
+        """Create a marker's frame now, and return its index. Without `publish`, a snapshot is published only
+        if a periodic one is due."""
+        if snapshot and publish is Publish.NO and self._publication_due():
+            publish = Publish.PERIODIC
         paused = self._state.pause is not None
         reported = self._peers.majority_snapshot(self._snapshots.newest, self._raft.configuration)
         self._log_time.watch()
@@ -138,6 +134,15 @@ class Duties:
             self._sealed_ns = now
         self._marker_index = self._proposer.propose_now(marker)
         return self._marker_index
+
+    def _publication_due(self) -> bool:
+        config = self._context.config
+        age_ns = self._clock.monotonic_ns() - max(self._publish_ns, self._snapshots.published_ns)
+        return (
+            self._snapshots.published is None
+            or age_ns >= config.snapshot.publish_interval_s * _SECOND_NS
+            or self._unpublished_bytes() > config.wal.retain_bytes_max
+        )
 
     def _unpublished_bytes(self) -> int:
         """The log after the newest published snapshot. No node can drop it before another is published."""
