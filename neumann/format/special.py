@@ -43,7 +43,8 @@ class Marker(NamedTuple):
     reported_index,
     reported_digest   the newest snapshot that a majority reported; 0 and b"" for none
     publish           whether the snapshot is also published; implies snapshot and seal
-    compaction        the index of the marker that chose the compaction installed here, 0 for none
+    compaction        the index of the marker that chose the compaction installed here, 0 for none; from
+                      feature level 4 on, the marker's own index orders a merge of all table files
     clock_ns          the median of the voters' clocks when the marker was made; its frame has the log time
     spread_ns         the most that a majority of these clocks was apart, or that their median stepped by,
                       since the marker before

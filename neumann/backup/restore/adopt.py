@@ -11,6 +11,7 @@ frame continues the checksum of the timeline's history record.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from neumann.backup.restore import swap
@@ -23,7 +24,7 @@ from neumann.format import restored as restored_format
 from neumann.format.frame import HEADER_BYTES, decode_header
 from neumann.format.history import History, HistoryRecord, Seen
 from neumann.format.ids import ID_BYTES, VOTER, Configuration, Member, Timeline
-from neumann.format.limits import FEATURE_LEVEL, PAUSE_MAX_S
+from neumann.format.limits import AUTOMATIC_LEVEL_MAX, FEATURE_LEVEL, PAUSE_MAX_S
 from neumann.format.manifest import Archiving, Manifest, layout_digest
 from neumann.format.names import Paths
 from neumann.format.node_files import Identity, Vote
@@ -345,6 +346,12 @@ def index_jump(restored_time_ns: int, now_ns: int) -> int:
     return INDEX_JUMP + INDEX_JUMP_PER_SECOND * (max(0, now_ns - restored_time_ns) // _SECOND_NS)
 
 
+def initial_level(peer_levels: Iterable[int]) -> int:
+    """The feature level of a new cluster, given the highest one that each configured peer supports. A peer
+    that is silent, or that reports no level, is given as 0."""
+    return max(AUTOMATIC_LEVEL_MAX, min([FEATURE_LEVEL, *peer_levels]))
+
+
 def empty_base(
     node_id: str,
     address: str,
@@ -353,6 +360,7 @@ def empty_base(
     cluster_id: bytes,
     random64: int,
     block_bytes: int,
+    feature_level: int = AUTOMATIC_LEVEL_MAX,
 ) -> Manifest:
     """The manifest of a new cluster: no rows, index 0, this node as the only voter. PURE."""
     first = HistoryRecord(Timeline(1, random64), None, 0, 0, 0, 0, now_ns, "bootstrap")
@@ -366,7 +374,7 @@ def empty_base(
         archiving=Archiving(),
         tables=(),
         compaction=None,
-        feature_level=FEATURE_LEVEL,
+        feature_level=feature_level,
         block_bytes=block_bytes,
     )
 

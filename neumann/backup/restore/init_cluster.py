@@ -37,6 +37,7 @@ from neumann.backup.restore.adopt import (
     find_data,
     has_log,
     has_member_state,
+    initial_level,
     leftover_log_error,
     newest_data,
     write_member,
@@ -172,21 +173,28 @@ async def _adopt(env: Env, paths: Paths, request: InitRequest) -> InitReport:
     return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted)
 
 
-async def _refuse_another_cluster(env: Env, request: InitRequest) -> None:
-    """Refuse if a configured peer belongs to a cluster, with or without a leader, or has data to begin one
-    with. A peer that does not respond does not block: on the first machine of a new cluster, the others have
-    not started yet."""
-    voting, holding = [], []
+async def _query_peers(env: Env, request: InitRequest) -> dict[str, Mapping[str, Any]]:
+    """The reports of the configured peers that respond."""
+    reports: dict[str, Mapping[str, Any]] = {}
     for node_id, address in sorted(request.peers.items()):
         try:
             report = await query_peer(env.net, address)
         except NeumannError as error:
             raise access_denied(f"{node_id} at {address} ({error.message})") from error
-        if report is None:
-            continue
+        if report is not None:
+            reports[node_id] = report
+    return reports
+
+
+def _refuse_another_cluster(request: InitRequest, reports: Mapping[str, Mapping[str, Any]]) -> None:
+    """Refuse if a configured peer belongs to a cluster, with or without a leader, or has data to begin one
+    with. A peer that does not respond does not block: on the first machine of a new cluster, the others have
+    not started yet."""
+    voting, holding = [], []
+    for node_id, report in reports.items():
         if report["serves"]:
             raise InUse(
-                f"{node_id} at {address} serves cluster {bytes(report['cluster_id']).hex()}",
+                f"{node_id} at {request.peers[node_id]} serves cluster {bytes(report['cluster_id']).hex()}",
                 remedy="start this node without init-cluster: it joins that cluster",
             )
         if report["vote"]:
@@ -210,7 +218,8 @@ async def _refuse_another_cluster(env: Env, request: InitRequest) -> None:
 async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
     if has_log(env.disk, paths):
         raise leftover_log_error(paths.root)
-    await _refuse_another_cluster(env, request)
+    reports = await _query_peers(env, request)
+    _refuse_another_cluster(request, reports)
     storage_id = env.entropy.token(ID_BYTES)
     base = empty_base(
         request.node_id,
@@ -220,6 +229,7 @@ async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
         env.entropy.token(ID_BYTES),
         int.from_bytes(env.entropy.token(8), "big"),
         request.block_bytes,
+        initial_level(reports.get(node_id, {}).get("supported_level", 0) for node_id in request.peers),
     )
     write_member(env.disk, paths, base, request.node_id, storage_id, request.segment_bytes, 0)
     text = f"created a NEW, EMPTY cluster {base.history.cluster_id.hex()}; there were no data to adopt"

@@ -24,6 +24,8 @@ def finish_compaction(
     # A long replay may have merged some of the inputs already.
     if backup.compaction is None or not set(inputs) <= set(reached.tables):
         return reached
+    if compaction.is_optional(backup) and not compaction.is_small(inputs):
+        return reached  # It would multiply the recovery time. The new leader orders it again.
     if disk.free_bytes(directory) < spare + 2 * sum(table.raw_bytes for table in inputs):
         return reached
     params = {

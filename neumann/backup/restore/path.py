@@ -52,7 +52,7 @@ from neumann.errors import (
 from neumann.format.frame import FrameHeader
 from neumann.format.history import History, Seen
 from neumann.format.ids import Configuration, LogPoint, Timeline
-from neumann.format.limits import FEATURE_LEVEL
+from neumann.format.limits import AUTOMATIC_LEVEL_MAX
 from neumann.format.manifest import Archiving, Manifest
 from neumann.format.times import time_text
 from neumann.progress import Progress
@@ -859,7 +859,9 @@ def _begins_at_root(catalog: Catalog, history: History) -> bool:
 
 
 def _empty(history: History, block_bytes: int) -> Manifest:
-    """The state before the first entry. Its members don't matter: a restore replaces them."""
+    """The state before the first entry. Its members don't matter: a restore replaces them. Only the
+    markers in the log may raise its feature level."""
+    level = AUTOMATIC_LEVEL_MAX
     return Manifest(
-        history, history.base, 0, Configuration(), None, Archiving(), (), None, FEATURE_LEVEL, block_bytes
+        history, history.base, 0, Configuration(), None, Archiving(), (), None, level, block_bytes
     )

@@ -133,6 +133,7 @@ class PeerReport(NamedTuple):
     - `repository`: its reason and remedy, if the repository keeps it from creating a cluster.
     - `progress`: grows while it restores, catches up, or sends a snapshot. Releases up to 0.5.0 send none.
     - `problems`: its part of the leader's verdict. Releases up to 0.3.0 send none.
+    - `supported_level`: the highest feature level of its release. Releases up to 0.7.0 send none.
 
     Only a running replica of release 0.7.0 or later sends these:
 
@@ -170,6 +171,7 @@ class PeerReport(NamedTuple):
     term: int = 0
     incarnation: Incarnation | None = None
     rolled_back: tuple[Incarnation, ...] = ()
+    supported_level: int = 0
 
 
 class Decision(NamedTuple):

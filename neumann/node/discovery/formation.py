@@ -20,6 +20,7 @@ from neumann.errors import Corrupt, FormatTooNew, NeumannError, Unavailable
 from neumann.format import history as history_format
 from neumann.format.history import History
 from neumann.format.ids import ID_BYTES, Incarnation, Timeline
+from neumann.format.limits import FEATURE_LEVEL
 from neumann.format.names import Paths
 from neumann.format.node_files import Identity
 from neumann.format.status import Problem
@@ -174,6 +175,7 @@ class Formation:
             "whole": on_disk.intact,
             "given_up": _given_up_to_wire(on_disk.given_up) if replica is None else None,
             "log_alone": replica is None and on_disk.log_alone,
+            "supported_level": FEATURE_LEVEL,
             "is_empty": replica is None and on_disk.is_empty,
             "progress": self.progress.steps(replica),
             "ended": is_ending or (replica is not None and replica.state.ended is not None),
@@ -198,6 +200,7 @@ class Formation:
         """Create a new, empty cluster with this node as the only voter."""
         env = self._env
         own = self.config.node
+        levels = {node_id: report.supported_level for node_id, report in self.responding.items()}
         manifest = adopt.empty_base(
             own.id,
             own.advertise,
@@ -206,6 +209,7 @@ class Formation:
             env.entropy.token(ID_BYTES),
             int.from_bytes(env.entropy.token(8), "big"),
             self.config.store.block_bytes,
+            adopt.initial_level(levels.get(node_id, 0) for node_id in self.peers),
         )
 
         await self._io_thread.run(
@@ -379,6 +383,7 @@ def _parse_report(response: Mapping[str, Any], own_id: str) -> PeerReport:
         term=int(response.get("term", 0)),
         incarnation=_incarnation(response["incarnation"]) if "incarnation" in response else None,
         rolled_back=tuple(map(_incarnation, response.get("rolled_back", ()))),
+        supported_level=int(response.get("supported_level", 0)),
     )
 
 

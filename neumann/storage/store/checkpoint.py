@@ -32,7 +32,7 @@ from neumann.format.manifest import Compaction, Manifest, TableRef, layout_diges
 from neumann.format.special import Marker
 from neumann.storage.machine.state import MachineState
 from neumann.storage.store import helper_jobs as store_jobs
-from neumann.storage.store.compaction import drops_tombstones, inputs_of, installs, next_manifest
+from neumann.storage.store.compaction import drops_tombstones, inputs_of, installs, is_small, next_manifest
 from neumann.storage.store.manifests import kept_manifests, remove_old, unlink_naming, write_manifest
 from neumann.storage.store.memtable import FrozenMemtable
 from neumann.storage.store.store import LsmTree
@@ -41,8 +41,6 @@ from neumann.storage.store.table_reader import Table
 ATTEMPTS_MAX = 3
 RETRY_S = 0.5
 DISK_FULL_RETRY_S = 2.0
-AWAITED_MERGE_BYTES_MAX = 64 * 1024 * 1024
-"""A leader's snapshot waits for no larger merge, because that would eventually stall writes."""
 
 Piece = tuple[str, int, int]
 """A part of a segment: (path, offset, length)."""
@@ -117,12 +115,12 @@ class Checkpointer:
     @property
     def installable_compaction(self) -> int:
         """The compaction that the leader's next marker names, or 0. A small one that an earlier run has left
-        need not be finished: a short run takes its only snapshot too early, and would never install any."""
+        need not be finished: a short run takes its only snapshot too early, and would never install any.
+        Waiting for a large one would eventually stall writes."""
         manifest = self._store.manifest
         if self._inherited is None or self._inherited != manifest.compaction or self._has_ended:
             return self.finished_compaction
-        is_small = sum(table.raw_bytes for table in inputs_of(manifest)) <= AWAITED_MERGE_BYTES_MAX
-        return self._inherited.chosen_index if is_small else self.finished_compaction
+        return self._inherited.chosen_index if is_small(inputs_of(manifest)) else self.finished_compaction
 
     async def start(self) -> None:
         """Remove what a crash left, and continue the compaction that is in progress."""

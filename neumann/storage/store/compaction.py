@@ -10,12 +10,18 @@ So each row is rewritten about once a tier, and a read passes fewer than FAN tab
 Only a merge that includes the oldest table drops tombstones, and deleting rows fills no tier. So, from
 feature level 3, all tables are also merged once a fifth of their rows are tombstones.
 
+These rules cannot tell how many rows were replaced. So, from feature level 4, a marker can order a full
+merge, which has all tables as its inputs. The leader decides when (`node/replica/full_merge.py`).
+
 A short run may end before a marker installs its compaction. The next run then finishes it: at its first
 snapshot (`Checkpointer.installable_compaction`), or in its automatic restore (`restore/merging.py`).
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from neumann.format.limits import FULL_MERGE_LEVEL
 from neumann.format.manifest import Compaction, Manifest, TableRef
 from neumann.format.special import Marker
 from neumann.storage.machine.state import MachineState
@@ -29,15 +35,24 @@ PURGE_ROWS_PER_TOMBSTONE = 5
 PURGE_BYTES_PER_TOMBSTONE = 8 * 1024
 """Bounds the write amplification of a delete. Otherwise a busy queue beside a few large rows would rewrite
 them at every snapshot."""
+SMALL_MERGE_BYTES_MAX = 64 * 1024 * 1024
 
 
-def choose(manifest: Manifest) -> Compaction | None:
-    """The compaction that begins with this manifest; None if one is in progress or writes are paused."""
+def choose(manifest: Manifest, *, is_ordered: bool = False) -> Compaction | None:
+    """The compaction that begins with this manifest; None if one is in progress or writes are paused.
+    `is_ordered`: its marker orders a full merge."""
     if manifest.compaction is not None or manifest.pause is not None:
         return None
-    inputs = _purge(manifest.tables) if manifest.feature_level >= PURGE_LEVEL else ()
-    digests = tuple(table.digest for table in inputs or _full_tier(manifest.tables))
-    return Compaction(manifest.point.index, digests, manifest.feature_level) if digests else None
+    level = manifest.feature_level
+    inputs = manifest.tables if is_ordered and level >= FULL_MERGE_LEVEL else _due(manifest.tables, level)
+    digests = tuple(table.digest for table in inputs)
+    return Compaction(manifest.point.index, digests, level) if digests else None
+
+
+def _due(tables: tuple[TableRef, ...], feature_level: int) -> tuple[TableRef, ...]:
+    """The tables that are merged without an order."""
+    purged = _purge(tables) if feature_level >= PURGE_LEVEL else ()
+    return purged or _full_tier(tables)
 
 
 def _purge(tables: tuple[TableRef, ...]) -> tuple[TableRef, ...]:
@@ -79,6 +94,18 @@ def inputs_of(manifest: Manifest) -> list[TableRef]:
     return [table for table in manifest.tables if table.digest in digests]
 
 
+def is_small(inputs: Iterable[TableRef]) -> bool:
+    """Whether a merge of these tables is so short that a snapshot or a restore may wait for it."""
+    return sum(table.raw_bytes for table in inputs) <= SMALL_MERGE_BYTES_MAX
+
+
+def is_optional(manifest: Manifest) -> bool:
+    """Whether only an order explains the compaction in progress. The others keep the number of tables low."""
+    assert manifest.compaction is not None
+    inputs, level = tuple(inputs_of(manifest)), manifest.compaction.feature_level
+    return level >= FULL_MERGE_LEVEL and drops_tombstones(manifest) and _due(inputs, level) != inputs
+
+
 def drops_tombstones(manifest: Manifest) -> bool:
     """Whether the compaction in progress has the oldest table, so that its tombstones hide nothing below."""
     assert manifest.compaction is not None
@@ -116,4 +143,5 @@ def next_manifest(
         assert compaction is not None
         tables, compaction = install(tables, compaction, merged), None
     manifest = state.manifest(before, tables, compaction)
-    return manifest if compaction else manifest._replace(compaction=choose(manifest))
+    is_ordered = marker.compaction == manifest.point.index
+    return manifest if compaction else manifest._replace(compaction=choose(manifest, is_ordered=is_ordered))
