@@ -41,6 +41,7 @@ from neumann.node.replica.context import Context, IoThreads
 from neumann.node.replica.durability import Durability, SyncMarkWriter
 from neumann.node.replica.expiry import Expiry
 from neumann.node.replica.leader import Duties, Membership
+from neumann.node.replica.log_retention import LogRetention
 from neumann.node.replica.log_time import LogTime
 from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.opening import DurableState
@@ -50,7 +51,7 @@ from neumann.node.replica.reader import Reader
 from neumann.node.replica.repair import ReplicaRepair, SealedSegments
 from neumann.node.replica.responses import Sink, end_all
 from neumann.node.replica.scrub import CorruptFiles, Scrub
-from neumann.node.replica.snapshots import LogRetention, Snapshots
+from neumann.node.replica.snapshots import Snapshots
 from neumann.node.replica.space import SpaceWatch
 from neumann.node.replica.waiters import Waiters
 from neumann.node.replica.watch_history import WatchHistory
@@ -234,8 +235,6 @@ class Replica(Context):
                 self.raft.vote_persisted(*vote)
             if synced is not None:
                 self.raft.persisted(synced.point.index, synced.point.term, truncations)
-                if self.snapshots.pending:
-                    self.snapshots.submit_durable()
         except Exception as error:
             self.fail(error)
             raise

@@ -20,8 +20,9 @@ from neumann.format import names
 from neumann.format.history import History
 from neumann.format.times import time_text
 from neumann.node.replica.context import Context
+from neumann.node.replica.log_retention import LogRetention
 from neumann.node.replica.repair import REMEDY, RepairResult, ReplicaRepair
-from neumann.node.replica.snapshots import LogRetention, Snapshots
+from neumann.node.replica.snapshots import Snapshots
 from neumann.storage.store.manifests import read_manifest
 from neumann.storage.store.table_reader import Table
 from neumann.storage.wal.front import read_front

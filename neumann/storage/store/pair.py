@@ -1,10 +1,12 @@
-"""Notices a backup that was copied over the state of a member.
+"""Detects that an operator copied a backup of store/ over the directory of a member.
 
-Such a copy replaces files with equal ones and adds older ones. The log then leads to the newest state again,
-and the node would serve as if nothing had been copied. So store/ and raft/ each have a file `pair` with
-the same random name. It changes a second after a snapshot, each minute and at an orderly stop, and a backup
-of store/ has an earlier one. store/ is written first. It also has the name before, because a crash can come
-between.
+Such a copy only adds older files and replaces others with equal ones. The node would replay its log to the
+newest state, and the operator would wrongly believe that the backup was restored.
+
+So store/ and raft/ each have a file `pair` with the same random token. The token changes a second after a
+snapshot, every minute and at an orderly stop, so a backup of store/ has an outdated one. The file in store/
+is written first, and a crash can leave raft/ with the previous token. Each file therefore holds the previous
+token too, and raft/ may match either.
 """
 
 from __future__ import annotations
@@ -17,21 +19,21 @@ from neumann.format.node_files import decode_note, encode_note
 
 
 def renew(disk: Disk, paths: Paths, token: bytes) -> None:
-    """Give both directories a new name."""
+    """Give both directories a new token."""
     note = encode_note([token.hex(), _read(disk, f"{paths.raft}/pair")[0]])
     write_durable(disk, f"{paths.store}/pair", note)
     write_durable(disk, f"{paths.raft}/pair", note)
 
 
 def is_copied(disk: Disk, paths: Paths) -> bool:
-    """Whether store/ is of another time than raft/."""
-    name = _read(disk, f"{paths.raft}/pair")[0]
-    store_names = _read(disk, f"{paths.store}/pair")
-    return bool(name) and bool(store_names[0]) and name not in store_names
+    """Whether store/ comes from a different point in time than raft/."""
+    token = _read(disk, f"{paths.raft}/pair")[0]
+    store_tokens = _read(disk, f"{paths.store}/pair")
+    return bool(token) and bool(store_tokens[0]) and token not in store_tokens
 
 
 def _read(disk: Disk, path: str) -> list[str]:
-    """The name and the name before; empty if the file is missing or corrupt: then nothing is known."""
+    """The current token and the previous one. Both are empty if the file is missing or corrupt."""
     try:
         return decode_note(read_file(disk, path), path)
     except (FileNotFoundError, Corrupt):
