@@ -52,7 +52,7 @@ def begin(file: Path) -> None:
 if __name__ == "__main__":
     begin(Path(sys.argv.pop(1)))
     from neumann.cli.server import main
-    from neumann.node.replica import durability
+    from neumann.node.replica import sync_mark
 
-    durability.MARK_INTERVAL_S = 3600.0
+    sync_mark.MARK_INTERVAL_S = 3600.0
     main()

@@ -9,6 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -304,52 +305,60 @@ class Applier:
         rows: dict[str, Version | None],
         cold: list[str],
     ) -> None:
+        """Read the rows that the frame's conditions need from the table files. Later frames wait."""
         self._busy = True
-
-        def done(versions: Any, error: BaseException | None) -> None:
-            self._busy = False
-            if error is not None:
-                self._context.fail(error)
-                return
-            if self._stopped:
-                return
-            rows.update(zip(cold, map(as_version, versions), strict=True))
-            touched: dict[Sink, None] = {}
-            with self._context.fail_on_error:
-                self._apply_data(frame, commands, rows, touched)
-                for sink in touched:
-                    sink.flush()
-                self._context.applied(self.applied_index)
-            self._run()
-
         self._repair.submit(
-            self._context.io_threads.read, lambda: [self._store.get(row) for row in cold], done
+            self._context.io_threads.read,
+            lambda: {row: as_version(self._store.get(row)) for row in cold},
+            partial(self._cold_rows_read, frame, commands, rows),
         )
 
+    def _cold_rows_read(
+        self,
+        frame: Frame,
+        commands: Sequence[Any] | None,
+        rows: dict[str, Version | None],
+        cold_rows: dict[str, Version | None],
+        error: BaseException | None,
+    ) -> None:
+        self._busy = False
+        if error is not None:
+            self._context.fail(error)
+            return
+        if self._stopped:
+            return
+        touched: dict[Sink, None] = {}
+        with self._context.fail_on_error:
+            self._apply_data(frame, commands, rows | cold_rows, touched)
+            for sink in touched:
+                sink.flush()
+            self._context.applied(self.applied_index)
+        self._run()
+
     def _read_back(self) -> None:
+        """Read the next committed frames from the log, because they are not in memory."""
         after = self.applied_index
         run = self._context.raft.log.run_after(after, _READ_BACK_BYTES_MAX, _READ_BACK_FRAMES_MAX)
         last = min(self._commit_index, run.last_index)
-        truncations = self._truncations
         self._busy = True
+        self._repair.submit(
+            self._context.io_threads.read,
+            partial(self._context.wal.read_frames, after, last),
+            partial(self._frames_read, self._truncations),
+        )
 
-        def read() -> Sequence[Frame]:
-            return self._context.wal.read_frames(after, last)
-
-        def done(frames: Any, error: BaseException | None) -> None:
-            self._busy = False
-            if isinstance(error, Unavailable) and truncations != self._truncations:
-                self._run()  # a truncation, behind these frames, blocked the read: try again
-                return
-            if error is not None or not frames:
-                missing = Corrupt(f"committed entries after {after} can't be read back from the log")
-                self._context.fail(error or missing)
-                return
-            for frame in frames:
-                self._keep(frame)
-            self._run()
-
-        self._repair.submit(self._context.io_threads.read, read, done)
+    def _frames_read(self, truncations: int, frames: Sequence[Frame], error: BaseException | None) -> None:
+        self._busy = False
+        if isinstance(error, Unavailable) and truncations != self._truncations:
+            self._run()  # The truncation of later frames blocked the read, so try again.
+            return
+        if error is not None or not frames:
+            missing = Corrupt(f"committed entries after {self.applied_index} can't be read back from the log")
+            self._context.fail(error or missing)
+            return
+        for frame in frames:
+            self._keep(frame)
+        self._run()
 
 
 def _reply_singly(

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import NamedTuple
 
 from neumann.errors import DiskFull, NeumannError
@@ -115,21 +116,25 @@ class Peers:
 
     def _send_cold(self, address: str, message: Append) -> None:
         """Read the frames from disk, for a follower far behind. Corruption is repaired first."""
-        reading = self._reading.setdefault(address, [])
-        reading.append(message)
+        self._reading.setdefault(address, []).append(message)
+        self._repair.submit(
+            self._context.io_threads.send,
+            partial(self._read_frames, message),
+            partial(self._send_read_frames, address, message),
+        )
 
-        def read() -> bytes:
-            frames = self._wal.read_frames(message.prev_index, message.last_index)
-            return b"".join(frame.data for frame in frames)
+    def _read_frames(self, message: Append) -> bytes:
+        frames = self._wal.read_frames(message.prev_index, message.last_index)
+        return b"".join(frame.data for frame in frames)
 
-        def done(frames: bytes | None, error: BaseException | None) -> None:
-            reading.remove(message)
-            if error is not None or frames is None:
-                log.warning("entries after %d can't be sent: %s", message.prev_index, error)
-                return
-            self._net.send(address, message_format.encode(self._envelope(message), frames))
-
-        self._repair.submit(self._context.io_threads.send, read, done)
+    def _send_read_frames(
+        self, address: str, message: Append, frames: bytes | None, error: BaseException | None
+    ) -> None:
+        self._reading[address].remove(message)
+        if error is not None or frames is None:
+            log.warning("entries after %d can't be sent: %s", message.prev_index, error)
+            return
+        self._net.send(address, message_format.encode(self._envelope(message), frames))
 
     def _envelope(self, message: Message, status: MemberReport | None = None) -> Envelope:
         own = self._identity

@@ -38,7 +38,7 @@ from neumann.format.special import Archived, Ended, Marker, Noop, Pause, Special
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.archiving import LeaderArchiving, Protector, ReplicaLog
 from neumann.node.replica.context import Context, IoThreads
-from neumann.node.replica.durability import Durability, SyncMarkWriter
+from neumann.node.replica.durability import Durability
 from neumann.node.replica.expiry import Expiry
 from neumann.node.replica.leader import Duties, Membership
 from neumann.node.replica.log_retention import LogRetention
@@ -53,6 +53,7 @@ from neumann.node.replica.responses import Sink, end_all
 from neumann.node.replica.scrub import CorruptFiles, Scrub
 from neumann.node.replica.snapshots import Snapshots
 from neumann.node.replica.space import SpaceWatch
+from neumann.node.replica.sync_mark import SyncMarkWriter
 from neumann.node.replica.waiters import Waiters
 from neumann.node.replica.watch_history import WatchHistory
 from neumann.raft import Raft, RaftConfig, Ready

@@ -90,7 +90,7 @@ BUGS = (
     Planted(
         Mutation(
             "the mark stays above what a truncation cuts",
-            "neumann.node.replica.durability",
+            "neumann.node.replica.sync_mark",
             "SyncMarkWriter.lower",
             "        if highest.index <= mark.index:\n",
             "        if True:\n",

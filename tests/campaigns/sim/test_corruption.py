@@ -15,7 +15,7 @@ from neumann.env.files import read_file, write_new
 from neumann.errors import Corrupt, OutcomeUnknown, RefusedByState
 from neumann.format import names, node_files
 from neumann.format.record import SLOT_BYTES
-from neumann.node.replica.durability import MARK_INTERVAL_S
+from neumann.node.replica.sync_mark import MARK_INTERVAL_S
 from tests.campaigns.sim.checkers.archive import is_corrupt
 from tests.campaigns.sim.checkers.replicas import compare_rows
 from tests.campaigns.sim.formed import LIMIT_S, formed, write

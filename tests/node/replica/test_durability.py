@@ -23,9 +23,10 @@ from neumann.format.frame import Frame, Kind
 from neumann.format.ids import Candidate, LogPoint, Timeline
 from neumann.format.message import Message, VoteReply
 from neumann.format.node_files import SyncMark, Vote
-from neumann.node.replica.durability import Durability, SyncMarkWriter
+from neumann.node.replica.durability import Durability
 from neumann.node.replica.peers import Peers
 from neumann.node.replica.replica import Replica
+from neumann.node.replica.sync_mark import SyncMarkWriter
 from neumann.runtime import real_env
 from neumann.storage.wal import Log, LogFiles, Synced, TwoSlotFile
 from tests.node.replica.context import LoneContext
