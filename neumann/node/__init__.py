@@ -2,6 +2,7 @@
 
 node.py               `Node`, which servers and embedding programs call; any node accepts any request
 forwarding.py         forwards requests to the leader
+named_writes.py       keeps named sessions for the writers over HTTP
 direct.py             fast paths for a caller in the only member's process
 leader_operations.py  what the leader does for admin operations
 status.py             what a node reports about itself; change_log.py logs when that changes

@@ -151,14 +151,16 @@ class ForwardedWrites:
                 self._host.spawn(self._respond(sink, call_id, raw, cost))
         sink.flush()
 
-    async def write(self, raw: bytes, timeout_s: float) -> tuple[int, int]:
+    async def write(
+        self, raw: bytes, timeout_s: float, leader_wait_s: float = LEADER_WAIT_S
+    ) -> tuple[int, int]:
         """A write on the leader itself does not count here."""
         replica = self._host.replica
         if replica is not None and replica.raft.role == "leader":
-            return await self._commit(raw, timeout_s)
+            return await self._commit(raw, timeout_s, leader_wait_s)
         cost = self._take(len(raw))
         try:
-            return await self._commit(raw, timeout_s)
+            return await self._commit(raw, timeout_s, leader_wait_s)
         finally:
             self._bytes -= cost
 
@@ -190,9 +192,11 @@ class ForwardedWrites:
             self._bytes -= cost
         sink.flush()
 
-    async def _commit(self, raw: bytes, timeout_s: float) -> tuple[int, int]:
+    async def _commit(
+        self, raw: bytes, timeout_s: float, leader_wait_s: float = LEADER_WAIT_S
+    ) -> tuple[int, int]:
         here = partial(_commit_here, raw, asyncio.get_running_loop().time() + timeout_s)
-        wait_s = min(LEADER_WAIT_S, timeout_s)
+        wait_s = min(leader_wait_s, timeout_s)
         method = FORWARDED_WRITE
         params = list[object]((raw,))
         if type(raw) is RangedCommand:

@@ -75,6 +75,8 @@ class Dispatch:
             if route is None:
                 reply = _no_route(request, sorted(methods))
             else:
+                if route.role == "write":
+                    request.sender = caller.name or host_of(request.connection.transport)
                 self._in_flight[request] = route
                 reply = await route.handle(owner, request, path_values, self._node.config.limits)
         except Unauthorized as error:

@@ -36,7 +36,7 @@ class Connection(Protocol):
 class Request:
     """A request that has arrived completely."""
 
-    __slots__ = ("_body", "connection", "headers", "inputs", "method", "path", "query")
+    __slots__ = ("_body", "connection", "headers", "inputs", "method", "path", "query", "sender")
 
     def __init__(
         self,
@@ -53,7 +53,13 @@ class Request:
         self.connection = connection
         self.inputs: Mapping[str, object] | None = None
         """The validated inputs, for the audit log."""
+        self.sender = ""
+        """Who sent a write: the name of its token, or else the client's address."""
         self._body = body
+
+    def header(self, name: str) -> str | None:
+        """The value of a header, or None if it is absent. One that is there several times is a list."""
+        return ", ".join(self.headers.getall(name)) if name in self.headers else None
 
     async def read(self) -> bytes:
         """The whole body."""

@@ -248,12 +248,13 @@ async def test_documented_headers_have_an_effect(web: Web) -> None:
         if each["in"] == "header"
     }
     row, file = "/kv/{table}/{key}", "/admin/snapshots/{id}/files/{name}"
-    conditions = ("If-Match", "If-None-Match")
-    assert named == {((method, row), name) for method in ("PUT", "DELETE") for name in conditions} | {
+    of_writes = ("If-Match", "If-None-Match", "X-Neumann-Session", "X-Neumann-Writer")
+    assert named == {((method, row), name) for method in ("PUT", "DELETE") for name in of_writes} | {
         (("GET", file), "Range"),
         (("GET", "/kv/{table}"), "Last-Event-ID"),
         (("GET", row), "If-None-Match"),
         (("POST", "/kv"), "X-Neumann-Session"),
+        (("POST", "/kv"), "X-Neumann-Writer"),
     }
     session = (await web.request("POST", "/sessions", {"writer": "job"})).body["session"]
     insert = {"ops": [{"put": {"table": "t", "key": "once", "value": 1, "if_absent": True}}]}

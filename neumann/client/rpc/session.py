@@ -61,12 +61,6 @@ class Session:
         return self._next - next(iter(self._open), self._next) < SESSION_SERIALS_MAX
 
 
-def encode_in_session(plain: command.Command, session: int, serial: int) -> bytes:
-    """Encode a command with this session and serial."""
-    code, table, key, condition, _, _, payload = plain
-    return command.encode((code, table, key, condition, session, serial, payload))
-
-
 def bytes_in(plain: command.Command) -> int:
     """Return the size of a command's values."""
     *_, payload = plain

@@ -1,0 +1,179 @@
+"""Names the writes of clients that have no session, so that history and revert can tell them apart.
+
+The node keeps one named session for each writer (format/naming.py). That session is only a label: a request
+that arrives twice gets two serials, and is applied twice. A write for which no session can be had is sent
+without one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass
+
+from neumann.errors import BadInput, NeumannError, OutcomeUnknown, TooLarge, Unavailable
+from neumann.format import command
+from neumann.format.command import Command
+from neumann.format.ids import Timeline
+from neumann.format.naming import Writer, encode_naming
+from neumann.node.forwarding import LEADER_WAIT_S, REQUEST_TIMEOUT_S, ForwardedWrites
+from neumann.node.lifecycle.host import Host
+from neumann.storage.machine.outcome import Outcome, index_of
+
+NAMES_MAX = 64
+OPENINGS_MAX, OPENINGS_WINDOW_S = 64, 600.0
+"""Each new session may evict that of another client, because the cluster keeps only SESSIONS_MAX."""
+IDLE_S = 600.0
+"""A run ends after this time without a write."""
+RENEWAL_S = 12 * 3600.0
+"""A session loses its name when the naming entry expires from the repository, so a long run renews it."""
+CLIENT_SERIAL_DIGITS = 18
+"""The node's serials are longer than any that an HTTP client may send. A client that uses the node's session
+by mistake, for example with a number copied from the history, thus cannot make a write look like a repeat."""
+_OPENING_ATTEMPTS = 2
+"""The first attempt may have been under way when its leader failed."""
+_REFUSED_BY_SESSION = (Outcome.SESSION_EXPIRED, Outcome.SERIAL_FORGOTTEN)
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Run:
+    """The writes of one name. `session` is 0 while it has none. Times are those of the event loop."""
+
+    name: str
+    used_s: float
+    first_session: int = 0
+    session: int = 0
+    serial: int = 10**CLIENT_SERIAL_DIGITS
+    next_opening_s: float = 0.0
+    opening: asyncio.Future[None] | None = None
+
+
+class NamedWrites:
+    """The writers of one node, and their sessions."""
+
+    def __init__(self, host: Host, writes: ForwardedWrites) -> None:
+        self._host = host
+        self._writes = writes
+        self._timeline: Timeline | None = None
+        self._runs: dict[str, _Run] = {}
+        self._openings_s: list[float] = []
+        self._next_warning_s = 0.0
+
+    async def write(self, name: str, plain: Command, timeout_s: float) -> tuple[int, int]:
+        """Commit a command under a valid name, at most once, and return (index, Outcome)."""
+        loop = asyncio.get_running_loop()
+        begun_s = now_s = loop.time()
+        while True:
+            run = self._run_of(name, now_s)
+            if run is None or now_s >= run.next_opening_s:
+                # At least half of the time is left for the write itself.
+                await self._provide_session(name, plain, begun_s + min(timeout_s / 2, LEADER_WAIT_S))
+                now_s = loop.time()
+                run = self._run_of(name, now_s)
+            spent_s = now_s - begun_s
+            if spent_s >= timeout_s:
+                raise Unavailable(f"nothing was written within {timeout_s:g} s", remedy="try again")
+            session, raw = _encode(plain, run)
+            index, outcome = await self._writes.write(raw, timeout_s - spent_s, LEADER_WAIT_S - spent_s)
+            if run is None or outcome not in _REFUSED_BY_SESSION:
+                return index, outcome
+            # Resending is safe: this copy had no effect, and it was the only one, because forwarding never
+            # repeats a command that may have reached the log. An unknown outcome was raised above.
+            if outcome == Outcome.SESSION_EXPIRED and run.session == session:
+                run.session, run.next_opening_s = 0, 0.0
+            now_s = loop.time()
+
+    def _run_of(self, name: str, now_s: float) -> _Run | None:
+        """Return the live run of this name, and keep it alive."""
+        timeline = self._host.running_replica().identity.timeline
+        if timeline != self._timeline:  # After a restore, the same number may be another client's session.
+            self._timeline, self._runs = timeline, {}
+        run = self._runs.get(name)
+        if run is None or now_s - run.used_s >= IDLE_S:
+            return None
+        run.used_s = now_s
+        return run
+
+    async def _provide_session(self, name: str, plain: Command, ends_s: float) -> None:
+        """Open or renew the session of a name if the limits allow it. Concurrent writes share one opening,
+        and none waits for a renewal."""
+        loop = asyncio.get_running_loop()
+        for _ in range(_OPENING_ATTEMPTS):
+            now_s = loop.time()
+            run = self._run_of(name, now_s) or _Run(name, now_s)
+            if now_s < run.next_opening_s or now_s >= ends_s:
+                return
+            if run.opening is None:
+                if not self._has_capacity(name, now_s) or not self._is_valid(plain):
+                    return
+                self._runs[name] = run
+                self._openings_s.append(now_s)
+                run.opening = loop.create_future()
+                self._host.spawn(self._open(run, now_s))
+            if run.session:
+                return
+            await asyncio.wait([run.opening], timeout=ends_s - now_s)
+
+    def _has_capacity(self, name: str, now_s: float) -> bool:
+        self._runs = {run.name: run for run in self._runs.values() if now_s - run.used_s < IDLE_S}
+        self._openings_s = [at_s for at_s in self._openings_s if now_s - at_s < OPENINGS_WINDOW_S]
+        if name not in self._runs and len(self._runs) >= NAMES_MAX:
+            self._warn(name, f"this node already keeps {NAMES_MAX} names")
+            return False
+        if len(self._openings_s) >= OPENINGS_MAX:
+            self._warn(name, f"this node has opened {OPENINGS_MAX} sessions in {OPENINGS_WINDOW_S:g} s")
+            return False
+        return True
+
+    def _is_valid(self, plain: Command) -> bool:
+        """An invalid command opens no session. Refusing it is left to the leader, whose limits count."""
+        own = self._host.config.limits
+        limits = command.Limits(own.key_bytes_max, own.value_bytes_max, own.batch_rows_max)
+        try:
+            command.check(command.encode(plain), limits)
+        except BadInput:
+            return False
+        return True
+
+    async def _open(self, run: _Run, begun_s: float) -> None:
+        """Open a session and name it. The outcome of the naming entry does not matter: it is in the log."""
+        session = 0
+        try:
+            session = index_of(*await self._writes.write(command.encode_open(), REQUEST_TIMEOUT_S))
+            writer = Writer(run.name, run.first_session or session)
+            await self._writes.write(encode_naming(session, writer), REQUEST_TIMEOUT_S)
+        except TooLarge as error:  # The name exceeds limits.key_bytes_max, so trying again would not help.
+            run.next_opening_s = begun_s + RENEWAL_S
+            self._warn(run.name, error.message)
+        except NeumannError as error:
+            if session or isinstance(error, OutcomeUnknown):
+                self._warn(run.name, error.message)
+            elif begun_s in self._openings_s:  # An outage or a pause must not use up the openings.
+                self._openings_s.remove(begun_s)
+        else:
+            run.first_session, run.session = writer.run, session
+            run.next_opening_s = begun_s + RENEWAL_S
+        finally:
+            assert run.opening is not None
+            run.opening.set_result(None)
+            run.opening = None
+
+    def _warn(self, name: str, reason: str) -> None:
+        """Log at most one line a minute, because each write of each further writer comes here."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._next_warning_s:
+            self._next_warning_s = now_s + 60.0
+            log.warning("the writer %r got no session, so history may show it as unnamed: %s", name, reason)
+
+
+def _encode(plain: Command, run: _Run | None) -> tuple[int, bytes]:
+    """Return the session that the command is sent in, or 0, and its bytes."""
+    if run is not None and run.session:
+        run.serial += 1
+        try:
+            return run.session, command.encode_in_session(plain, run.session, run.serial)
+        except TooLarge:
+            pass  # It may still fit without the bytes of the session.
+    return 0, command.encode(plain)

@@ -1,0 +1,54 @@
+"""Whose write a request is: the client's own session, or else a name (node/named_writes.py)."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from neumann.errors import BadInput
+from neumann.format.naming import checked_name, is_default_http_name, name_like
+from neumann.node.named_writes import CLIENT_SERIAL_DIGITS
+from neumann.server.request import Request
+from neumann.server.routes import Header
+
+SESSION = Header(
+    "X-Neumann-Session", "a session and a serial from 1, as in 17/1: a resent write is applied once"
+)
+WRITER = Header(
+    "X-Neumann-Writer", "without a session: the name that history shows, instead of http/PRODUCT@WHO"
+)
+
+_SESSION_AND_SERIAL = re.compile(rf"([0-9]{{1,19}})/([0-9]{{1,{CLIENT_SERIAL_DIGITS}}})")
+_PRODUCT = re.compile(r"[^/@\s]{1,30}")
+"""The beginning of a User-Agent, without its version. It leaves 64 characters of a name for the caller."""
+_NAMES_CACHED = 256
+
+
+def session_of(request: Request) -> tuple[int, int] | None:
+    """Return the session and the serial that the client sent, if any."""
+    if (given := request.header(SESSION.name)) is None:
+        return None
+    if not (numbers := _SESSION_AND_SERIAL.fullmatch(given)):
+        raise BadInput(f"invalid {SESSION.name}: {given!r:.40}", remedy="send SESSION/SERIAL, such as 17/1")
+    return int(numbers[1]), int(numbers[2])
+
+
+def writer_of(request: Request) -> str:
+    """Return the name of the writer. Only a name that the client chose can be invalid."""
+    if (given := request.header(WRITER.name)) is None:
+        return _default_name(request.headers.get("User-Agent", ""), request.sender)
+    if is_default_http_name(given):
+        raise BadInput(
+            f"invalid {WRITER.name} {given!r:.120}: the form http/...@... is for clients that send no name",
+            remedy="choose another name, or omit the header",
+        )
+    try:
+        return checked_name(given)
+    except BadInput as error:
+        raise BadInput(f"invalid {WRITER.name} {given!r:.120}", remedy=error.remedy) from None
+
+
+@lru_cache(_NAMES_CACHED)
+def _default_name(user_agent: str, sender: str) -> str:
+    product = _PRODUCT.match(user_agent)
+    return name_like(f"http/{product[0] if product else 'unknown'}@{sender}")
