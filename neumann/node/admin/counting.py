@@ -57,13 +57,13 @@ class SnapshotCounts:
         """The same, counted by this node."""
         if names.parse_snapshot(snapshot_id) is None:
             raise BadInput(f"invalid snapshot id {snapshot_id!r:.80}", remedy="GET /admin/snapshots")
-        self._host.note_snapshot_use(snapshot_id)
+        replica = self._host.running_replica()
         directory = f"{self._host.paths.snapshots}/{snapshot_id}"
-        if not await self._host.io_thread.run(lambda: self._host.env.disk.exists(directory)):
-            raise NotFound(f"this node has no snapshot {snapshot_id}", remedy="GET /admin/snapshots")
-        count = await self._host.env.jobs.run(COUNT, {"directory": directory}, is_idle=True)
-        node_id = self._host.running_replica().identity.node_id
-        return {"id": snapshot_id, **count, "node_id": node_id}
+        with replica.snapshots.pruner.pinned(snapshot_id):
+            if not await self._host.io_thread.run(lambda: self._host.env.disk.exists(directory)):
+                raise NotFound(f"this node has no snapshot {snapshot_id}", remedy="GET /admin/snapshots")
+            count = await self._host.env.jobs.run(COUNT, {"directory": directory}, is_idle=True)
+        return {"id": snapshot_id, **count, "node_id": replica.identity.node_id}
 
     def close(self) -> None:
         """End all counts."""

@@ -13,8 +13,10 @@ from typing import Any, NamedTuple
 
 from neumann.backup.files.check_records import DRILL
 from neumann.errors import Corrupt, NeumannError
+from neumann.format import names
+from neumann.format.special import Publish
 from neumann.format.status import StepResult
-from neumann.node import status
+from neumann.node import leader_operations, status
 from neumann.node.node import Node
 from neumann.node.protection import helper_jobs
 from neumann.node.protection.failures import Failures
@@ -254,8 +256,19 @@ class Schedule:
         return StepResult(newest.backup, newest.time_ns) if newest is not None else None
 
     async def _back_up(self) -> None:
-        node, self._backup_started_s = self._node, self._monitor.now_s
-        snapshot = (await node.snapshot(_SNAPSHOT_TIMEOUT_S))["id"]
+        """The snapshot is a periodic one, because a requested one would hold its disk space for a day."""
+        replica, self._backup_started_s = self._replica, self._monitor.now_s
+        leader_operations.check_leads(replica)
+        term = replica.raft.term
+        index = replica.duties.propose_marker(snapshot=True, publish=Publish.PERIODIC)
+        snapshot = names.snapshot_name(index, term)
+        with replica.snapshots.pruner.pinned(snapshot):
+            await leader_operations.wait_for_snapshot(replica, index, term, _SNAPSHOT_TIMEOUT_S)
+            await self._upload_snapshot(snapshot)
+        replica.snapshots.requested_index = max(replica.snapshots.requested_index, index)
+
+    async def _upload_snapshot(self, snapshot: str) -> None:
+        node = self._node
         while (counted := await node.counts.poll(snapshot))["rows"] is None:
             pass  # each call waits for some seconds
         info = status.cluster_info(self._replica, counted["rows"])

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from neumann.format import names
 from neumann.format.manifest import Manifest
@@ -30,7 +33,19 @@ class Pruner:
         self._ages = prune.Ages(manifest.time_ns, self._clock.elapsed_ns())
         self._used_until_ns: dict[str, int] = {}
         self._sent_until_ns: dict[str, int] = {}
+        self._pins: Counter[str] = Counter()
         self._retry_ns: int | None = None
+
+    @contextmanager
+    def pinned(self, snapshot_id: str) -> Iterator[None]:
+        """Keep a snapshot, which need not be published yet, while this node reads it."""
+        pin = Counter([snapshot_id])
+        self._pins = self._pins + pin  # a new counter, because the I/O thread may be reading the old one
+        try:
+            yield
+        finally:
+            self._pins = self._pins - pin
+            self._retry_ns = None
 
     def note_use(self, snapshot_id: str, *, is_transfer: bool = False) -> None:
         """A peer or a client reads this snapshot, so `reclaim` must leave it. During a transfer to a peer, so
@@ -55,7 +70,7 @@ class Pruner:
         now_ns = self._clock.elapsed_ns()
         sent = _unexpired(self._sent_until_ns, now_ns)
         for snapshot_id in prune.prune(
-            self._disk, self._paths, self._policy(), self._ages, now_ns, in_use=sent
+            self._disk, self._paths, self._policy(), self._ages, now_ns, in_use={*sent, *self._pins}
         ):
             log.info("pruned the published snapshot %s", snapshot_id)
 
@@ -79,7 +94,7 @@ class Pruner:
             self._policy(),
             self._ages,
             now_ns,
-            _unexpired(self._used_until_ns, now_ns),
+            {*_unexpired(self._used_until_ns, now_ns), *self._pins},
         )
         for snapshot_id, frees_bytes in expendable:
             prune.remove(self._disk, self._paths, snapshot_id)
