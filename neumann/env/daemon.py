@@ -38,12 +38,17 @@ def with_open_files(config: Config) -> Config:
     return replace(config, limits=replace(config.limits, connections_max=most))
 
 
+def collect_rarely() -> None:
+    """Call before a restore in this process: a replay creates many objects, and no reference cycles."""
+    gc.set_threshold(*GC_THRESHOLDS)
+
+
 def tune_collector() -> None:
     """Call in the running loop after the start. Long-lived objects are no longer scanned, and collections
     become rare."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(*GC_THRESHOLDS)
+    collect_rarely()
     asyncio.get_running_loop().call_later(_COLLECTION_INTERVAL_S_MIN, _collect_repeatedly)
 
 
