@@ -277,8 +277,9 @@ class BackupConfig:
     )
     backup_log_bytes: int = setting(
         1024 * MIB,
-        "with `backup_every`: also back up when the log since the last backup exceeds this, or both an "
-        "eighth of this and the store's table files; 0: never",
+        "with `backup_every`: also back up when the uncompressed log since the last backup exceeds this; "
+        "or both an eighth of this and the store's table files; or both a million entries (proportionally "
+        "more if this is above its default) and a quarter of the table files; 0: none of these",
         size=True,
         reload=True,
         least=0,

@@ -5,6 +5,8 @@ The record's "files" is one map with three kinds of keys:
     "<log file>"            [size, version, index, term, chain, time], or [size, version] if it is corrupt
     "<backup> <check>"      [size, version] of each table file
     "reported <log file>"   []
+
+Its "plain_bytes" has the sizes of compressed segments before compression. Releases before 0.8.0 omit it.
 """
 
 from __future__ import annotations
@@ -32,15 +34,19 @@ class Stamp(NamedTuple):
 
 
 class FileEnd(NamedTuple):
-    """The end of the last frame of a segment or part, and its time. `point` is None if it is corrupt."""
+    """The end of the last frame of a segment or part, and its time. `point` is None if it is corrupt.
+    `plain_bytes` is the size of a segment without compression, or 0 if only its stamp tells a size."""
 
     stamp: Stamp
     point: LogPoint | None = None
     time_ns: int = 0
+    plain_bytes: int = 0
 
     @classmethod
-    def of(cls, entry: Entry, last: FrameHeader | None) -> FileEnd:
-        return cls(Stamp.of(entry)) if last is None else cls(Stamp.of(entry), last.end, last.time_ns)
+    def of(cls, entry: Entry, last: FrameHeader | None, plain_bytes: int = 0) -> FileEnd:
+        if last is None:
+            return cls(Stamp.of(entry))
+        return cls(Stamp.of(entry), last.end, last.time_ns, 0 if plain_bytes == entry.size else plain_bytes)
 
 
 @dataclass(slots=True)
@@ -60,12 +66,15 @@ class ProbeCache:
     def read(cls, repository: RepositoryFiles, timeline: Timeline) -> ProbeCache:
         """The stored cache. It is empty if the record is missing or corrupt."""
         cache = cls()
-        for key, value in repository.read_cache(LOG, _record_name(timeline)).get("files", {}).items():
+        record = repository.read_cache(LOG, _record_name(timeline))
+        plain_bytes = record.get("plain_bytes", {})
+        for key, value in record.get("files", {}).items():
             match key.split(" ", 1), value:
                 case [name], [size, version]:
                     cache.ends[name] = FileEnd(Stamp(size, version))
                 case [name], [size, version, index, term, chain, time_ns]:
-                    cache.ends[name] = FileEnd(Stamp(size, version), LogPoint(index, term, chain), time_ns)
+                    point = LogPoint(index, term, chain)
+                    cache.ends[name] = FileEnd(Stamp(size, version), point, time_ns, plain_bytes.get(name, 0))
                 case [kind, name], _ if kind == _REPORTED:
                     cache.reported.add(name)
                 case [backup, check], stamps:
@@ -81,7 +90,8 @@ class ProbeCache:
             files[f"{_REPORTED} {name}"] = []
         for name, end in self.ends.items():
             files[name] = [*end.stamp] if end.point is None else [*end.stamp, *end.point, end.time_ns]
-        repository.write_record(LOG, _record_name(timeline), {"files": files})
+        plain_bytes = {name: end.plain_bytes for name, end in self.ends.items() if end.plain_bytes}
+        repository.write_record(LOG, _record_name(timeline), {"files": files, "plain_bytes": plain_bytes})
 
 
 def _record_name(timeline: Timeline) -> str:

@@ -40,28 +40,29 @@ class LogEnd(NamedTuple):
     open_part: str
 
 
-class Uploaded(NamedTuple):
-    """A segment that is known to be intact while it has this entry in a listing."""
+class Sealed(NamedTuple):
+    """A stored segment: its last frame, its entry in a listing, and its size without compression."""
 
     last: FrameHeader
     entry: Entry
+    plain_bytes: int
 
 
-def read_seal(backend: Backend, name: str, entry: Entry) -> FrameHeader | None:
-    """The last frame of a sealed segment, from the end of its file. None if that is missing or corrupt."""
+def read_seal(backend: Backend, name: str, entry: Entry) -> Sealed | None:
+    """Read the end of a sealed segment. None if that is missing or corrupt."""
     key = key_of(name)
 
-    def read_end() -> bytes:
+    def read_end() -> Sealed | None:
         size = entry.size if backend.capabilities.exact_sizes else backend.open(key, entry).size()
         if entry.kind != "file" or size <= SEGMENT_HEADER_BYTES:
-            return b""
-        return backend.read_range(key, max(0, size - SEAL_BYTES_MAX), SEAL_BYTES_MAX)
+            return None
+        frame = seal_frame(backend.read_range(key, max(0, size - SEAL_BYTES_MAX), SEAL_BYTES_MAX))
+        return Sealed(frame.header, entry, size) if frame is not None else None
 
     try:
-        frame = seal_frame(bad_sectors.checked(backend, key, read_end))
+        return bad_sectors.checked(backend, key, read_end)
     except (Corrupt, FileNotFoundError):
         return None
-    return frame.header if frame is not None else None
 
 
 def read_part(backend: Backend, name: str) -> tuple[FrameHeader, bool] | None:
@@ -107,7 +108,8 @@ def list_log(backend: Backend, timeline: Timeline, index: int) -> dict[str, Entr
 def _listed_end(backend: Backend, timeline: Timeline, archived_index: int) -> LogEnd:
     listed = list_log(backend, timeline, archived_index)
     segments = list(filter(names.parse_segment, listed))
-    last = next(filter(None, (read_seal(backend, name, listed[name]) for name in reversed(segments))), None)
+    seals = (read_seal(backend, name, listed[name]) for name in reversed(segments))
+    last = next((seal.last for seal in seals if seal is not None), None)
     parts = {
         name: entry.size
         for name, entry in listed.items()
@@ -123,7 +125,7 @@ def _listed_end(backend: Backend, timeline: Timeline, archived_index: int) -> Lo
     return LogEnd(last, parts, "")
 
 
-def put_segment(backend: Backend, history: History, name: str, data: bytes, source: str) -> Uploaded:
+def put_segment(backend: Backend, history: History, name: str, data: bytes, source: str) -> Sealed:
     """Store a sealed segment that was read from `source`. It replaces a corrupt file, but never an intact
     one."""
     scan, seal = scan_segment(data, source, bodies=True), seal_frame(data[-SEAL_BYTES_MAX:])
@@ -134,7 +136,7 @@ def put_segment(backend: Backend, history: History, name: str, data: bytes, sour
         writer.put(backend, key_of(name), data, repairs=True)
     except writer.OtherBytes:
         raise writer.second_writer(backend, history.timeline, scan.header.first_index) from None
-    return Uploaded(seal.header, backend.stat(key_of(name)))
+    return Sealed(seal.header, backend.stat(key_of(name)), len(data))
 
 
 def is_intact(backend: Backend, name: str) -> bool:

@@ -57,6 +57,7 @@ class Findings:
 
     start         the index of the base, or without one, where the timeline begins
     segments      the last point of each segment after the base, by first index; None if it is corrupt
+    log_bytes     the size of those segments without compression
     checks        the newest checks of this timeline's backups by record name, newest first
     losses        what checks have found corrupt, without the backups that were deleted since
     check_names   the records of all checks when `losses` was read
@@ -100,7 +101,7 @@ def probe(
     history: History,
     commit_index: int,
     before: Findings | None,
-    uploaded: Mapping[str, log_files.Uploaded],
+    uploaded: Mapping[str, log_files.Sealed],
 ) -> Findings:
     """Probe the repository. `before` is the previous result, which stays unchanged. `uploaded` are the
     segments that the caller has written since then."""
@@ -108,7 +109,7 @@ def probe(
     repository.backend.probe(repair=True)
     claim.record_use(repository.backend, history)
     before = before or Findings(uses_parent=True, cache=ProbeCache.read(repository, history.timeline))
-    known = {name: FileEnd.of(one.entry, one.last) for name, one in uploaded.items()}
+    known = {name: FileEnd.of(one.entry, one.last, one.plain_bytes) for name, one in uploaded.items()}
     cache = replace(before.cache, ends=before.cache.ends | known)
     before = replace(before, cache=cache, unsaved=before.unsaved + len(known))
     run = _Probe(repository, history, before)
@@ -246,7 +247,6 @@ class _Probe:
             if (new := findings.parts.get(name)) is not None
         )
         segments = {name: listed[name] for name in own if name not in findings.parts}
-        findings.log_bytes = sum(entry.size for entry in segments.values())
         lost = findings.losses.segments
         findings.cache.reported = {name for one in lost for name in (one, one + names.PART) if name in own}
         self._suspects = findings.cache.reported - self._before.cache.reported
@@ -254,6 +254,7 @@ class _Probe:
         findings.has_changed_part |= not self._suspects.isdisjoint(findings.parts)
         for name, end in self._read_ends(segments):
             findings.segments[own[name]] = end
+        findings.log_bytes = sum(end.plain_bytes or end.stamp.size for end in findings.cache.ends.values())
 
     def end_of_parts(self) -> int:
         """The last index that the segments, and the parts after them, reach without a gap."""
@@ -290,17 +291,16 @@ class _Probe:
         """None if the file cannot be read now, although the repository can."""
         try:
             if name.endswith(names.PART):
-                last = (log_files.read_part(self.backend, name) or (None,))[0]
-            elif (name in self._before.cache.ends or name in self._suspects) and not log_files.is_intact(
-                self.backend, name
-            ):
-                last = None
-            else:
-                last = log_files.read_seal(self.backend, name, entry)
+                part = log_files.read_part(self.backend, name)
+                return FileEnd.of(entry, part[0] if part else None)
+            is_suspect = name in self._before.cache.ends or name in self._suspects
+            if is_suspect and not log_files.is_intact(self.backend, name):
+                return FileEnd.of(entry, None)
+            seal = log_files.read_seal(self.backend, name, entry)
         except (ColdObject, FileNotFoundError):
             return None
         except OSError as error:
             if error.errno not in (errno.EIO, errno.EACCES):
                 raise
             return None
-        return FileEnd.of(entry, last)
+        return FileEnd.of(entry, seal.last, seal.plain_bytes) if seal else FileEnd.of(entry, None)

@@ -183,7 +183,7 @@ class Rivals:
                 log_ends[timeline] = {name: entry}
                 is_new = timeline == own and first_index > pushed
                 if is_new and (seal := log_files.read_seal(backend, name, entry)) is not None:
-                    seals.append(seal.end)
+                    seals.append(seal.last.end)
             elif (part := names.parse_part(name)) is not None:
                 log_ends.setdefault(part.timeline, {})[name] = entry
             elif names.parse_history(name) is not None:

@@ -20,6 +20,7 @@ from neumann.node import leader_operations, status
 from neumann.node.node import Node
 from neumann.node.protection import helper_jobs
 from neumann.node.protection.failures import Failures
+from neumann.node.protection.log_limits import Replay
 from neumann.node.protection.monitor import Monitor, View, wait_for
 from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
@@ -29,8 +30,6 @@ _log = logging.getLogger("neumann.protection")
 _SCHEDULE_S = 1.0
 _QUICK_ATTEMPTS, _QUICK_PAUSE_S_MAX, _SLOW_PAUSE_S = 12, 20.0, 600.0
 _SNAPSHOT_TIMEOUT_S = 3600.0
-_EARLY_BACKUP_SHARE = 8
-"""A small store is backed up after this fraction of `backup_log_bytes`."""
 
 
 class Verified(NamedTuple):
@@ -191,18 +190,16 @@ class Schedule:
         config = self._node.config.backup
         if not config.backup_every:
             return False
-        ages = self._verified_ages_s(view)
-        return min(ages, default=config.backup_every) >= config.backup_every or (
-            0 < self._log_bytes_max() < view.findings.log_bytes
+        ages, replay = self._verified_ages_s(view), self._replay(view)
+        return (
+            min(ages, default=config.backup_every) >= config.backup_every
+            or replay.is_too_long(config.backup_log_bytes)
+            # An early backup is not urgent enough to delay a shutdown.
+            or (replay.outweighs_store(config.backup_log_bytes) and not self.is_stopping)
         )
 
-    def _log_bytes_max(self) -> float:
-        """The log that makes a backup due; 0 for no limit. A small store is cheap to back up, so it need not
-        risk a long replay. That is not urgent enough to delay a shutdown."""
-        limit = self._node.config.backup.backup_log_bytes
-        if self.is_stopping:
-            return limit
-        return min(limit, max(limit / _EARLY_BACKUP_SHARE, self._replica.store.disk_bytes))
+    def _replay(self, view: View) -> Replay:
+        return Replay(view.end - view.findings.start, view.findings.log_bytes, self._replica.store.disk_bytes)
 
     def is_overdue(self, view: View) -> bool:
         """Whether a shutdown waits for a backup or its check. A new store with little log needs neither."""
@@ -210,7 +207,7 @@ class Schedule:
         return self._is_backup_due(view) and (
             bool(findings.base and findings.base.backup)
             or config.backup_every <= self.backup_age_s(view)
-            or 0 < config.backup_log_bytes < findings.log_bytes
+            or self._replay(view).is_too_long(config.backup_log_bytes)
         )
 
     def _lacks_only_a_check(self, view: View) -> bool:

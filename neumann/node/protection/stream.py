@@ -54,7 +54,7 @@ class Mark(NamedTuple):
     """
 
     parts: Mapping[str, int]
-    uploaded: Mapping[str, log_files.Uploaded]
+    uploaded: Mapping[str, log_files.Sealed]
     writes: int
 
 
@@ -80,7 +80,7 @@ class Stream:
         self._parts: dict[str, int] = {}
         self._garbage: set[str] = set()
         """Parts that an uploaded segment has replaced."""
-        self._uploaded: dict[str, log_files.Uploaded] = {}
+        self._uploaded: dict[str, log_files.Sealed] = {}
         self._replica = replica
         self._history = replica.manifest.history
         self._clock = replica.env.clock
@@ -364,7 +364,7 @@ class Stream:
 
         await replica.waiters.until(is_only_writer)
 
-        def upload() -> log_files.Uploaded:
+        def upload() -> log_files.Sealed:
             data = read_file(replica.env.disk, path)
             return log_files.put_segment(self.backend(), self._history, name, data, path)
 

@@ -179,8 +179,8 @@ BUGS = (
     Bug(
         "the size of the log never causes a backup",
         SCHEDULE,
-        "0 < self._log_bytes_max() < view.findings.log_bytes",
-        "0 < self._log_bytes_max() < len(view.findings.segments)",
+        "view.findings.log_bytes,",
+        "len(view.findings.segments),",
         "node/protection/test_log_size.py::test_the_log_that_makes_a_backup_due",
     ),
     Bug(

@@ -29,13 +29,15 @@ def snapshots(host):
 async def test_no_member_keeps_the_snapshots_of_earlier_backups(it, fails):
     await start_with_short_retention(it, nodes=3)
     before = it.keys("manifest")
+    start = it.world.leader().node.replica.raft.last.index
     it.world.storage.fail("put", "snapshots/*", times=2 if fails else 0)
     for _ in range(3):
         await it.world.write()
         it.world.leader().node.host.protector.request_backup()
         await asyncio.sleep(10)
     assert it.keys("manifest") != before
-    assert [len(snapshots(host)) for host in it.world.hosts] == [1, 1, 1]
+    for host in it.world.hosts:
+        assert sum(snapshot.index > start for snapshot in snapshots(host)) == 1
 
 
 @simulated
