@@ -26,7 +26,7 @@ the two CRCs cover every byte.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -176,6 +176,18 @@ def decode_run(buffer: bytes) -> tuple[Frame, ...]:
         frames.append(frame)
         offset += len(frame.data)
     return tuple(frames)
+
+
+def walk(
+    buffer: bytes, offset: int, headers: Iterable[FrameHeader], kind: Kind | None = None
+) -> Iterator[Frame]:
+    """Yield the consecutive frames from `offset` on whose `headers` a scan has found, or only those of one
+    kind. It verifies no checksum."""
+    for header in headers:
+        end = offset + header.frame_bytes
+        if kind is None or header.kind is kind:
+            yield Frame(header, buffer[offset:end])
+        offset = end
 
 
 def check_follows(before: FrameHeader, after: FrameHeader) -> None:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from neumann.backup.archive.catalog import NO_END, Catalog, SegmentFile, gap
 from neumann.errors import ColdObject, Corrupt, NeumannError
 from neumann.format.command import BATCH, DELETE, PUT, Command, decode_body, is_expiry
-from neumann.format.frame import Frame, FrameHeader, Kind
+from neumann.format.frame import Frame, FrameHeader, Kind, walk
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 
@@ -99,11 +99,7 @@ def client_writes(catalog: Catalog, segment: SegmentFile) -> Iterator[FrameHeade
 
 
 def _frames(catalog: Catalog, segment: SegmentFile) -> Iterator[Frame]:
-    data = catalog.read(segment)
-    offset = SEGMENT_HEADER_BYTES
-    for header in catalog.headers(segment):
-        yield Frame(header, data[offset : offset + header.frame_bytes])
-        offset += header.frame_bytes
+    return walk(catalog.read(segment), SEGMENT_HEADER_BYTES, catalog.headers(segment))
 
 
 def _in_frame(

@@ -12,6 +12,7 @@ from neumann.format.command import BATCH, DELETE, OPEN, PUT, decode_body
 from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
 from neumann.format.naming import read_naming
 from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.storage.wal.segment_file import headers_of
 
 _OPERATIONS = {PUT: "put", DELETE: "delete"}
 _NO_EFFECT = "an entry that changes nothing"
@@ -68,10 +69,7 @@ def _summary(catalog: Catalog, segment: SegmentFile, header: FrameHeader, index:
 
 def _frame(catalog: Catalog, segment: SegmentFile, header: FrameHeader) -> Frame:
     data = catalog.read(segment)
-    offset = SEGMENT_HEADER_BYTES
-    while offset < len(data):
-        candidate = frame_format.decode_header(data, offset)
-        if candidate.first_index == header.first_index:
-            return frame_format.decode(data, offset)
-        offset += candidate.frame_bytes
+    for frame in frame_format.walk(data, SEGMENT_HEADER_BYTES, headers_of(data, segment.path)):
+        if frame.header.first_index == header.first_index:
+            return frame_format.decode(frame.data)
     raise Corrupt(f"{segment.path}: entry {header.first_index} is gone since the plan was made")

@@ -96,8 +96,5 @@ def _checked_log(disk: Disk, paths: Paths, manifest: Manifest) -> SegmentChain:
 def _frames_after(disk: Disk, chain: SegmentChain, index: int) -> Iterator[Frame]:
     for segment in chain.segments:
         offset = segment.offset(segment.count_through(index))
-        data = read_file(disk, segment.path) if offset < segment.end_bytes else b""
-        while offset < segment.end_bytes:
-            frame = frame_format.decode(data, offset)
-            offset += frame.header.frame_bytes
-            yield frame
+        if offset < segment.end_bytes:
+            yield from frame_format.decode_run(read_file(disk, segment.path)[offset : segment.end_bytes])

@@ -270,12 +270,7 @@ def list_segments(files: LogFiles) -> tuple[list[SegmentPath], list[str]]:
 
 
 def _configurations(result: Scan, data: bytes) -> list[Frame]:
-    frames, offset = [], result.segment.start_bytes
-    for header in result.headers:
-        if header.kind is Kind.CONFIGURATION:
-            frames.append(Frame(header, data[offset : offset + header.frame_bytes]))
-        offset += header.frame_bytes
-    return frames
+    return list(frame_format.walk(data, result.segment.start_bytes, result.headers, Kind.CONFIGURATION))
 
 
 def _stands_before(data: bytes, mark: SyncMark) -> bool:

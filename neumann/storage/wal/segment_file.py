@@ -190,8 +190,5 @@ def _specials(
     data: bytes, frames: Sequence[FrameHeader], kind: Kind
 ) -> Iterator[tuple[FrameHeader, special_format.Special | None]]:
     """The special entries of one kind, each with its frame's header; None for one that can't be decoded."""
-    offset = SEGMENT_HEADER_BYTES
-    for header in frames:
-        if header.kind is kind:
-            yield header, special_format.decode(Frame(header, data[offset : offset + header.frame_bytes]))
-        offset += header.frame_bytes
+    for frame in frame_format.walk(data, SEGMENT_HEADER_BYTES, frames, kind):
+        yield frame.header, special_format.decode(frame)
