@@ -19,7 +19,7 @@ from neumann.errors import Corrupt, NeumannError
 from neumann.format import names
 from neumann.format.manifest import TableRef
 from neumann.storage.snapshot.publish import table_path
-from neumann.storage.store.table_reader import Table
+from neumann.storage.store.table_reader import BorrowedFile, Table
 
 PART_BYTES = 16 * 1024 * 1024
 _READ_BACK_TRIES = 3
@@ -37,7 +37,8 @@ def copy_table(
 
     def read_back(stored: ReadableFile, tries_left: int = _READ_BACK_TRIES) -> None:
         try:
-            Table(_One(stored), backend.path(target), ref).check()
+            with contextlib.closing(stored):
+                Table(BorrowedFile(stored.pread, stored.size()), backend.path(target), ref).check()
         except Corrupt:
             if backend.capabilities.directories:  # the file has not been published
                 raise
@@ -48,10 +49,9 @@ def copy_table(
 
     writing = backend.upload(target)
     try:
-        copied = _Copied(source.open(name), writing, moved)
-        table = Table(_One(copied), name, ref)  # closes the file when it is forgotten
-        table.check()
-        copied.finish()
+        with contextlib.closing(_Copied(source.open(name), writing, moved)) as copied:
+            Table(BorrowedFile(copied.pread, copied.size()), name, ref).check()
+            copied.finish()
         writing.commit(read_back)
     except BaseException:
         # If this fails too, the next backup removes what is left.
@@ -115,13 +115,3 @@ class _Copied:
         if data:
             self._target.write(data)
             self._moved(len(data))
-
-
-class _One:
-    """A single open file as Openable."""
-
-    def __init__(self, file: ReadableFile) -> None:
-        self._file = file
-
-    def open(self, path: str) -> ReadableFile:
-        return self._file

@@ -16,13 +16,13 @@ from neumann.backends.reader_pool import ReaderPool
 from neumann.backends.router import entry_of, parallel_reads
 from neumann.env import helpers
 from neumann.env.files import size_of
-from neumann.env.interfaces import Disk, Files, ReadableFile
+from neumann.env.interfaces import Disk, Files
 from neumann.errors import Corrupt
 from neumann.format import names
 from neumann.format.manifest import TableRef
 from neumann.progress import Progress, no_progress
 from neumann.storage.snapshot.publish import table_path
-from neumann.storage.store.table_reader import Table
+from neumann.storage.store.table_reader import BorrowedFile, Table
 
 RANGE_BYTES = 8 * 1024 * 1024
 _RANGES_IN_FLIGHT = 8
@@ -142,7 +142,7 @@ class _Copy:
                 wait_for_range()
             return self._target.pread(length, offset)
 
-        table = Table(_Arriving(read, self._original.size), self._original.path, self._ref)
+        table = Table(BorrowedFile(read, self._original.size), self._original.path, self._ref)
         table.check(on_two_cores=helpers.useful_count(self._disk) > 0)
         assert not self.missing, "the check reads every byte"
         self._source.close()
@@ -152,23 +152,3 @@ class _Copy:
     def close(self) -> None:
         self._source.close()
         self._target.close()
-
-
-class _Arriving:
-    """Presents a copy in progress to `Table`, as an Openable and as its only file."""
-
-    def __init__(self, read: Callable[[int, int], bytes], size: int) -> None:
-        self._read = read
-        self._size = size
-
-    def open(self, path: str) -> ReadableFile:
-        return self
-
-    def pread(self, length: int, offset: int) -> bytes:
-        return self._read(length, offset)
-
-    def size(self) -> int:
-        return self._size
-
-    def close(self) -> None:
-        """`_Copy` owns the file."""

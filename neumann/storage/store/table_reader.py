@@ -11,7 +11,7 @@ import hashlib
 import weakref
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
 from itertools import compress, pairwise, repeat
 from operator import ge
@@ -62,6 +62,29 @@ class Reading(NamedTuple):
 
 class WouldBlock(Exception):
     """A scan that must not block needs a block from the disk, or would take too long."""
+
+
+class BorrowedFile:
+    """Lets `Table` read a file that it cannot open by its path, such as a copy in progress.
+
+    It is both the Openable and its only file. The caller remains responsible for closing what `read` reads.
+    """
+
+    def __init__(self, read: Callable[[int, int], bytes], size: int) -> None:
+        self._read = read
+        self._size = size
+
+    def open(self, path: str) -> ReadableFile:
+        return self
+
+    def pread(self, length: int, offset: int) -> bytes:
+        return self._read(length, offset)
+
+    def size(self) -> int:
+        return self._size
+
+    def close(self) -> None:
+        """The file is only borrowed."""
 
 
 class Table:
