@@ -14,6 +14,7 @@ from neumann.format import command, names, special
 from neumann.format.frame import Kind
 from tests.backup.restore.restoring import DISK
 from tests.support.bucket import LOCATION, serving
+from tests.support.cluster import must
 from tests.support.histories import Cluster, rows_in
 from tests.support.many_starts import write_log, write_starts
 from tests.support.process import process_tree
@@ -86,3 +87,26 @@ def test_frames_may_span_the_pieces_of_a_download(tmp_path, monkeypatch):
     assert neumann.Repository(tmp_path / "repo").copy_to(encrypted).ok
     encrypted.restore(tmp_path / "restored", until="latest")
     assert rows_in(DISK, f"{tmp_path}/restored") == cluster.rows
+
+
+PRINT_PAGE_FAULTS = f"""
+import resource, sys, neumann
+buffer = bytearray({4 * MIB})
+def page_faults_of_copies():
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    for _ in range(50):
+        bytes(buffer)
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+print(page_faults_of_copies())
+neumann.Repository({LOCATION!r}).restore(sys.argv[1], until="latest")
+print(page_faults_of_copies())
+"""
+
+
+def test_a_restore_leaves_the_allocator_of_its_caller_alone(tmp_path):
+    """Bug: after a remote restore, glibc gave each large buffer to the kernel, and faulted it in again."""
+    write_starts(tmp_path / "repo", 1)
+    with serving(tmp_path / "repo") as bucket:
+        output = must([sys.executable, "-c", PRINT_PAGE_FAULTS, tmp_path / "data"], bucket.environ)
+    before, after = map(int, output.split())
+    assert after < before + 10 * 4 * MIB // os.sysconf("SC_PAGESIZE"), "most copies reuse their pages"
