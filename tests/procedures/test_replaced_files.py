@@ -1,7 +1,7 @@
 """An upgrade in place: pip replaces the files of a running release, which is restarted only later.
 
 Until then, the old process starts helpers and node processes of the new release, and finds the new modules
-when it imports one for the first time. 0.4.0 to 0.6.0 are replaced by this tree. This tree is replaced by a
+when it imports one for the first time. 0.4.0 to 0.7.0 are replaced by this tree. This tree is replaced by a
 copy with a higher version, in which private modules have other names.
 """
 
@@ -51,7 +51,7 @@ class Upgrade(NamedTuple):
         return [json.loads(line) for line in output.splitlines()]
 
 
-@pytest.fixture(params=[*LEGACY, "0.6.0", *THIS])
+@pytest.fixture(params=[*LEGACY, "0.6.0", "0.7.0", *THIS])
 def upgrade(request, tmp_path):
     installed, wheel = tmp_path / "site-packages", tmp_path / "wheel"
     installed.mkdir()

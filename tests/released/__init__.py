@@ -6,5 +6,6 @@ vN.tar.gz has the data of three nodes and their archive, vN-surface.json the fac
 stores of test_embedded.py. v3.1 is release 0.4.0, which added typed rows, tuple keys and jobs within version
 3: application-v3.1.tar.gz has them. v3.2 is release 0.5.0, which added reverts, unique jobs and copies with
 backups only: repairs-v3.2.tar.gz has them. v3.3 is release 0.6.0, which added reverts by field and cursors
-of `find`: undone-v3.3.tar.gz has them.
+of `find`: undone-v3.3.tar.gz has them. v3.4 is release 0.7.0, which added the names of writers:
+writers-v3.4.tar.gz has them.
 """
