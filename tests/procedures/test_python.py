@@ -29,7 +29,8 @@ BLOCKS = [
     for b in blocks(page)
     if b.language == "python"
 ]
-EXAMPLES = sorted((DOCS / "examples").glob("*.py"))
+EXAMPLES = sorted(set((DOCS / "examples").glob("*.py")) - {DOCS / "examples/raft.py"})
+"""Those that use a store. tests/raft/test_example.py runs the other one."""
 
 
 @pytest.fixture(scope="module")
