@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from neumann.cli import output, settings
+from neumann.cli import option_groups, output, settings
 from neumann.config import BackupConfig, Config, SecurityConfig, decode, split_address
 from neumann.errors import BadInput, ConfigError, NeumannError
 
@@ -278,6 +278,13 @@ def _refuse_empty(ctx: click.Context, param: click.Parameter) -> None:
 class _Command(click.Command):
     """A command for which `-5` is a value and no option, and an empty path is an error."""
 
+    def __init__(self, *args: Any, groups: option_groups.Groups, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._groups = groups
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        option_groups.write_options(self._groups, ctx, formatter)
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         before = ["", *args]
         options = {
@@ -320,9 +327,11 @@ def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list
 
         for option in reversed(_COMMON if has_data_dir else (*_COMMON, _NODE_DIR)):
             run = option(run)
-        command = click.command(name, cls=_Command)(run)
+        groups = option_groups.GROUPS.get(name, {})
+        command = click.command(name, cls=_Command, groups=groups)(run)
         others = [
-            _Command(alias, callback=run, params=command.params, help=command.help) for alias in aliases
+            _Command(alias, callback=run, params=command.params, help=command.help, groups=groups)
+            for alias in aliases
         ]
         return [command, *others]
 

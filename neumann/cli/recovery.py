@@ -112,9 +112,10 @@ def next_steps(config: Config) -> list[str]:
 @click.option("--data-dir", metavar="DIR", help="Data directory. Default: the configured one.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
-    """Set this node's state aside. It rejoins its cluster as a new member, now or at the next start.
+    """Replace this node's corrupt or outdated state with a fresh copy from its cluster.
 
-    Refused if the cluster may need that state.
+    The old state moves to aside/, and the node joins again as a new member, now or at its next start. This is
+    refused if the cluster may need that state.
     """
     config = find_node(call, NodeOptions(call.data_dir(data_dir)), needed=False)
     root = config.node.data_dir
