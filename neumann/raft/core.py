@@ -195,7 +195,7 @@ class Raft:
         return (self._leadership or self._election).skip_tick()
 
     def step(self, sender: str, message: Message, incarnation: Incarnation) -> None:
-        """Take a message from `sender`, a node id; `incarnation` says exactly which start of it."""
+        """Handle a message from the node `sender`. `incarnation` identifies its disk and its process."""
         if self._state.diverged or sender == self._state.node_id:
             return
         if isinstance(message, AppendReply):
@@ -325,9 +325,11 @@ class Raft:
         self._leadership.transfer_to(node_id)
 
     def retire(self, node_id: str, incarnation: Incarnation) -> None:
-        """This start of a member may be about to give its state up. From now on nothing that it, or an
-        earlier start, acknowledged counts in this leadership, however late it arrives. What its next start
-        acknowledges does count."""
+        """A member is about to discard its state, so its acknowledgements no longer prove that it has a copy.
+
+        For the rest of this leadership, ignore those of that process and of earlier ones, however late they
+        arrive. After the member's next start, they count again.
+        """
         if self._leadership is not None:
             self._leadership.retire(node_id, incarnation)
 

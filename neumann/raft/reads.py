@@ -13,7 +13,7 @@ ROUNDS_OUT_MAX = 2
 
 
 class Reads:
-    """The embedder's tokens, in the order in which they came."""
+    """The reads that are not confirmed yet, in order. Each is a token that the caller has chosen."""
 
     __slots__ = ("_out", "waiting")
 

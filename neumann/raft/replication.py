@@ -4,12 +4,14 @@
   majority has durable is committed if it is of the leader's term, together with all before it (raft paper
   5.4.2).
 * Every member gets a message at each heartbeat. Heartbeats are numbered rounds, and replies repeat the
-  number. A round that a majority acknowledged confirms reads; it is also the contact that check-quorum wants.
+  number. A round that a majority acknowledged confirms reads; a leader that completes none within an
+  election timeout steps down.
 * The next frames carry the commit index to the followers. If no frames follow, a message of its own does so
   within three ticks; while frames flow there is no such message.
-* With `config.holds_back`, a majority that has just committed something gets the next frames at once, and the
-  other members get them with `send_held` or the next heartbeat. If one of the majority is slow, the others
-  reply before it and replace it. A round for reads spares the others too, if they lack nothing else.
+* `config.holds_back` saves messages. The majority that committed the last frames gets the next ones
+  immediately, and the other members get them in batches, with `send_held` or the next heartbeat. If a member
+  of that majority becomes slow, another one replies first and takes its place. A round that only confirms
+  reads is held back in the same way, unless the member also lacks the commit index.
 * No input sends anything itself. `flush`, called by `Raft.ready`, sends once for everything since the last
   call, so one message carries many frames and one round serves many reads.
 """
@@ -86,7 +88,7 @@ class Leadership:
     @property
     def configuration_pending(self) -> bool:
         """Whether no configuration can be proposed now: the last one is not committed yet, or no entry of
-        this leader's term is (known bug 1)."""
+        this leader's term is (bug 1 in tests/known_bugs.py)."""
         uncommitted = self._state.memberships.index > self._state.commit_index
         return uncommitted or not self.own_term_committed
 
@@ -176,7 +178,7 @@ class Leadership:
         return point is not None and point.term == reply.match_term
 
     def _on_refusal(self, progress: Progress, reply: AppendReply) -> None:
-        """Step back to where the logs may agree. A refusal that does not lead back is an old one."""
+        """Move the follower's next index back to where the logs may agree. Ignore an outdated refusal."""
         log = self._state.log
         point = log.end_before(reply.match_index, reply.match_term)
         if progress.mode is Mode.SNAPSHOT:

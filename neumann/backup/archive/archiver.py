@@ -1,22 +1,22 @@
 """The leader gives committed, sealed segments to archive_command, oldest first, one at a time.
 
-The contract is PostgreSQL's: only exit status 0 means archived. After each success the leader proposes
-`archived`. So the log itself says how far the archive reaches, and never too much; nothing else says it. The
-first such entry switches archiving on (R7), and is committed before anything is archived.
+The contract is PostgreSQL's: only exit status 0 means archived. After each success the leader proposes an
+`archived` entry. The log is thus the only record of how far the archive reaches, and every future leader has
+it. The first such entry switches archiving on (R7), and is committed before anything is archived.
 
-Many commands refuse a file that is there already, such as the one that PostgreSQL's manual recommends:
-`test ! -f DIR/%f && cp %p DIR/%f`. So this node notes in raft/archived which files a command has archived, as
-long as the log may not say so yet, and does not run it again for them. Another node may have archived a file,
-or a crash came before the note. Then a file in DIR with the same bytes counts as archived.
+Many commands refuse to overwrite a file, such as the one that PostgreSQL's manual recommends:
+`test ! -f DIR/%f && cp %p DIR/%f`. Running it twice for a segment would fail for ever. So until the entry is
+committed, this node notes each archived file in raft/archived, and skips it. There is no such note if
+another leader archived the file, or if this node crashed first. In that case, a file in DIR with the same
+bytes counts as archived.
 
 A failed attempt is retried after a second. It is logged the first time and then at doubling intervals.
 
 With `[backup] protect` the files go to `ArchivedLog.upload` instead of a command.
 
-A timeline's history file goes to the archive before its first segment. Until the log says that entries after
-the timeline's base are archived, each new leader sends the file again. After that, none does: the file marks
-a directory as the archive, and must not get into an empty directory where nothing is mounted. Until then,
-the note in raft/archived tells this node that the file was stored before.
+A timeline's history file is archived before its first segment, and marks a directory as the archive. Each new
+leader sends it, unless raft/archived lists it, until the first segment of the timeline is archived. Later
+leaders never do, because they could write it into the empty mount point of a missing volume.
 
 A cluster that was made from another one's backup (--as-new-cluster) often starts with the settings of that
 cluster, and so with its archive. There nothing is archived until an operator has confirmed it.

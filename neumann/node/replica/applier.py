@@ -49,8 +49,8 @@ class Applier:
     memory, and reads frames back from the log if they no longer are. If the store's flushes are too far
     behind, it waits. So a slow node falls behind, but does not diverge.
 
-    `ages` knows how long ago it applied an entry. `expiring` has the new records of rows that expire, for the
-    leader: when on the clock that never jumps, address and revision (replica/expiry.py).
+    `ages` knows how long ago each entry was applied. On the leader, `expiring` collects the newly written
+    rows that will expire, as (deadline on the elapsed-time clock, row, revision), for replica/expiry.py.
 
     `unsealed_entries` counts the entries of the open segment. During a pause of writes, no client entry
     follows `pause_index`.
@@ -133,7 +133,7 @@ class Applier:
         self.indexes.stop()
 
     def _run(self) -> None:
-        """Apply what is committed, unless a frame waits for a read. The end of that read continues."""
+        """Apply what is committed. If a frame waits for a disk read, that read calls this again."""
         self._scheduled = False
         if not self._busy:
             try:

@@ -43,13 +43,15 @@ doubled."""
 _COMMAND_BYTES = 256
 """Memory that an unanswered command takes besides its own bytes."""
 _LONE_FRAMES = 16
-"""After this many frames of one entry each, writers are presumed to take turns."""
+"""After this many frames of one entry each, there are probably no concurrent writers to share a sync with."""
 _PROBING_WRITES = 2
-"""This many of every _LONE_FRAMES writes still queue, so that concurrent writers find each other. A single
-one could always be the last of its group."""
+"""Even then, this many of every _LONE_FRAMES writes queue, to detect that concurrent writers have appeared.
+One would not do: it could always be the last of the writes that arrive together, and stay alone."""
 _RUN_BYTES_MAX = 64 * 1024
 _Slice = tuple[Sink, Sequence[int]]
+"""Where the responses to consecutive entries of a frame go, and the ids of their requests."""
 _Run = tuple[Sink, Sequence[int], Sequence[bytes]]
+"""Commands that arrived together: where their responses go, the ids of their requests, and their bytes."""
 
 
 class Proposer:
@@ -118,7 +120,7 @@ class Proposer:
 
     @property
     def expects_lone_write(self) -> bool:
-        """Whether the next write should not wait for others, because the last ones waited in vain."""
+        """Whether the next write may skip the queue, because the last ones were alone in their frames."""
         return self._lone_frames >= _LONE_FRAMES and self._lone_frames % _LONE_FRAMES >= _PROBING_WRITES
 
     def frame_now(self, sink: Sink, call_id: int, raw: bytes) -> Frame | None:

@@ -4,8 +4,8 @@ Writes go through `Replica._handle_ready`, which keeps the order of durability:
 
     1. Stage what the core returned, in order: vote, truncation, frames.
     2. Send messages at the same time, so that the followers' disks work in parallel with the leader's.
-    3. Make it durable in one I/O thread: the vote in both slots, then the log, with one fdatasync for all
-       that queued.
+    3. Make it durable in one I/O thread: first the vote, and then the log, with one fdatasync for all frames
+       that have queued.
     4. Only then send the replies that promise durability, in order, and tell the core.
     5. Apply committed frames and reply to clients.
 
@@ -72,10 +72,11 @@ _DEFERRED_TIMEOUTS = 64
 """How long a leader that stepped down for its full disk does not campaign. With faster syncs than the others,
 it would win every election. This covers their doubled timeouts, and ends in case only it can be elected."""
 _HOLD_S = 0.005
-"""How long a follower may wait for frames that a majority got at once. If one of that majority is slow, a
-write takes as much longer."""
+"""The leader sends each frame to the fastest majority immediately, and to the other members in batches at
+this interval. If a member of that majority becomes slow, a write takes up to this much longer."""
 _STALL_NS = 1_000_000_000
-"""No restore of a cluster takes less time."""
+"""A process that was suspended for less than this cannot have missed a restore of its cluster elsewhere,
+because every restore takes longer."""
 
 
 class Replica(Context):
@@ -180,8 +181,11 @@ class Replica(Context):
             self._held_timer = asyncio.get_running_loop().call_later(_HOLD_S, self._send_held)
 
     def write_now(self, sink: Sink, call_id: int, command: bytes) -> None:
-        """Submit the command of a lone writer. An idle node with no other member and a fast disk syncs,
-        commits and applies it before this returns, because there is nothing to do in parallel."""
+        """Submit a command that is unlikely to share its sync with another one.
+
+        In a cluster it queues like any other. An idle node with no other member and a fast disk syncs,
+        commits and applies it before this returns, because there is nothing to do in parallel.
+        """
         frame = None
         if self.raft.commits_alone and self.durability.can_write_now(len(command)):
             frame = self.proposer.frame_now(sink, call_id, command)
@@ -204,11 +208,13 @@ class Replica(Context):
         self.pump()
 
     def _handle_ready(self, ready: Ready) -> None:
+        """Carry out one output of the core, in the order that the top of this file describes."""
         if ready.diverged:
             self.diverged(ready.diverged)
             return
         if self.page is not None:
-            self.update_page()  # before a new member, or another leader, can hear from this node
+            # Applications must stop trusting their row caches before another node hears from this one.
+            self.update_page()
         if ready.frames or ready.truncate_after is not None:
             self.wal.stage(ready.frames, ready.truncate_after)
             self.applier.appended(ready.frames, ready.truncate_after)
@@ -482,7 +488,11 @@ class Replica(Context):
         self._owner.replica_changed()
 
     def update_page(self) -> None:
-        """With `peers`, a restore elsewhere may supersede a suspended node, which can't update the page."""
+        """Tell the applications of a shared store whether they may serve reads from their row caches.
+
+        With `peers` they never may: a restore elsewhere could supersede this node while it is suspended and
+        cannot tell them.
+        """
         if self.page is not None:
             self.page.set_linearizable(self.reads_alone and not self.config.node.others)
 

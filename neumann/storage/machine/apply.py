@@ -1,9 +1,10 @@
 """What the commands of a DATA frame do to the rows (format/command.py describes their layout).
 
-`apply_data` checks the conditions. `derive_rows` gets the list of entries that had no effect and repeats the
-others, so a flush needs only the log, and a memtable makes its rows only when they are read. Both run the
-same loop. It is the node's hot path: a plain put costs a dictionary entry and one tuple, and creates nothing
-else.
+`apply_data` decides which entries take effect, by their sessions and conditions. `derive_rows` later writes
+the same rows again from the frame and the list of entries that had no effect, without reading any row. So a
+helper process can write a table file from the log alone, and a memtable can keep frames undecoded until
+their rows are read. Both functions run the same loop, which is the node's hot path: a plain put allocates
+only a dictionary entry and one tuple.
 
 Rules (R3). Nothing that was committed raises an error: an invalid command changes nothing, on any node. A
 row's revision is the index of its entry, and its time is that of the frame. A delete leaves a tombstone, even
@@ -78,8 +79,8 @@ _Decide = Callable[[int, list[Step]], int]
 
 
 def unusual(commands: Commands | None) -> Commands:
-    """Those that are not the put or delete of one row without a condition; usually there are none. What is no
-    command may be among them."""
+    """The batches and the conditional commands, which need a closer look before they are applied. Most frames
+    have none. The result may include malformed commands."""
     if commands is None:
         return ()
     try:
@@ -89,7 +90,7 @@ def unusual(commands: Commands | None) -> Commands:
 
 
 def has_conditions(command: Any) -> bool:
-    """Whether a command looks at a row, if it is valid. A bulk load is not taken apart for this."""
+    """Whether a command has a condition. It validates nothing, so it is cheap even for a large batch."""
     try:
         operations = command[6] if command[0] == BATCH else (command,)
         return bool([operation for operation in operations if operation[3] is not None])

@@ -1,9 +1,13 @@
-"""PURE: what a node does about the log that it finds at start. One table, with a test for each rule.
+"""Decides what a starting node does about the log that it finds. One table of rules, and no I/O.
 
-The sync mark records how far the log is known to be durable. A bad frame at or below the mark is corruption,
-even if a file only ends early. A bad frame above it is a torn batch, even if valid frames follow (R8).
-Corruption at or below the newest manifest is already left out here (discover.py), because it touches no vote.
-Corruption above that manifest costs the node its vote until the log is again what it was.
+The sync mark records how far the log is known to be durable. A bad frame up to the mark was once intact, so
+it is corruption, even if a file only ends early. A bad frame after the mark is a torn write. That holds even
+if valid frames follow it, because a disk may store the sectors of one batch in any order (R8).
+
+Corruption that the newest snapshot covers does not reach these rules: the node still has those writes in its
+table files, and discover.py skips it. After later corruption, the node may have lost entries that it
+acknowledged. It then records a *floor*, the position that its log once reached. Until it has caught up, it
+does not campaign, and votes only for candidates whose logs reach the floor.
 """
 
 from __future__ import annotations
