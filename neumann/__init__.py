@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from neumann.embedded.shared import SharedStore
     from neumann.env.owner import PathLike
     from neumann.errors import NeumannError
+    from neumann.format.compact_result import CompactResult
     from neumann.format.job_states import JobCounts, JobState
     from neumann.format.one_of import OneOf, one_of
     from neumann.format.status import (
@@ -77,16 +78,16 @@ release_check.install(sys.modules[__name__])
 old_names.install()
 
 __all__ = [
-    "BackupInfo", "BackupResult", "Bound", "Change", "Check", "Client", "CopyInfo", "CopyResult",
-    "CopyStatus", "DamageStatus", "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry",
-    "Extend", "FoundRows", "Held", "Job", "JobCounts", "JobState", "Listing", "MemberStatus", "NeumannError",
-    "OneOf", "Operation", "Params", "PastState", "PathLike", "Pin", "Problem", "Progress", "ProtectionStatus",
-    "Put", "QueryResult", "Queue", "Repository", "RestorableWindow", "RestorePoint", "RestoreResult",
-    "RevertResult", "Row", "RowChange", "RowChanges", "Rows", "SharedStore", "SplitTransactions", "SqlValue",
-    "Status", "StepResult", "StopEvent", "Store", "SyncFoundRows", "SyncQueue", "SyncRows", "SyncTable",
-    "SyncTransaction", "SyncTransactionTable", "SyncWatch", "Table", "TimelineInfo", "Transaction",
-    "TransactionQueue", "TransactionTable", "TransientRows", "TypedRow", "Verdict", "Verification", "Window",
-    "__version__", "connect", "key", "one_of", "open", "split_key",
+    "BackupInfo", "BackupResult", "Bound", "Change", "Check", "Client", "CompactResult", "CopyInfo",
+    "CopyResult", "CopyStatus", "DamageStatus", "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore",
+    "Expiry", "Extend", "FoundRows", "Held", "Job", "JobCounts", "JobState", "Listing", "MemberStatus",
+    "NeumannError", "OneOf", "Operation", "Params", "PastState", "PathLike", "Pin", "Problem", "Progress",
+    "ProtectionStatus", "Put", "QueryResult", "Queue", "Repository", "RestorableWindow", "RestorePoint",
+    "RestoreResult", "RevertResult", "Row", "RowChange", "RowChanges", "Rows", "SharedStore",
+    "SplitTransactions", "SqlValue", "Status", "StepResult", "StopEvent", "Store", "SyncFoundRows",
+    "SyncQueue", "SyncRows", "SyncTable", "SyncTransaction", "SyncTransactionTable", "SyncWatch", "Table",
+    "TimelineInfo", "Transaction", "TransactionQueue", "TransactionTable", "TransientRows", "TypedRow",
+    "Verdict", "Verification", "Window", "__version__", "connect", "key", "one_of", "open", "split_key",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -115,6 +116,7 @@ _EXPORTS = {
     "embedded.shared": "SharedStore",
     "env.owner": "PathLike",
     "errors": "NeumannError",
+    "format.compact_result": "CompactResult",
     "format.job_states": "JobCounts JobState",
     "format.one_of": "OneOf one_of",
     "format.status": (

@@ -54,6 +54,7 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "import": ("neumann.cli.rows.import_rows", "$0 cities.jsonl --dry-run"),
         "jobs": ("neumann.cli.jobs", "$0 mail --failed --limit 10"),
         "stats": ("neumann.cli.rows.data", "$0 | grep total_entries"),
+        "compact": ("neumann.cli.compact", "$0"),
         "pause-writes": ("neumann.cli.rows.data", '$0 --max 10m --reason "full backup"'),
         "resume-writes": ("neumann.cli.rows.data", "$0"),
     },

@@ -164,6 +164,7 @@ def _rows(report: Status) -> Iterator[tuple[str, str]]:
     elif reach := _archive_reach(report):
         yield "protection:", reach
     yield from (("warning:", warning) for warning in _warnings(report))
+    yield from (("note:", f"{note.cause}; {note.remedy}") for note in report.notes)
     if report.remedy:
         yield "remedy:", report.remedy
 
@@ -187,6 +188,7 @@ def _status_text(report: Status) -> str:
             lines.append(f"damage   {_damage(protection.damage)}")
         if protection.copy is not None:
             lines.append(f"off-site {_copy(protection.copy)}")
+    lines += [f"note     {note.cause}; {note.remedy}" for note in report.notes]
     if report.remedy:
         lines.append(f"remedy: {report.remedy}")
     return "\n".join(map(output.one_line, lines))

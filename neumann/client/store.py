@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from neumann.client import arguments, find, protection, reads, watch, writes
+from neumann.client import arguments, compaction, find, protection, reads, watch, writes
 from neumann.client.arguments import text
 from neumann.client.escapes import enclosing_runs, warn_in_transaction
 from neumann.client.lifetime import keeping
@@ -26,6 +26,7 @@ from neumann.client.typed.opened import OpenedTables
 from neumann.client.typed.tables import Table
 from neumann.client.watch import Change
 from neumann.format import command, extensions
+from neumann.format.compact_result import CompactResult
 from neumann.format.status import Status
 from neumann.storage.query.statement import Params, QueryResult
 
@@ -745,6 +746,29 @@ class Store:
         """
         inputs = {"timeout_s": self.transport.context.timeout_s}
         return dict(await self.transport.request("admin.snapshot", (inputs,)))
+
+    async def compact(self, *, upgrade: bool = False, timeout_s: float = 3600.0) -> CompactResult:
+        """Rewrite the table files without replaced and deleted rows, while reads and writes continue.
+
+        Afterwards, no current table file of a reachable node has a value that was replaced before this call.
+        A store at feature level 4 also does this automatically, once about half of its bytes are dead.
+
+        Args:
+            upgrade: First raise the store to feature level 4. This is final: release 0.7.0 and earlier can
+                then neither open nor restore it.
+            timeout_s: How many seconds to wait.
+
+        Returns:
+            The size of the table files before and after, and what snapshots still pin.
+
+        Raises:
+            RefusedByState: The store needs `upgrade`, or a member does not support it.
+            DiskFull: A member lacks the disk space for the new file. The message names it.
+            Paused: Writes are paused.
+            Unavailable: The store is closed, or has no leader.
+            OutcomeUnknown: The time is up, or the leader has changed. A merge that has begun continues.
+        """
+        return await compaction.compact(self.transport, upgrade, timeout_s)
 
     async def restore_point(self, name: str) -> dict[str, Any]:
         """Create a named restore point, as a target for point-in-time recovery.

@@ -45,7 +45,7 @@ SESSION_SERIALS_MAX = 128
 TERM_GAPS_MAX = 64
 """How many gaps between terms the state remembers, to know later when the cluster was inactive."""
 
-FEATURE_LEVEL = 3
+FEATURE_LEVEL = 4
 """The newest feature level that this release writes and reads (docs/internals/format.md, "Versions")."""
 
 AUTOMATIC_LEVEL_MAX = 3

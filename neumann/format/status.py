@@ -21,7 +21,7 @@ COPY_STEP = "copy"
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One reason why the cluster is not SAFE. `step` is a stable name for programs and metrics."""
+    """A reason why the cluster is not SAFE, or a note. `step` is a stable name for programs and metrics."""
 
     step: str
     cause: str
@@ -195,6 +195,11 @@ class Status(dict[str, Any]):
         if "problems" not in self and self.verdict == "DEGRADED":
             return (Problem("unknown", self.reason, self.remedy),)
         return _problems_from_json(self.get("problems", ()))
+
+    @property
+    def notes(self) -> tuple[Problem, ...]:
+        """Advice that does not affect the verdict, such as disk space that `compact` could free."""
+        return _problems_from_json(self.get("notes", ()))
 
     @property
     def leader(self) -> str:

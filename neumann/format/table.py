@@ -50,6 +50,7 @@ from neumann.format.record import check_version
 MAGIC = b"NEUTAB01"
 HEADER_BYTES = len(MAGIC)
 ROW_WEIGHT = 16
+_COMPRESSIBLE_BYTES_MIN = 512
 FILTER_BLOCKS = 64
 PRINT_BYTES = 2
 PIECE_BYTES_MAX = 16 * 1024 * 1024
@@ -92,6 +93,14 @@ class Columns(NamedTuple):
 
 
 NO_ROWS = Columns((), (), (), ())
+
+
+def stored_weight(key: str, value: bytes | None) -> int:
+    """A row's approximate share of a compressed block, relative to the other rows. It shapes no file."""
+    stored = value or b""
+    if len(stored) >= _COMPRESSIBLE_BYTES_MIN:
+        stored = lz4.block.compress(stored)
+    return ROW_WEIGHT + len(key) + len(stored)
 
 
 def concatenate(parts: Sequence[Columns]) -> Columns:

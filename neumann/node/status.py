@@ -8,6 +8,7 @@ server/metrics.py exports them.
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import asdict
 from typing import Any
 
 from neumann.backup.archive.archiver import Archiver
@@ -248,6 +249,7 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[s
     raft, state = replica.raft, replica.state
     return {
         **verdict(replica, archiver, protection),
+        "notes": [asdict(note) for note in replica.full_merges.notes()] if replica.leads else [],
         "node_id": replica.identity.node_id,
         "cluster_id": replica.identity.cluster_id.hex(),
         "timeline": str(replica.identity.timeline),

@@ -1,5 +1,7 @@
 """Status, snapshots and backups."""
 
+import os
+
 import pytest
 
 import neumann
@@ -34,3 +36,17 @@ def test_a_snapshot_and_a_restore_point(db):
     assert db.restore_point("before")["index"] > 0
     with pytest.raises(BadInput):
         db.restore_point("")
+
+
+@covers("Store.compact")
+def test_compact_frees_the_space_of_a_replaced_value(db, name):
+    db.put(name, "k", os.urandom(100_000))
+    db.snapshot()
+    revision = db.put(name, "k", 1)
+    result = db.compact()
+    assert result.bytes_before - result.bytes_after > 90_000
+    assert result.pinned_bytes > 100_000
+    assert db.get(name, "k").revision == revision
+    for wrong in ({"upgrade": "no"}, {"timeout_s": -1}):
+        with pytest.raises(BadInput):
+            db.compact(**wrong)

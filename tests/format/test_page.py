@@ -219,7 +219,7 @@ def test_numbers_in_the_prose() -> None:
     assert "and 16." in section("Sorted table") and table.ROW_WEIGHT == 16
     assert "It covers 64 blocks" in section("Sorted table") and table.FILTER_BLOCKS == 64
     assert "is 1." in section("RPC") and rpc.PROTOCOL_VERSION == 1
-    assert "level 3, and reads" in section("Versions") and limits.FEATURE_LEVEL == 3
+    assert f"reads and writes levels 1 to {limits.FEATURE_LEVEL}." in section("Versions")
     for name in (
         *names.OURS,
         names.IDENTITY,

@@ -71,7 +71,7 @@ ROUTE_ROLES = by_name(
             GET /admin/changes/progress""",
         "operate": """POST /admin/verify, POST /admin/archive/stop, POST /admin/reload, POST /admin/members,
             DELETE /admin/members/{id}, POST /admin/members/{id}/promote, POST /admin/leader/transfer,
-            POST /admin/rejoin""",
+            POST /admin/rejoin, POST /admin/compact""",
     }
 )
 METHOD_ROLES = by_name(
@@ -89,7 +89,7 @@ METHOD_ROLES = by_name(
             op.archive_check, admin.archive_check, op.log_point, op.backup_now, admin.backup_now""",
         "operate": """op.scrub, op.rejoin, op.archive_stop, admin.archive_stop, op.member_add,
             admin.member_add, op.member_remove, admin.member_remove, op.member_promote, admin.member_promote,
-            op.leader_transfer, admin.leader_transfer""",
+            op.leader_transfer, admin.leader_transfer, op.compact, admin.compact""",
         "node": """raft, leader.write, who, announce, leave, line.beside, leader.read_index,
             snapshot.describe, snapshot.read,
             snapshot.count, table.read, segment.read, segment.find, leader.write_if""",

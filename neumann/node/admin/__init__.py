@@ -2,5 +2,6 @@
 
 operations.py  declares each operation once
 inputs.py      the types of their inputs
+compaction.py  a full merge on request
 published.py   read access to published snapshots; counting.py counts their rows
 """

@@ -24,10 +24,11 @@ from neumann.errors import BadInput, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.format.ids import LogPoint
 from neumann.format.status import down
 from neumann.node import leader_operations, status
-from neumann.node.admin import published
+from neumann.node.admin import compaction, published
 from neumann.node.admin.counting import SnapshotCounts
 from neumann.node.admin.inputs import (
     OPERATION_TIMEOUT_S,
+    TIMEOUT_S_MAX,
     Flag,
     Input,
     Inputs,
@@ -360,6 +361,13 @@ async def read_snapshot_file(admin: Admin, inputs: Inputs) -> Result:
     arguments = (inputs[key] for key in ("id", "name", "offset", "length"))
     data, size = await admin.read_snapshots(published.read, *arguments)
     return {"data": data, "size": size}
+
+
+@leader_operation("compact", "operate", "POST /admin/compact", Flag("upgrade"), timeout(TIMEOUT_S_MAX))
+async def post_compact(replica: Replica, inputs: Inputs) -> Result:
+    """Rewrite the table files without replaced and deleted rows. `upgrade` first raises the store to feature
+    level 4, which release 0.7.0 can neither open nor restore."""
+    return await compaction.compact(replica, upgrade=inputs["upgrade"])
 
 
 # --- pauses and restore points -------------------------------------------------------------------

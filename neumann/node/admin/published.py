@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 
 from neumann.env import Disk
 from neumann.env.interfaces import ReadableFile
 from neumann.errors import BadInput, NotFound, StorageFailed
 from neumann.format import names
+from neumann.format.manifest import TableRef
 from neumann.storage.snapshot.publish import Published, list_published, table_path
 
 _REMEDY = "check this node's disk; neumann-admin verify-checksums lists the unreadable files"
@@ -18,6 +19,17 @@ def snapshots(disk: Disk, directory: str) -> list[Published]:
     """All published snapshots, newest first. Their manifests lack the sessions."""
     with _read_errors(directory):
         return list_published(disk, directory, with_sessions=False)
+
+
+def pinned_bytes(disk: Disk, directory: str, current: Iterable[TableRef]) -> int:
+    """The size of the table files that published snapshots hold besides the `current` ones."""
+    sizes = {ref.digest: 0 for ref in current}
+    for snapshot in snapshots(disk, directory):
+        for ref in snapshot.manifest.tables if snapshot.manifest is not None else ():
+            if ref.digest not in sizes:
+                with suppress(FileNotFoundError), _read_errors(snapshot.path):  # users may delete these files
+                    sizes[ref.digest] = disk.stat(table_path(disk, snapshot.path, ref.digest)).size_bytes
+    return sum(sizes.values())
 
 
 def find(disk: Disk, directory: str, snapshot_id: str) -> Published:

@@ -16,6 +16,7 @@ indexes.py     the indexes of `find`; index.py builds one and keeps it current
 cold_lookups.py  serves lookups of a text from a scan while their index is being built
 archiving.py   the leader's side of the archive
 snapshots.py   takes and publishes snapshots; log_retention.py drops old log segments
+full_merge.py  decides when all table files are merged, to free the space of dead rows
 scrub.py       reads all files to detect corruption; repair.py fetches intact copies from peers
 pruning.py     removes old published snapshots, and does so early if disk space is short
 space.py       watches free disk space

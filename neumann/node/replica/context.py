@@ -40,6 +40,7 @@ class IoThreads(NamedTuple):
     read: IoThread
     send: IoThread
     mark: IoThread
+    sample: IoThread
 
 
 class Context(ABC):

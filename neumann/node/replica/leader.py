@@ -8,7 +8,7 @@ from typing import Any
 
 from neumann.errors import Unavailable
 from neumann.format.ids import LEARNER, VOTER, Configuration, Member
-from neumann.format.limits import FEATURE_LEVEL, PAUSE_MAX_S
+from neumann.format.limits import AUTOMATIC_LEVEL_MAX, PAUSE_MAX_S
 from neumann.format.special import Marker, Pause, Publish, Resume
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.context import Context
@@ -104,13 +104,24 @@ class Duties:
             self.propose_marker(seal=True)
 
     def propose_marker(
-        self, *, snapshot: bool = False, seal: bool = False, name: str = "", publish: Publish = Publish.NO
+        self,
+        *,
+        snapshot: bool = False,
+        seal: bool = False,
+        name: str = "",
+        publish: Publish = Publish.NO,
+        orders_merge: bool = False,
+        level_max: int = AUTOMATIC_LEVEL_MAX,
     ) -> int:
         """Create a marker's frame now, and return its index. Without `publish`, a snapshot is published only
-        if a periodic one is due."""
-        if snapshot and publish is Publish.NO and self._publication_due():
+        if a periodic one is due. One that orders a full merge is not, because it would pin the inputs."""
+        if snapshot and publish is Publish.NO and not orders_merge and self._publication_due():
             publish = Publish.PERIODIC
-        paused = self._state.pause is not None
+        compaction = 0
+        if orders_merge:
+            compaction = self._raft.last.index + 1  # the marker's own index
+        elif snapshot and self._state.pause is None:
+            compaction = self._snapshots.checkpointer.installable_compaction
         reported = self._peers.majority_snapshot(self._snapshots.newest, self._raft.configuration)
         self._log_time.watch()
         marker = Marker(
@@ -120,8 +131,8 @@ class Duties:
             reported_index=reported[0],
             reported_digest=reported[1],
             publish=publish,
-            compaction=self._snapshots.checkpointer.installable_compaction if snapshot and not paused else 0,
-            feature_level=self._feature_level(),
+            compaction=compaction,
+            feature_level=self._feature_level(level_max),
         )
         if self._state.feature_level >= _TRUE_TIME_LEVEL:
             marker = self._log_time.annotate(marker)
@@ -149,17 +160,10 @@ class Duties:
         published = self._snapshots.published_index
         return sum(one.bytes for one in self._context.wal.segments() if one.first_index > published)
 
-    def _feature_level(self) -> int:
-        """The cluster's feature level. It rises when all members support a higher one and were heard within
-        the last second."""
-        current, now = self._state.feature_level, self._clock.monotonic_ns()
-        levels = [FEATURE_LEVEL]
-        for member in self._raft.configuration.members:
-            if member.node_id != self._raft.node_id:
-                state = self._peers.states.get(member.node_id)
-                is_recent = state is not None and now - state.heard_ns <= _SECOND_NS
-                levels.append(state.status.feature_level if state is not None and is_recent else 0)
-        level = max(current, min(levels))
+    def _feature_level(self, level_max: int) -> int:
+        """The cluster's feature level. It rises as far as all members support, but not above `level_max`."""
+        current = self._state.feature_level
+        level = max(current, min([level_max, *self._peers.supported_levels().values()]))
         if level > current:
             log.info("all members support feature level %d: upgrading the cluster to it", level)
         return level

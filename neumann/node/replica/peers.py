@@ -36,6 +36,7 @@ from neumann.raft.quorum import majority
 log = logging.getLogger("neumann.replica.peers")
 
 _CLOCK_KNOWN_NS = 600 * 1_000_000_000
+_RECENT_NS = 1_000_000_000
 SILENT_TIMEOUTS = 10
 """A voter's storage must be silent for this many election timeouts before another may replace it."""
 _LOG_INTERVAL_NS = 60 * 1_000_000_000
@@ -270,6 +271,32 @@ class Peers:
     def is_silent(self, node_id: str) -> bool:
         """Whether the named storage has been silent for so long that a successor may replace it."""
         return self.silent_ns(node_id) >= self.silence_ns
+
+    def reachable(self) -> dict[str, MemberReport]:
+        """The last report of each other member that is not silent."""
+        return {
+            node_id: state.status for node_id, state in self.states.items() if not self.is_silent(node_id)
+        }
+
+    def supported_levels(self) -> dict[str, int]:
+        """The highest feature level that each other member supports, or 0 without a recent report: the member
+        may be restarting with an earlier release."""
+        return {
+            node_id: self.states[node_id].status.feature_level if self._is_recent(node_id) else 0
+            for node_id in self._other_members()
+        }
+
+    def has_all_reports(self) -> bool:
+        """Whether each other member has either reported within the last second, or is silent."""
+        return all(self._is_recent(node_id) or self.is_silent(node_id) for node_id in self._other_members())
+
+    def _other_members(self) -> list[str]:
+        members = self._raft.configuration.members
+        return [member.node_id for member in members if member.node_id != self._identity.node_id]
+
+    def _is_recent(self, node_id: str) -> bool:
+        state = self.states.get(node_id)
+        return state is not None and self._clock.monotonic_ns() - state.heard_ns <= _RECENT_NS
 
     def voters_clocks(self) -> list[int]:
         """The voters' wall clocks, in order: the own one, and each other that was heard in the last ten

@@ -40,6 +40,7 @@ from neumann.node.replica.archiving import LeaderArchiving, Protector, ReplicaLo
 from neumann.node.replica.context import Context, IoThreads
 from neumann.node.replica.durability import Durability
 from neumann.node.replica.expiry import Expiry
+from neumann.node.replica.full_merge import FullMerges
 from neumann.node.replica.leader import Duties, Membership
 from neumann.node.replica.log_retention import LogRetention
 from neumann.node.replica.log_time import LogTime
@@ -147,6 +148,7 @@ class Replica(Context):
         if opened.published is not None:
             self.raft.snapshot_published(opened.published.point)
         self.duties = Duties(self, self.proposer, self.applier, self.peers, self.membership, self.snapshots)
+        self.full_merges = FullMerges(self, self.repair, self.peers, self.snapshots, self.duties)
         self.expiry = Expiry(
             self, opened.manifest.history, self.repair, self.applier, self.proposer, self.log_time
         )
@@ -397,6 +399,7 @@ class Replica(Context):
         self.raft.defer_campaigns(self._stalls.defers_campaigns)
         if self.leads:
             self.duties.check(ticked=True)
+            self.full_merges.check()
             self.expiry.check()
             self.archiving.break_if_due()
         self.update_page()
@@ -427,6 +430,7 @@ class Replica(Context):
         if leads and not self._was_leader:
             log.info("leader of term %d after index %d", self.raft.term, self.raft.last.index)
             self.duties.became_leader()
+            self.full_merges.became_leader()
             self.expiry.became_leader()
             self._noop_index = self.proposer.propose_now(Noop())
         if self._was_leader and not leads:
@@ -480,6 +484,7 @@ class Replica(Context):
         if self.snapshots.published_index == manifest.point.index:
             self.raft.snapshot_published(manifest.point)
         self.retention.drop()
+        self.full_merges.snapshot_done(manifest)
         self.changed()
 
     def changed(self) -> None:

@@ -220,6 +220,13 @@ class Table:
             if rows.keys:
                 yield rows
 
+    def block_at(self, fraction: float) -> tuple[Columns, float]:
+        """The uncached block at this fraction of the file, in [0, 1), and the fraction within that block."""
+        offset = HEADER_BYTES + int(fraction * (self._starts[-1] - HEADER_BYTES))
+        number = bisect_right(self._starts, offset) - 1
+        start, end = self._starts[number : number + 2]
+        return self._run(number, number + 1), (offset - start) / (end - start)
+
     def reopen(self) -> None:
         """Read from now on from the file that has this table's name now: it replaced a corrupt one."""
         file = self._disk.open(self.path)

@@ -51,7 +51,6 @@ async def test_one_member_without_the_level_holds_it_back(
     async with cluster(tmp_path) as running:
         leader = next(one.node for one in running if leads(one.node))
         assert leader.replica is not None
-        monkeypatch.setattr("neumann.node.replica.leader.FEATURE_LEVEL", NEXT)
         own = leader.replica.duties
         names = {one.node.config.node.id for one in running}
         others = sorted(names - {leader.config.node.id})
@@ -59,8 +58,8 @@ async def test_one_member_without_the_level_holds_it_back(
             announced |= dict.fromkeys(ready, NEXT)
             for _ in range(2):
                 await leader.barrier()
-            assert own._feature_level() == FEATURE_LEVEL
+            assert own._feature_level(NEXT) == FEATURE_LEVEL
         announced |= dict.fromkeys(others, NEXT)
-        await until(lambda: own._feature_level() == NEXT, "all have announced it")
+        await until(lambda: own._feature_level(NEXT) == NEXT, "all have announced it")
         await running[[one.node.config.node.id for one in running].index(others[0])].stop()
-        await until(lambda: own._feature_level() == FEATURE_LEVEL, "one is away")
+        await until(lambda: own._feature_level(NEXT) == FEATURE_LEVEL, "one is away")

@@ -1,0 +1,44 @@
+"""The command `compact`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from neumann.cli import output
+from neumann.cli.call import Call, subcommand
+
+_DEFAULT_TIMEOUT_S = 3600.0
+
+
+@subcommand("compact")
+@click.option(
+    "--upgrade",
+    is_flag=True,
+    help="First raise the store to feature level 4, which release 0.7.0 can neither open nor restore.",
+)
+def compact(call: Call, upgrade: bool) -> None:
+    """Rewrite the table files without replaced and deleted rows, on every node.
+
+    Reads and writes continue. Without --timeout, this waits for up to an hour.
+    """
+    if click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.DEFAULT:
+        call = replace(call, timeout_s=_DEFAULT_TIMEOUT_S)
+    reply = call.node.post("/admin/compact", {"upgrade": upgrade}).body
+    call.show(reply, lambda: _text(reply, upgrade))
+
+
+def _text(reply: dict[str, Any], upgrade: bool) -> str:
+    lines = [f"the store is at feature level {reply['feature_level']}"] if upgrade else []
+    before, after = output.size(reply["bytes_before"]), output.size(reply["bytes_after"])
+    lines.append(f"compacted the table files from {before} to {after}")
+    if reply["pinned_bytes"]:
+        lines.append(
+            f"snapshots pin {output.size(reply['pinned_bytes'])} of older files until they are pruned"
+        )
+    else:
+        lines.append("snapshots pin no older files")
+    return "\n".join(lines)

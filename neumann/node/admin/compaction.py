@@ -1,0 +1,153 @@
+"""The leader's part of `compact`: a full merge on request, and the rise to the feature level that has it.
+
+A request takes the steps of replica/full_merge.py without delay. Once the merge is ordered, any leader
+completes it, even if the request has ended. Concurrent requests take turns, and share a merge that was
+ordered after they arrived.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+from neumann.errors import NeumannError, Paused, RefusedByState
+from neumann.format.compact_result import CompactResult
+from neumann.format.limits import FULL_MERGE_LEVEL
+from neumann.format.special import Publish
+from neumann.node.admin import published
+from neumann.node.leader_operations import check_leads, check_term
+from neumann.node.replica.full_merge import UPGRADE_REMEDY
+from neumann.node.replica.replica import Replica
+from neumann.node.replica.waiters import Condition
+from neumann.remedy import admin_command
+
+
+async def compact(replica: Replica, *, upgrade: bool) -> dict[str, Any]:
+    """Return when no reachable member has a value in its table files that was replaced before the call."""
+    check_leads(replica)
+    level = replica.state.feature_level
+    if level < FULL_MERGE_LEVEL and not upgrade:
+        raise RefusedByState(
+            f"compact needs feature level {FULL_MERGE_LEVEL}, and this store stays at level {level} until "
+            "you upgrade it, so that you can still return to an earlier release",
+            remedy=UPGRADE_REMEDY,
+            detail={"reason": "feature_level", "feature_level": level},
+        )
+    request = _Request(replica)
+    async with replica.full_merges.request_turn:
+        return asdict(await request.run())
+
+
+class _Request:
+    """One call of `compact`, within one term."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._merges = replica.full_merges
+        self._term = replica.raft.term
+        self._arrival_index = replica.raft.last.index
+        self._arrival_bytes = replica.store.disk_bytes
+
+    async def run(self) -> CompactResult:
+        replica = self._replica
+        await self._wait(replica.peers.has_all_reports)
+        self._check_members_support_level()
+        _raise_if(self._merges.space_error(0))
+        await self._snapshot()  # The sample must see the deletes that are still in the memtable.
+        bytes_before = max(self._arrival_bytes, replica.store.disk_bytes)
+        while replica.state.feature_level < FULL_MERGE_LEVEL:
+            await self._upgrade()
+        while not self._is_merged():
+            if replica.store.manifest.compaction is None:
+                await self._order()
+            else:
+                await self._install()
+        await self._release()
+        current = replica.store.manifest.tables
+        bytes_after = replica.store.disk_bytes
+        measure = partial(published.pinned_bytes, replica.env.disk, replica.paths.snapshots, current)
+        pinned_bytes = await replica.io_threads.io.run(measure)
+        return CompactResult(bytes_before, bytes_after, pinned_bytes, replica.state.feature_level)
+
+    def _is_merged(self) -> bool:
+        return self._merges.merged_index > self._arrival_index
+
+    def _check_members_support_level(self) -> None:
+        if self._replica.state.feature_level >= FULL_MERGE_LEVEL:
+            return
+        levels = self._replica.peers.supported_levels()
+        lacking = sorted(node_id for node_id, level in levels.items() if level < FULL_MERGE_LEVEL)
+        if lacking:
+            causes = (
+                f"{node_id} runs an earlier release" if levels[node_id] else f"{node_id} does not respond"
+                for node_id in lacking
+            )
+            raise RefusedByState(
+                f"every member must support feature level {FULL_MERGE_LEVEL}, but {', and '.join(causes)}",
+                remedy=f"run release 0.8.0 or later on {', '.join(lacking)}; "
+                f"if a node was retired: {admin_command('member-remove', 'ID')}",
+                detail={"reason": "members", "members": lacking},
+            )
+
+    async def _check_may_merge(self) -> None:
+        estimate = await self._merges.sample()
+        await self._wait(self._replica.peers.has_all_reports)
+        if not self._is_merged():
+            _raise_if(self._merges.obstacle(estimate))
+
+    async def _upgrade(self) -> None:
+        """The level cannot be lowered again, so every refusal comes first."""
+        await self._check_may_merge()
+        self._check_members_support_level()
+        duties = self._replica.duties
+        await self._wait_for_snapshot(duties.propose_marker(snapshot=True, level_max=FULL_MERGE_LEVEL))
+
+    async def _order(self) -> None:
+        await self._check_may_merge()
+        if not self._is_merged():  # an automatic merge may have been faster
+            await self._wait_for_snapshot(self._merges.order())
+
+    async def _install(self) -> None:
+        store, checkpointer = self._replica.store, self._replica.snapshots.checkpointer
+        pending = store.manifest.compaction
+        await self._wait(lambda: checkpointer.finished_compaction or store.manifest.compaction != pending)
+        await self._snapshot()
+
+    async def _release(self) -> None:
+        """Wait for the other members first: snapshots that queue behind a slow merge would stall them."""
+        await self._wait_for_members(self._replica.snapshots.newest.last_index)
+        await self._snapshot(Publish.PERIODIC)
+        index = await self._snapshot()
+        self._merges.released()
+        await self._wait_for_members(index)
+
+    async def _snapshot(self, publish: Publish = Publish.NO) -> int:
+        index = self._replica.duties.propose_marker(snapshot=True, publish=publish)
+        await self._wait_for_snapshot(index)
+        return index
+
+    async def _wait_for_snapshot(self, index: int) -> None:
+        self._replica.pump()
+        await self._wait(lambda: self._replica.snapshots.newest.last_index >= index)
+
+    async def _wait_for_members(self, index: int) -> None:
+        peers = self._replica.peers
+        await self._wait(lambda: all(report.snapshot_index >= index for report in peers.reachable().values()))
+
+    async def _wait(self, condition: Condition) -> None:
+        """Wait for the condition. Afterwards, this node still leads and may propose the next marker."""
+
+        def holds() -> object:
+            check_term(self._replica, self._term, "the compaction")
+            check_leads(self._replica)
+            if isinstance(refusal := self._replica.write_gate(), Paused):
+                raise refusal
+            return condition()
+
+        await self._replica.waiters.until(holds)
+
+
+def _raise_if(error: NeumannError | None) -> None:
+    if error is not None:
+        raise error

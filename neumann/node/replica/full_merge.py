@@ -1,0 +1,278 @@
+"""Decides when all table files are merged into one, to free the space of replaced and deleted rows.
+
+Only the leader decides, and the other members follow its markers. So the decision may depend on samples,
+clocks and free disk space without breaking R5, and a later release may decide differently.
+
+A full merge takes these snapshots. While writes continue, the regular ones serve for all but the first.
+
+1. A marker orders the merge. It has no effect while another compaction is pending, and is then repeated.
+2. When the leader's merge has finished, a marker installs it.
+3. store/ keeps the files of the newest published snapshot, and those of the previous manifest. So the inputs
+   are released by a published snapshot and one more after it.
+
+admin/compaction.py takes the same steps on request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from neumann.errors import Corrupt, DiskFull, NeumannError
+from neumann.format.limits import FULL_MERGE_LEVEL
+from neumann.format.manifest import Manifest, TableRef
+from neumann.format.special import Publish
+from neumann.format.status import Problem
+from neumann.node.replica.context import Context
+from neumann.node.replica.leader import Duties
+from neumann.node.replica.peers import Peers
+from neumann.node.replica.repair import REMEDY, ReplicaRepair
+from neumann.node.replica.snapshots import Snapshots
+from neumann.remedy import admin_command
+from neumann.storage.store import compaction, dead_bytes
+from neumann.storage.store.dead_bytes import Estimate
+
+log = logging.getLogger("neumann.replica.snapshots")
+
+DEAD_SHARE_MIN = 0.5
+"""A merge then writes no more than it frees, so the writes that caused it pay for it."""
+DEAD_BYTES_MIN = 8 * 1024 * 1024
+UPGRADE_REMEDY = (
+    f"run {admin_command('compact', '--upgrade')}, or call compact(upgrade=True); after that, release 0.7.0 "
+    "and earlier can neither open this store nor restore its new backups"
+)
+_MERGED_BYTES_PER_S = 50_000_000
+_MERGED_ROWS_PER_S = 400_000
+"""About half the speed of a merge on an idle core."""
+_RESAMPLE_NS = 3_000_000_000
+_RESAMPLE_SHARE = 0.125
+"""A busy store takes many snapshots a second. So the next sample waits for this time, or until this share of
+the bytes is in new files."""
+_QUIET_NS = 3_000_000_000
+"""After this long without a snapshot, the leader no longer counts on regular ones to release files."""
+
+
+class FullMerges:
+    """The full merges of one replica. No table file has a value that was replaced before `merged_index`."""
+
+    def __init__(
+        self, context: Context, repair: ReplicaRepair, peers: Peers, snapshots: Snapshots, duties: Duties
+    ) -> None:
+        self.merged_index = 0
+        self.request_turn = asyncio.Lock()
+        self._context = context
+        self._clock = context.env.clock
+        self._store = context.store
+        self._repair = repair
+        self._peers = peers
+        self._snapshots = snapshots
+        self._duties = duties
+        self._started_ns = self._snapshot_ns = self._clock.monotonic_ns()
+        self._chosen_index = 0  # of the newest compaction that had all table files as its inputs
+        self._estimate = Estimate()
+        self._sampled: tuple[TableRef, ...] = ()
+        self._sampled_ns = 0
+        self._is_sampling = False
+        self.became_leader()
+
+    def became_leader(self) -> None:
+        """This node became leader: none of its markers is outstanding."""
+        self._marker_index = 0
+        self._ordered_index = 0
+        self._is_release_due = False
+
+    def snapshot_done(self, manifest: Manifest) -> None:
+        """Follow the merges of all table files, whether or not this node has ordered them."""
+        self._snapshot_ns = self._clock.monotonic_ns()
+        pending = manifest.compaction
+        if _is_compact(manifest.tables):
+            self.merged_index = manifest.point.index
+        elif pending is None or pending.chosen_index != self._chosen_index:
+            self.merged_index = max(self.merged_index, self._chosen_index)
+        if pending is not None and len(pending.inputs) == len(manifest.tables):
+            self._chosen_index = pending.chosen_index
+
+    # --- the steps -------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Take the next step, if one is due. Call it only on a leader."""
+        state = self._context.state
+        if state.pause is not None or state.ended is not None:
+            return
+        self._sample_if_due()
+        if self._snapshots.newest.last_index < self._marker_index:
+            return
+        if self._should_order():
+            self.order()
+        elif self._snapshots.in_progress:
+            return
+        elif self._should_install():
+            self._propose()
+        elif self._should_release():
+            self._release()
+
+    def order(self) -> int:
+        """Propose the marker that orders a full merge, and return its index."""
+        log.info("ordering a full merge of %s in table files", _size(self._store.disk_bytes))
+        self._ordered_index = self._propose(orders_merge=True)
+        return self._ordered_index
+
+    def _release(self) -> None:
+        published = self._snapshots.published
+        if published is not None and set(published.tables) <= set(self._store.manifest.tables):
+            self._propose()
+            self.released()
+        else:
+            self._propose(publish=Publish.PERIODIC)
+
+    def released(self) -> None:
+        """The last snapshot of a merge is proposed."""
+        self._is_release_due = False
+
+    def _propose(self, *, orders_merge: bool = False, publish: Publish = Publish.NO) -> int:
+        self._is_release_due = True
+        self._marker_index = self._duties.propose_marker(
+            snapshot=True, orders_merge=orders_merge, publish=publish
+        )
+        return self._marker_index
+
+    # --- the policy ------------------------------------------------------------------------------
+
+    def _is_due(self) -> bool:
+        estimate = self._estimate
+        if estimate.dead_bytes < DEAD_BYTES_MIN:
+            return False
+        enough_bytes = max(DEAD_BYTES_MIN, DEAD_SHARE_MIN * estimate.total_bytes)
+        return estimate.dead_bytes - self._merged_since(estimate) >= enough_bytes
+
+    def _merged_since(self, estimate: Estimate) -> int:
+        """The size of the sampled files that a merge has replaced since. It has freed at most that much."""
+        remaining = (table.file_bytes for table in self._store.tables if table.ref in estimate.tables)
+        return estimate.total_bytes - sum(remaining)
+
+    def _should_order(self) -> bool:
+        return (
+            self._is_due()
+            and self._context.state.feature_level >= FULL_MERGE_LEVEL
+            and self._store.manifest.compaction is None
+            and self._has_run_long_enough()
+            and self._peers.has_all_reports()
+            and self.obstacle(self._estimate) is None
+        )
+
+    def _has_run_long_enough(self) -> bool:
+        """`close` cancels a merge, and a pending one blocks all others. A program that only ever runs briefly
+        would start a large one again and again, while its table files pile up."""
+        tables = self._store.manifest.tables
+        expected_s = sum(
+            ref.raw_bytes / _MERGED_BYTES_PER_S + ref.rows / _MERGED_ROWS_PER_S for ref in tables
+        )
+        uptime_s = (self._clock.monotonic_ns() - self._started_ns) / 1e9
+        return compaction.is_small(tables) or uptime_s > expected_s
+
+    def _should_install(self) -> bool:
+        """A merge without an order waits for the next regular snapshot, unless it blocks a full merge.
+        Otherwise each snapshot of a busy queue would cause a merge, and each merge a snapshot."""
+        chosen_index = self._snapshots.checkpointer.finished_compaction
+        if not chosen_index:
+            return False
+        is_ordered = chosen_index == self._ordered_index or compaction.is_optional(self._store.manifest)
+        return is_ordered or self._is_due()
+
+    def _should_release(self) -> bool:
+        is_quiet = self._clock.monotonic_ns() - self._snapshot_ns >= _QUIET_NS
+        return self._is_release_due and is_quiet and not self._snapshots.is_busy
+
+    def obstacle(self, estimate: Estimate) -> NeumannError | None:
+        """Why a full merge would harm a member now, or None."""
+        if corrupt := self._repair.corrupt_in_use():  # a merge that cannot read its inputs stops the node
+            return Corrupt(f"a full merge must wait for the repair of {corrupt[0]}", remedy=REMEDY)
+        freed_bytes = max(0, estimate.dead_bytes_min - self._merged_since(estimate))
+        return self.space_error(self._store.disk_bytes + self._store.memtable_bytes - freed_bytes)
+
+    def space_error(self, output_bytes: int) -> DiskFull | None:
+        """An error that names each reachable member without space for that output, or None. A follower whose
+        disk fills during a merge stops applying."""
+        context = self._context
+        reserve = context.config.store.disk_free_bytes_min
+        reports = {context.identity.node_id: context.status(), **self._peers.reachable()}
+        short = sorted(node_id for node_id in reports if reports[node_id].free_bytes < reserve + output_bytes)
+        if not short:
+            return None
+        listed = ", ".join(f"{node_id} ({_size(reports[node_id].free_bytes)} free)" for node_id in short)
+        needed = f"up to {_size(output_bytes)}" if output_bytes else "space"
+        return DiskFull(
+            f"too little disk space for a full merge on {listed}: it needs {needed} above "
+            f"disk_free_bytes_min ({_size(reserve)})",
+            remedy="free or add disk space there; see docs/runbook.md, A disk is full",
+            detail={"members": short},
+        )
+
+    def notes(self) -> list[Problem]:
+        """For the leader's status: why a merge that is due cannot be ordered. No data is at risk."""
+        if not self._is_due():
+            return []
+        estimate, level = self._estimate, self._context.state.feature_level
+        dead = (
+            f"about {_size(estimate.dead_bytes)} of {_size(estimate.total_bytes)} in table files are "
+            "replaced or deleted rows"
+        )
+        notes = []
+        if level < FULL_MERGE_LEVEL:
+            notes.append(
+                Problem(
+                    "feature-level", f"{dead}, and feature level {level} has no full merge", UPGRADE_REMEDY
+                )
+            )
+        if self._store.manifest.compaction is None and (error := self.obstacle(estimate)):
+            notes.append(Problem("compaction", f"{dead}; {error.message}", error.remedy))
+        return notes
+
+    # --- sampling --------------------------------------------------------------------------------
+
+    async def sample(self) -> Estimate:
+        """Estimate the dead bytes of the current table files."""
+        read = partial(self._context.io_threads.sample.run, self._sampling())
+        estimate: Estimate = await self._repair.read_with_repair(read)
+        return estimate
+
+    def _sampling(self) -> Callable[[], Estimate]:
+        return partial(
+            dead_bytes.estimate, self._store.tables, dead_bytes.draw_points(self._context.env.entropy)
+        )
+
+    def _sample_if_due(self) -> None:
+        tables, now_ns = self._store.manifest.tables, self._clock.monotonic_ns()
+        if self._is_sampling or tables == self._sampled:
+            return
+        if self._store.disk_bytes < DEAD_BYTES_MIN or _is_compact(tables):
+            return
+        estimate = self._estimate
+        new_bytes = sum(table.file_bytes for table in self._store.tables if table.ref not in estimate.tables)
+        if new_bytes >= _RESAMPLE_SHARE * estimate.total_bytes or now_ns - self._sampled_ns >= _RESAMPLE_NS:
+            self._sampled, self._sampled_ns, self._is_sampling = tables, now_ns, True
+            self._repair.submit(self._context.io_threads.sample, self._sampling(), self._sample_ended)
+
+    def _sample_ended(self, estimate: Estimate, error: BaseException | None) -> None:
+        self._is_sampling = False
+        if self._context.has_ended:
+            return
+        if error is None:
+            self._estimate = estimate
+        elif isinstance(error, NeumannError | OSError):
+            log.warning(
+                "cannot sample the table files for dead rows; retrying after the next flush: %s", error
+            )
+            self._estimate = Estimate()
+        else:
+            self._context.fail(error)
+
+
+def _is_compact(tables: Sequence[TableRef]) -> bool:
+    return len(tables) <= 1 and not any(ref.tombstones for ref in tables)
+
+
+def _size(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:,.1f} MiB"
