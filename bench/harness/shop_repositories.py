@@ -20,6 +20,7 @@ from bench.harness.long_log import LongLog
 from bench.harness.measured import progress
 from neumann.env.lock import lock_holder
 from neumann.format.names import Paths
+from tests.procedures.releases import create_at_level_3
 from tests.support import shop
 
 NO_LOG, RECORDED, LONGEST = "no-log", "recorded", "longest"
@@ -107,6 +108,7 @@ def _longest_log_bytes(backup_log_bytes: int, backup_bytes: int) -> float:
 def _load(data: Path, repo: Path, rows: int) -> tuple[int, list[int]]:
     """Return the index after the first backup, and the revision of each order."""
     revisions: list[int] = []
+    create_at_level_3(data)  # so that the baseline can restore it
     with neumann.sync.open(data, timeout_s=TIMEOUT_S) as db:
         for batch in shop.batches(rows):
             revisions += [db.batch(batch)] * len(batch)

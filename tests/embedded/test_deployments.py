@@ -19,7 +19,7 @@ import trustme
 import neumann
 import neumann.sync
 from neumann.errors import ConfigError, InUse, NeumannError, RefusedByState, Unavailable, WrongHistory
-from tests.procedures.releases import check_out
+from tests.procedures.releases import check_out, create_at_level_3
 from tests.support.apps import App, cluster_settings, is_running, node_pid, until
 from tests.support.cluster import BIN, must
 from tests.support.ports import free_ports
@@ -268,6 +268,7 @@ def test_beside_an_application_of_0_3_0(tmp_path):
     data, repository = tmp_path / "data", tmp_path / "repo"
     (tmp_path / "old").mkdir()
     before = f"import sys; sys.path.insert(0, {str(check_out(tmp_path / 'old', '0.3.0').directory)!r})"
+    create_at_level_3(tmp_path / "other")
     with neumann.sync.open(tmp_path / "other", protect=repository) as other:
         other.put("t", "k", 1)
     with App(data, before=before, shared=True).opened() as old:

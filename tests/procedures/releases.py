@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+import tempfile
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -79,6 +80,13 @@ def run_in(release: Release, script: str) -> str:
     """The output of a script that runs on that release, and may use old_process.py."""
     script = f"from tests.procedures import old_process\n{script}"
     return must([sys.executable, "-P", "-c", script], {"PYTHONPATH": f"{release.directory}:{ROOT}"})
+
+
+def create_at_level_3(data_dir: Path) -> None:
+    """Create an empty embedded store with 0.7.0. Earlier releases refuse one that this tree creates."""
+    script = f"import neumann.sync\nwith neumann.sync.open({str(data_dir)!r}, timeout_s=60): pass"
+    with tempfile.TemporaryDirectory() as root:
+        run_in(check_out(Path(root), "0.7.0"), script)
 
 
 def change(path: Path, pattern: str, text: str) -> None:

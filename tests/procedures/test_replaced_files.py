@@ -15,7 +15,16 @@ import pytest
 
 import neumann
 import neumann.sync
-from tests.procedures.releases import Release, check_out, copy_as_next, copy_this, metric, run_in, version_of
+from tests.procedures.releases import (
+    Release,
+    check_out,
+    copy_as_next,
+    copy_this,
+    create_at_level_3,
+    metric,
+    run_in,
+    version_of,
+)
 from tests.support.apps import App, node_pid, until
 from tests.support.cluster import BIN, Cluster, must, run
 
@@ -162,6 +171,7 @@ def test_a_helper_that_a_downgrade_has_broken_is_reported_with_the_remedy(tmp_pa
     installed, wheel = tmp_path / "site-packages", tmp_path / "wheel"
     wheel.mkdir()
     running, older = copy_this(installed), check_out(wheel, "0.5.0")
+    create_at_level_3(tmp_path / "data")
     script = f"""
 import os, neumann.errors, neumann.sync
 with neumann.sync.open({str(tmp_path / "data")!r}) as db:

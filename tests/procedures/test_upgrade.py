@@ -2,7 +2,7 @@
 turn and all replicas keep identical files. After a new feature level, no node can be downgraded.
 
 Earlier releases come from the Git history. This one is a wheel built from this tree, and the next one is the
-same with a higher FEATURE_LEVEL.
+same with a higher FEATURE_LEVEL, to which it rises automatically.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import pytest
 
 import neumann.sync
 from neumann.errors import RefusedByState
-from neumann.format.limits import FEATURE_LEVEL
+from neumann.format.limits import AUTOMATIC_LEVEL_MAX, FEATURE_LEVEL
 from tests.procedures.disks import compare_disks
 from tests.procedures.releases import (
     RELEASED,
@@ -52,6 +52,8 @@ def build(root: Path, version: str) -> Release:
         shutil.copy(ROOT / name, source)
     change(source / "neumann/__init__.py", VERSION_PATTERN, f'__version__ = "{release.version}"')
     change(source / "neumann/format/limits.py", r"(?m)^FEATURE_LEVEL = \d+$", f"FEATURE_LEVEL = {level}")
+    if version == NEXT:
+        change(source / "neumann/format/limits.py", r"(?m)(?<=^AUTOMATIC_LEVEL_MAX = )\d+$", str(level))
     must([sys.executable, "-m", "build", "--wheel", "--outdir", root, source], timeout_s=600)
     (wheel,) = root.glob("*.whl")
     assert release.version in wheel.name
@@ -98,11 +100,7 @@ def test_upgrade_node_by_node_under_load(tmp_path, release_of, old, new):
         cluster.start("--bootstrap", launcher=release_of(old).launcher)
         cluster.wait_voters(3)
         upgrade(cluster, release_of(old), release_of(new))
-        if release_of(old).level < release_of(new).level:
-            refuses_downgrade(cluster, release_of(old), release_of(new))
-        else:
-            restart(cluster, cluster.leader(), release_of(old))
-            compare_disks(cluster)
+        refuses_downgrade(cluster, release_of(old), release_of(new))
 
 
 @pytest.mark.slow
@@ -194,7 +192,12 @@ def upgrade(cluster: Cluster, old: Release, new: Release) -> None:
     while cluster.leader() is last:
         restart(cluster, last, old)
     run_side_by_side(cluster, last, old.level)  # a new node leads
+    if new.version == THIS:
+        refused = first.admin("compact", "--upgrade")
+        assert refused.code == RefusedByState.exit_code, refused
     restart(cluster, last, new)
+    if new.version == THIS:
+        request_the_new_level(cluster, old, new)
     cluster.wait_for(lambda _: {level_of(one) for one in cluster.members} == {new.level}, "the new level")
     add_and_delete_rows(first)
     for writer in writers:
@@ -206,6 +209,17 @@ def upgrade(cluster: Cluster, old: Release, new: Release) -> None:
         found = {row["key"]: row["revision"] for row in scan(member, "load")}
         assert acknowledged.items() <= found.items()
     compare_disks(cluster)
+
+
+def request_the_new_level(cluster: Cluster, old: Release, new: Release) -> None:
+    """Until then, a node can return to any release that supports the automatic level."""
+    member = cluster.leader()
+    run_side_by_side(cluster, member, AUTOMATIC_LEVEL_MAX)
+    if old.level == AUTOMATIC_LEVEL_MAX:
+        restart(cluster, member, old)
+        compare_disks(cluster)
+        restart(cluster, member, new)
+    member.must_admin("compact", "--upgrade")
 
 
 def run_side_by_side(cluster: Cluster, follower: Member, level: int) -> None:
