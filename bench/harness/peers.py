@@ -56,8 +56,24 @@ class Rocks:
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         yield from self._store.items()
 
-    def merge(self) -> None:
+    def delete_all(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            self._store.delete(key)
+
+    def sync_log(self) -> None:
+        self._store.flush_wal(True)
+
+    def flush(self) -> None:
         self._store.flush(True)
+
+    def table_bytes(self) -> int:
+        return int(self._store.property_int_value("rocksdb.live-sst-files-size"))
+
+    def is_merging(self) -> bool:
+        return bool(self._store.property_int_value("rocksdb.num-running-compactions"))
+
+    def merge(self) -> None:
+        self.flush()
         self._store.compact_range(None, None)
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ import sys
 import time
 from pathlib import Path
 
-from bench.harness import filled, peers
+from bench.harness import filled, peers, usage
 from bench.harness.stage import OURS
 from neumann.embedded.in_process import EmbeddedStore
 from neumann.format import command
@@ -48,7 +48,7 @@ async def _ours(directory: Path, puts: int) -> int:
         replica = store.node.replica
         while replica is not None and replica.snapshots.checkpointer.is_busy:
             await asyncio.sleep(0.1)
-        return _written_bytes()
+        return usage.written_bytes()
 
 
 def _theirs(side: str, directory: Path, puts: int) -> int:
@@ -57,18 +57,7 @@ def _theirs(side: str, directory: Path, puts: int) -> int:
     store.put_all((filled.key(rng.randrange(puts // 2)).encode(), filled.value(rng)) for _ in range(puts))
     store.close()
     os.sync()
-    return _written_bytes()
-
-
-def _written_bytes() -> int:
-    """The bytes of this process and its children, the helpers of a node."""
-    children = Path("/proc/self/task").glob("*/children")
-    pids = ["self", *(pid for file in children for pid in file.read_text().split())]
-    total = 0
-    for pid in pids:
-        fields = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
-        total += int(fields["write_bytes"]) - int(fields["cancelled_write_bytes"])
-    return total
+    return usage.written_bytes()
 
 
 if __name__ == "__main__":

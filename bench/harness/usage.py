@@ -64,6 +64,15 @@ def resident_mib(root: int) -> float:
     return pages * _PAGE_MIB
 
 
+def written_bytes() -> int:
+    """The bytes that this process and its descendants have passed to the block layer."""
+    total = 0
+    for pid in process_tree(os.getpid()):
+        fields = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+        total += int(fields["write_bytes"]) - int(fields["cancelled_write_bytes"])
+    return total
+
+
 def of_command(command: Sequence[str | Path]) -> Usage:
     """Run a command to its end."""
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process, watching(process.pid) as usage:

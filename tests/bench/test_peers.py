@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from bench import litestream, shared, store_size
+from bench import aged_store, litestream, shared, store_size, ycsb
 from bench.harness.load import Missing, require_conda
 from bench.harness.measured import Measured
 from bench.harness.stage import OURS, Stage
@@ -62,3 +62,17 @@ def test_store_size(tmp_path_factory):
     ours = result.to_json()["ours"]
     assert 1 <= ours["restore_bytes_ratio"] <= 1.15 and ours["safe_bytes_ratio"] <= 1.3
     assert store_size.measure(Stage(root, large=True, megabytes=20)).ratio > 0
+
+
+@pytest.mark.slow
+def test_ycsb(tmp_path_factory):
+    """The benchmark itself compares what both sides read."""
+    result = ycsb.measure(Stage(tmp_path_factory.mktemp("b"), rounds=1, quick=True))
+    assert len(result.ratio_line().splitlines()) == 6
+
+
+@pytest.mark.slow
+def test_aged_store(tmp_path):
+    figures = aged_store.measure(Stage(tmp_path, quick=True)).to_json()
+    assert figures["theirs"]["0.7.0_backup_worst"] > 3
+    assert figures["ours"]["written_ratio"] > 0
