@@ -2,7 +2,8 @@
 
 # Both releases restore a recorded log of real clients. This release also restores the longest log that its
 # defaults allow. For 0.6.0, whose limit is `backup_log_bytes`, that time is extrapolated from the recorded
-# log.
+# log. With --large, the baseline is 0.7.0: it restores the longest log of this release, and that time is
+# extrapolated to the same limit.
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ from tests.support import bucket as buckets
 from tests.support.cluster import BIN
 from tests.support.shop import ORDERS, WRITES_PER_VISIT
 
-_BASELINE = "0.6.0"
+_BASELINE, _LARGE_BASELINE = "0.6.0", "0.7.0"
 _ROWS, _LARGE_ROWS = 300_000, 3_000_000
 _RECORDED_VISITS = 2000
 _QUICK_DIVISOR = 30
@@ -36,6 +37,7 @@ _MEANINGS = {
     "litestream_ratio": "as fast as Litestream, restore of the longest log",
     "writers_ratio": "the CPU time of `history TABLE` for each write, list of writers",
 }
+_LARGE_MEANINGS = {"restore_ratio": _MEANINGS["restore_ratio"].replace(_BASELINE, _LARGE_BASELINE)}
 _RESTORE = """
 import neumann.sync
 with neumann.sync.open(
@@ -64,21 +66,21 @@ def measure(stage: Stage) -> Measured:
     )
     longest = shop.logs[LONGEST]
     visits = longest.writes // WRITES_PER_VISIT
-    replica = _litestream_replica(root, rows, visits) if THEIRS in stage.sides else None
+    has_litestream = THEIRS in stage.sides and not stage.large
+    replica = _litestream_replica(root, rows, visits) if has_litestream else None
     sizes = shop.sizes | {"longest_log_mb": longest.size_bytes / 1e6, "longest_log_writes": longest.writes}
     rounds: list[Round] = [{OURS: sizes}]
     if stage.prepare:
         return Measured.of_ratios("busy_store", _MEANINGS, rounds, _BASELINE)
 
     scratch = stage.root / "busy_store"
-    # In a large store, the replay of the recorded log is lost in the noise of copying the backup.
-    has_baseline = THEIRS in stage.sides and not stage.large
-    baseline = install(stage.root, _BASELINE).directory if has_baseline else None
-    count = 1 if stage.large else stage.rounds
-    for number in range(1, count + 1):
+    version = _LARGE_BASELINE if stage.large else _BASELINE
+    baseline = install(stage.root, version).directory if THEIRS in stage.sides else None
+    if stage.large:
+        rounds.append(_large_restores(shop, baseline, scratch, backup_log_bytes))
+        return Measured.of_ratios("busy_store", _LARGE_MEANINGS, rounds, version)
+    for number in range(1, stage.rounds + 1):
         figures = _restores(shop, baseline, scratch, backup_log_bytes)
-        if stage.large:
-            del figures[OURS]["replay_us_per_write"]
         if replica is not None:
             used = shop_sqlite.restore(replica, scratch, visits)
             figures[OURS] |= {
@@ -87,11 +89,10 @@ def measure(stage: Stage) -> Measured:
                 "litestream_ratio": used.wall_s / figures[OURS]["longest_restore_s"],
             }
         rounds.append(figures)
-        tell("busy_store", number, count, figures)
-    if not stage.large:
-        progress("busy_store: diffs, histories and a running node")
-        rounds.append(_diffs(shop, baseline, scratch))
-        rounds.append({OURS: _histories(shop) | shop_node.measure(root / NO_LOG, scratch, rows)})
+        tell("busy_store", number, stage.rounds, figures)
+    progress("busy_store: diffs, histories and a running node")
+    rounds.append(_diffs(shop, baseline, scratch))
+    rounds.append({OURS: _histories(shop) | shop_node.measure(root / NO_LOG, scratch, rows)})
     return Measured.of_ratios("busy_store", _MEANINGS, rounds, _BASELINE)
 
 
@@ -127,6 +128,28 @@ def _restores(
         "extrapolated_restore_s": fixed.wall_s + replay_s,
     }
     ours["replay_ratio"] = ours["replay_us_per_write"] / theirs["replay_us_per_write"]
+    ours["restore_ratio"] = longest.wall_s / theirs["extrapolated_restore_s"]
+    return {OURS: ours, THEIRS: theirs}
+
+
+def _large_restores(shop: Shop, baseline: Path | None, scratch: Path, backup_log_bytes: int) -> Round:
+    """The recorded log is left out: its replay is lost in the noise of copying a large backup."""
+    log = shop.logs[LONGEST]
+    fixed, longest = (_restore(shop, name, ROOT, scratch) for name in (NO_LOG, LONGEST))
+    ours = {
+        "no_log_restore_s": fixed.wall_s,
+        "longest_replay_us_per_write": (longest.cpu_s - fixed.cpu_s) / log.writes * 1e6,
+        "longest_restore_s": longest.wall_s,
+        "longest_restore_peak_mib": longest.peak_mib,
+    }
+    if baseline is None:
+        return {OURS: ours}
+    same_log_s, fixed_s = (_restore(shop, name, baseline, scratch).wall_s for name in (LONGEST, NO_LOG))
+    theirs = {
+        "no_log_restore_s": fixed_s,
+        "same_log_restore_s": same_log_s,
+        "extrapolated_restore_s": fixed_s + (same_log_s - fixed_s) * backup_log_bytes / log.size_bytes,
+    }
     ours["restore_ratio"] = longest.wall_s / theirs["extrapolated_restore_s"]
     return {OURS: ours, THEIRS: theirs}
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import math
 import shutil
 import time
 from contextlib import AsyncExitStack
@@ -18,8 +17,10 @@ from bench.harness import usage
 from bench.harness.grown_store import TIMEOUT_S, copy_repository, open_store
 from bench.harness.long_log import LongLog
 from bench.harness.measured import progress
+from neumann.config import BackupConfig
 from neumann.env.lock import lock_holder
 from neumann.format.names import Paths
+from neumann.node.protection.log_limits import Replay
 from tests.procedures.releases import create_at_level_3
 from tests.support import shop
 
@@ -85,7 +86,7 @@ def _create(root: Path, rows: int, visits: int, backup_log_bytes: int) -> tuple[
         )
 
     logs = {NO_LOG: Log(0, 0, (start, start), {shop.key(0): loaded[0]}), RECORDED: described(1)}
-    count = math.ceil(_longest_log_bytes(backup_log_bytes, backup_bytes) / log.recorded_bytes)
+    count = _repetitions_until_due(log, backup_bytes, backup_log_bytes)
     progress(f"busy_store: extending the log to {count * log.recorded_bytes / 1e6:,.0f} MB")
     for _ in range(count - 1):
         log.repeat()
@@ -100,9 +101,18 @@ def _create(root: Path, rows: int, visits: int, backup_log_bytes: int) -> tuple[
     return start, sizes, logs
 
 
-def _longest_log_bytes(backup_log_bytes: int, backup_bytes: int) -> float:
-    """The log at which the next backup is due. It has to outgrow the table files, which grow with it."""
-    return min(backup_log_bytes, max(backup_log_bytes / 8, backup_bytes / (1 - _TABLE_GROWTH)))
+def _repetitions_until_due(log: LongLog, backup_bytes: int, backup_log_bytes: int) -> int:
+    """How many repetitions make the next backup due. The table files grow with the log. A smaller
+    `backup_log_bytes` stands for a scale model of the defaults, so it lowers the limit on entries too."""
+    scale = BackupConfig().backup_log_bytes // backup_log_bytes
+    count = 1
+    while True:
+        log_bytes = count * log.recorded_bytes
+        table_bytes = backup_bytes + round(_TABLE_GROWTH * log_bytes)
+        replay = Replay(count * log.recorded_entries * scale, log_bytes, table_bytes)
+        if replay.is_too_long(backup_log_bytes) or replay.outweighs_store(backup_log_bytes):
+            return count
+        count += 1
 
 
 def _load(data: Path, repo: Path, rows: int) -> tuple[int, list[int]]:
