@@ -20,6 +20,7 @@ _LABELS = {
 ACCESS_STEPS = ("upload", "probe")
 """They fail when the repository is unusable, and other steps then fail for the same reason."""
 _TOLERATED = {"upload": 2, "probe": 0}
+_BACKOFF_S = (1.0, 1.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)
 
 
 class Failure(NamedTuple):
@@ -68,6 +69,10 @@ class Failures:
             return False
         is_transient = type(failure.error) in (Unavailable, ConcurrentWriter, OutcomeUnknown)
         return not is_transient or failure.attempts > _TOLERATED.get(step, 1)
+
+    def backoff_s(self, step: str) -> float:
+        """The pause before a failed step is repeated. It grows, because an object store bills each try."""
+        return _BACKOFF_S[min(self.steps[step].attempts, len(_BACKOFF_S)) - 1]
 
     def error(self, step: str) -> NeumannError | None:
         """The error of the step's last attempt; None if that succeeded."""

@@ -191,7 +191,8 @@ class Leadership:
     # --- callers that wait --------------------------------------------------------------------------
 
     def unprotected(self, index: int) -> str:
-        """Why `wait_protected` cannot return for this index yet, or "". Requests the look that it needs."""
+        """Why `wait_protected` cannot return for this index yet, or "". Requests the checks it needs."""
+        self._monitor.retry(_FRESH_S)
         if index <= self.stream.index:
             self._monitor.rivals.request(index)
         status = self.report.status()

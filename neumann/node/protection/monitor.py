@@ -20,7 +20,6 @@ from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
 
 _LOCAL_INTERVAL_S, _REMOTE_INTERVAL_S = 15.0, 60.0
-_RETRY_S = 1.0
 _PATIENCE_S = 10.0
 
 
@@ -73,6 +72,7 @@ class Monitor:
         self._findings: Findings | None = None
         self._interval_s = _LOCAL_INTERVAL_S
         self._running_since_s: float | None = None
+        self._failed_s = 0.0
 
     @property
     def now_s(self) -> float:
@@ -96,19 +96,23 @@ class Monitor:
         return standing.problem
 
     async def refresh(self, age_s: float = 0.0) -> None:
-        """Wait for a result that is at most this old now, or for a failure."""
+        """Wait for a result or a failure that is at most this old now."""
         since_s = self.now_s - age_s
-        failure = self._failures.steps.get("probe")
 
         def is_over() -> bool:
             is_fresh = self.view is not None and self.view.started_s >= since_s
-            has_failed = self._failures.steps.get("probe") not in (None, failure)
+            has_failed = "probe" in self._failures.steps and self._failed_s >= since_s
             return is_fresh or has_failed or self._failures.is_failing("upload")
 
         while not is_over():
             # A probe that is already running may be too old. It clears the request when it ends.
             self._wanted.set()
             await self._replica.waiters.until(lambda: is_over() or self._is_idle())
+
+    def retry(self, age_s: float) -> None:
+        """A caller is waiting, so end the backoff after a probe that failed more than this long ago."""
+        if "probe" in self._failures.steps and self.now_s - self._failed_s > age_s:
+            self._wanted.set()
 
     def _is_idle(self) -> bool:
         return self._running_since_s is None and not self._wanted.is_set()
@@ -126,7 +130,7 @@ class Monitor:
             except NeumannError as error:
                 self._failures.add("probe", error)
                 stream.note_failure(error)
-                pause_s = _RETRY_S
+                self._failed_s, pause_s = self.now_s, self._failures.backoff_s("probe")
             finally:
                 self._running_since_s = None
             self._wanted.clear()
@@ -190,6 +194,11 @@ class Monitor:
         base = view.findings.base
         if base is None:
             return f"{self._location} has no complete backup of timeline {self._history.timeline}"
+        if base.cold:
+            return (
+                f"a lifecycle rule of the bucket has moved {base.cold[0]}, which backup {base.backup} "
+                f"in {self._location} needs, to cold storage"
+            )
         if base.is_changed:
             return f"a table file of backup {base.backup} has changed in {self._location}"
         if (check := view.findings.last_check(base.backup)) is not None and check.error:

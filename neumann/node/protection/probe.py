@@ -43,12 +43,14 @@ _RESTORE_JUMP = 100_000_000
 
 class Base(NamedTuple):
     """The state that a restore starts from. `backup` is "" for the empty state of a new cluster.
-    `is_changed`: one of its table files has changed since the backup was last checked."""
+    `is_changed`: one of its table files has changed since the backup was last checked. `cold` has the
+    keys of its files in cold storage."""
 
     backup: str
     point: LogPoint
     time_ns: int
     is_changed: bool = False
+    cold: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -90,6 +92,11 @@ class Findings:
         while (seal := self.segments.get(index + 1)) is not None and seal.index > index:
             index = seal.index
         return index
+
+    @property
+    def is_base_cold(self) -> bool:
+        """Whether a restore would have to wait for files of the base in cold storage."""
+        return self.base is not None and bool(self.base.cold)
 
     def last_check(self, backup: str) -> Check | None:
         """The newest check of a backup."""
@@ -149,7 +156,8 @@ def _ancestors_reach(repository: RepositoryFiles, history: History, backups: lis
             return False
         if (base := run.findings.base) is not None:
             check = run.findings.last_check(base.backup)
-            return (check is None or not check.error) and base.backup not in run.findings.losses.backups
+            is_good = (check is None or not check.error) and base.backup not in run.findings.losses.backups
+            return is_good and not base.cold
     return False
 
 
@@ -187,8 +195,10 @@ class _Probe:
                 files = pool | files
             if all(name in files for name in wanted):
                 check = self._read_checks(backups, backup)
-                is_changed = self._have_changed(backup, check, dict(files[name] for name in wanted))
-                self.findings.base = Base(backup, manifest.point, manifest.time_ns, is_changed)
+                tables = dict(files[name] for name in wanted)
+                cold = tuple(key for key, entry in tables.items() if entry.is_cold)
+                is_changed = not cold and self._have_changed(backup, check, tables)
+                self.findings.base = Base(backup, manifest.point, manifest.time_ns, is_changed, cold)
                 return
         if not history.base.index:
             self.findings.base = Base("", history.base, 0)
@@ -199,8 +209,6 @@ class _Probe:
 
     def _have_changed(self, backup: str, check: str, tables: Mapping[str, Entry]) -> bool:
         """Compare table files with their first listing after the backup's last check."""
-        if cold := [key for key, entry in tables.items() if entry.is_cold]:
-            raise self.backend.cold_error(cold)
         now = [Stamp.of(entry) for entry in tables.values()]
         if (first := self._before.cache.tables.get((backup, check))) is None:
             first = now

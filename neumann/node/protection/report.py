@@ -14,7 +14,7 @@ from neumann.format.status import DamageStatus, Problem, ProtectionStatus, Resto
 from neumann.node.node import Node
 from neumann.node.protection.failures import ACCESS_STEPS, Failure, Failures
 from neumann.node.protection.monitor import Monitor, View
-from neumann.node.protection.schedule import Schedule
+from neumann.node.protection.schedule import COLD_REMEDY, Schedule
 from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
 from neumann.remedy import admin_command, free_repository
@@ -143,7 +143,8 @@ class Report:
             cause = f"there is no backup since the restore yet, so {USES_PARENT}"
             yield Problem("restore", cause, _AUTOMATIC)
         elif corruption := self._monitor.corruption(view):
-            yield Problem("restore", f"the latest state cannot be restored: {corruption}", _AUTOMATIC)
+            remedy = COLD_REMEDY if view.findings.is_base_cold else _AUTOMATIC
+            yield Problem("restore", f"the latest state cannot be restored: {corruption}", remedy)
         if (conflict := self._monitor.conflict) is not None:
             yield conflict
         every_s = self._node.config.backup.backup_every

@@ -8,6 +8,7 @@ comes from the code that restores use, and is kept while the files of the other 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
@@ -106,10 +107,17 @@ class Rivals:
             await self._wanted.wait()
             self._wanted.clear()
             if "timelines" in self._failures.steps:
-                await asyncio.sleep(_RETRY_S)
+                await self._back_off()
                 await self.look()
             elif self.index < self._wanted_index or self._finished < self._wanted_look:
                 await self.look()
+
+    async def _back_off(self) -> None:
+        """Pause after a failed look, but only briefly if a caller is waiting."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._failures.backoff_s("timelines")):
+                await asyncio.sleep(_RETRY_S)
+                await self._wanted.wait()
 
     async def look(self) -> None:
         """Wait for a look that begins after this call. Concurrent callers share it. If it fails, the step

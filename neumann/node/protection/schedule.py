@@ -30,6 +30,10 @@ _log = logging.getLogger("neumann.protection")
 _SCHEDULE_S = 1.0
 _QUICK_ATTEMPTS, _QUICK_PAUSE_S_MAX, _SLOW_PAUSE_S = 12, 20.0, 600.0
 _SNAPSHOT_TIMEOUT_S = 3600.0
+COLD_REMEDY = (
+    "the leader takes a new backup and keeps the cold one; change the lifecycle rule so that it moves only "
+    "old log, because a new backup shares table files of any age"
+)
 
 
 class Verified(NamedTuple):
@@ -102,6 +106,8 @@ class Schedule:
             step, run = work
             self._last_step = step
             self._is_requested &= step != "backup"
+            if step == "backup" and view.findings.is_base_cold:
+                _log.warning("%s: %s", self._monitor.corruption(view), COLD_REMEDY)
             try:
                 await run()
                 self._failures.clear(step)
@@ -112,7 +118,8 @@ class Schedule:
                 if step == "backup":
                     self.failed_backup = StepResult("", self._clock.wall_ns(), str(error))
             await self._monitor.refresh()
-            if self.steps and step not in self._failures.steps:
+            is_cold = self._monitor.view is not None and self._monitor.view.findings.is_base_cold
+            if self.steps and step not in self._failures.steps and not is_cold:
                 continue
             # A repair that never helps must not fill the repository with backups.
             attempts = attempts + 1 if step in self._failures.steps or self._monitor.known_corruption() else 0
@@ -138,7 +145,7 @@ class Schedule:
         base = view.findings.base
         if base is not None and base.is_changed:
             return "verify", lambda: self._verify(base.backup)
-        if self.steps and base is not None and self.steps[0] == ("verify", base.backup):
+        if self.steps and base is not None and not base.cold and self.steps[0] == ("verify", base.backup):
             return "verify", lambda: self._verify(base.backup)
         if segments := self._segments_to_repair(view):
             return "repair", lambda: self._upload_again(segments)
