@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import math
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -20,10 +21,10 @@ ROWS = 600
 WAITING = Freshness(False, None, 20.0)
 
 
-def configure(node_id, peers, random, _):
+def configure(node_id, peers, random, _, index_bytes_max=160_000):
     """There is memory for one index on ROWS rows and its changes, and the log is dropped early."""
     config = make_config(node_id, peers, random, False)
-    limits = replace(config.limits, index_bytes_max=160_000)
+    limits = replace(config.limits, index_bytes_max=index_bytes_max)
     return replace(config, limits=limits, wal=replace(config.wal, retain_entries=0, segment_bytes_max=8192))
 
 
@@ -36,13 +37,13 @@ async def count(node, freshness=WAITING, **where):
     return await node.finding.count(make_query("t", where), freshness)
 
 
-def on_one_node(scenario):
+def on_one_node(scenario, **limits):
     async def script():
         process, node = (await form(world)).running
         await process.call(write_all(node, 0))
         await process.call(scenario(node))
 
-    with World("indexes", node_count=1, configure=configure) as world:
+    with World("indexes", node_count=1, configure=partial(configure, **limits)) as world:
         world.loop.run(script())
 
 
@@ -165,7 +166,7 @@ def test_only_an_unused_index_makes_room():
         await asyncio.sleep(indexes.IDLE_S + 2 * indexes.IN_USE_S)
         assert node.gauges()["index_bytes"] == 0
 
-    on_one_node(scenario)
+    on_one_node(scenario, index_bytes_max=80_000)
 
 
 def test_an_index_is_dropped_once_its_upkeep_exceeds_a_build():

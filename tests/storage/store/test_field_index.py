@@ -1,5 +1,6 @@
-"""An index that was loaded in bulk equals one that was filled row by row."""
+"""The entries of an index: bulk loads, copies and memory."""
 
+import tracemalloc
 from random import Random
 
 import pytest
@@ -31,3 +32,48 @@ def test_a_bulk_load_equals_single_additions(rows, order_by):
         added.replace(key, value)
     assert loaded.select(query, rows + 2) == added.select(query, rows + 2)
     assert (loaded.rows, loaded.size_bytes) == (added.count(query), added.size_bytes)
+    assert groups_of(loaded) == groups_of(added)
+
+
+def groups_of(index):
+    return sorted((types, list(group)) for types, group in index.by_stored_types())
+
+
+def index_of(query, rows):
+    index = FieldIndex(query.fields)
+    index.load(*zip(*sorted(rows.items()), strict=True))
+    list(index.finish_load())
+    return index
+
+
+def test_an_index_and_its_copies_change_independently():
+    random = Random(0)
+    query = make_query("t", {}, order_by="a")
+    rows = {f"{n:05}": pack_value({"a": n}) for n in range(3000)}
+    versions = [(index_of(query, rows), rows)]
+    for start, stop in ((3000, 5500), (900, 2100), (0, 500), (2000, 3500)):  # Chunks split and vanish.
+        index, rows = random.choice(versions)
+        versions.append((index.copy(), rows.copy()))
+        index, rows = random.choice([(index, rows), versions[-1]])
+        for key in map("{:05}".format, range(start, stop)):
+            if not rows.pop(key, None):
+                rows[key] = pack_value({"a": random.choice([1, 1, 1.0, "1"])})
+            index.replace(key, rows.get(key))
+    for index, rows in versions:
+        expected = index_of(query, rows)
+        assert index.select(query, 10_000) == expected.select(query, 10_000)
+        assert groups_of(index) == groups_of(expected)
+        while index.release_some():
+            pass
+
+
+def test_an_index_keeps_each_row_once_and_counts_its_memory():
+    rows = {f"{n:036}": pack_value({"a": f"{n:036}"}) for n in range(10_000)}
+    tracemalloc.start()
+    try:
+        index = index_of(make_query("t", {}, order_by="a"), rows)
+        allocated, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert allocated < 160 * len(rows)
+    assert index.size_bytes == pytest.approx(allocated, rel=0.15)
