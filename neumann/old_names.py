@@ -58,7 +58,7 @@ FORWARDS = {
     "backup.check_records": "neumann.backup.files.check_records",
     "backup.repository": "neumann.backup.files.repository",
     "restore.path": "neumann.backup.restore.path",
-    "restore.replay": "neumann.backup.restore.replay",
+    "restore.replay": "neumann.backup.restore.content",
     "snapshot.publish": "neumann.storage.snapshot.publish",
 }
 """A module's name in a pickle, below `neumann` -> the module that has its classes today."""

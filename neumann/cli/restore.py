@@ -15,7 +15,8 @@ from neumann.backup.planning import planned_restore
 from neumann.backup.restore.coverage import NO_CLUSTER, compare_restored
 from neumann.backup.restore.destination import Destination, RestorePlan
 from neumann.backup.restore.entries import EntrySummary, entries_around
-from neumann.backup.restore.execute import PeerReplies, RestoreReport, execute_plan, query_peers
+from neumann.backup.restore.execute import RestoreReport, execute_plan
+from neumann.backup.restore.peers import PeerReplies, query_peers
 from neumann.backup.restore.plan import Request
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand

@@ -42,7 +42,7 @@ _JOBS = {
     "flush_frames": ("neumann.storage.store.helper_jobs", "flush_frames"),
     "merge": ("neumann.storage.store.helper_jobs", "merge"),
     "verify_tables": ("neumann.storage.store.helper_jobs", "verify"),
-    "count_content": ("neumann.backup.restore.replay", "count_content"),
+    "count_content": ("neumann.backup.restore.content", "count_content"),
     "check_state": ("neumann.backup.restore.init_cluster", "check_state"),
     "restore_latest": ("neumann.node.lifecycle.restoring", "restore_latest"),
     "take_backup": ("neumann.node.protection.helper_jobs", "take_backup"),

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from neumann.backup.restore.replay import COUNT
+from neumann.backup.restore.content import COUNT
 from neumann.env.child import python_command
 from neumann.env.helper_jobs import RealJobs
 from neumann.env.helpers import Helpers

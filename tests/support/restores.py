@@ -8,7 +8,8 @@ from typing import Any
 
 from neumann.backup.archive.targets import Target
 from neumann.backup.restore.destination import Destination, RestorePlan, with_destination
-from neumann.backup.restore.execute import RestoreReport, execute_plan, query_peers
+from neumann.backup.restore.execute import RestoreReport, execute_plan
+from neumann.backup.restore.peers import query_peers
 from neumann.backup.restore.plan import PathFinder, Request, verify_base
 from neumann.env.interfaces import Env
 from neumann.progress import Progress

@@ -11,10 +11,13 @@ entries.py        describes the entries around a target
 plan.py           the request, and the way to its target
 destination.py    the directory and node of a restore, and what it will do to them
 execute.py        executes a plan
+peers.py          checks that no peer serves the cluster
+base_tables.py    finds, checks and links the table files of the snapshot
 download.py       copies table files, and verifies them on the way
 downloaded.py     remembers them for the check of the next backup
 replay.py         replays the log into table files
 log_frames.py     reads the frames for a replay
+content.py        counts the rows of a state
 trace.py          a replay that reports what each entry writes
 in_place.py       reads a backup's rows where they are, for `diff`, `history` and past states
 merging.py        finishes a backup's compaction during an automatic restore

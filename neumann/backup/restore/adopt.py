@@ -15,7 +15,8 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from neumann.backup.restore import swap
-from neumann.backup.restore.replay import ContentSummary, copy_tables, read_content
+from neumann.backup.restore.base_tables import copy_tables
+from neumann.backup.restore.content import ContentSummary, read_content
 from neumann.env.files import names_at_the_end, read_file, write_durable, write_new
 from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, NotFound, RefusedByState, WrongHistory

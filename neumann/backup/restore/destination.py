@@ -14,13 +14,9 @@ from neumann.backup.archive.targets import TargetKind
 from neumann.backup.archive.writes import Span, Writes, writes_in
 from neumann.backup.restore import swap
 from neumann.backup.restore.adopt import seen_on_disk
+from neumann.backup.restore.base_tables import copied_bytes, is_linked, table_directories
 from neumann.backup.restore.path import RecoveryPath, Snapshot
 from neumann.backup.restore.plan import Plan, locate_base, verify_base
-from neumann.backup.restore.replay import (
-    copied_bytes,
-    is_linked,
-    table_directories,
-)
 from neumann.config import Config
 from neumann.env.interfaces import Disk, Env, Files
 from neumann.errors import (

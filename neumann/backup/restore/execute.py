@@ -9,8 +9,8 @@ the first run and changes nothing. An automatic restore neither counts nor write
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog, log_end
 from neumann.backup.archive.targets import TargetKind
@@ -24,19 +24,19 @@ from neumann.backup.restore.adopt import (
     has_member_state,
     read_identity,
 )
+from neumann.backup.restore.base_tables import copy_tables
 from neumann.backup.restore.destination import RestorePlan, with_destination
 from neumann.backup.restore.download import Original
 from neumann.backup.restore.merging import finish_compaction
+from neumann.backup.restore.peers import NO_PEERS, PeerReplies
 from neumann.backup.restore.plan import Plan, plan_without_base
-from neumann.backup.restore.replay import Replay, copy_tables
+from neumann.backup.restore.replay import Replay
 from neumann.env.files import FULL, read_file
-from neumann.env.interfaces import Disk, Env, Net
+from neumann.env.interfaces import Disk, Env
 from neumann.errors import (
     Corrupt,
     DiskFull,
-    InUse,
     NeumannError,
-    OutcomeUnknown,
     RefusedByState,
     Unavailable,
     WrongHistory,
@@ -54,7 +54,6 @@ from neumann.progress import Progress, no_progress
 from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
 
-_QUERY_TIMEOUT_S = 2.0
 _DEBRIS = frozenset({names.LOCK, names.SCRATCH, names.RESTORE_JOURNAL})
 
 
@@ -83,40 +82,8 @@ class RestoreReport(NamedTuple):
         return self.end_index > self.restored.base_index
 
 
-class PeerReplies(NamedTuple):
-    """What the configured peers report about a cluster: the highest timeline that they know, which of them
-    serve it, which did not respond, and which are running but did not report their state."""
-
-    seen: Seen
-    serving: tuple[str, ...] = ()
-    silent: tuple[str, ...] = ()
-    denying: tuple[str, ...] = ()
-
-    def refuse_if_serving(self, cluster_id: bytes) -> None:
-        """InUse if a peer serves the cluster, or may do so. One that did not respond does not block."""
-        if self.serving:
-            raise InUse(
-                f"cluster {cluster_id.hex()} is alive: {', '.join(self.serving)} serves it",
-                remedy="stop it on all nodes first, or restore to another directory with --to",
-            )
-        if self.denying:
-            raise access_denied(", ".join(self.denying))
-
-
-def access_denied(peer: str) -> InUse:
-    """The error for a peer that is running, and will not report its state."""
-    return InUse(
-        f"a peer is running and does not report its state, so it may be serving a cluster: {peer}",
-        remedy="stop it first, or give this node matching TLS settings and a certificate that it accepts; "
-        "if no node is at that address, remove it from `peers` for this command",
-    )
-
-
-_NO_PEERS = PeerReplies(Seen())
-
-
 def execute_plan(
-    env: Env, plan: RestorePlan, progress: Progress | None = None, peers: PeerReplies = _NO_PEERS
+    env: Env, plan: RestorePlan, progress: Progress | None = None, peers: PeerReplies = NO_PEERS
 ) -> RestoreReport:
     """Execute a plan; needs no event loop. `progress` counts log entries.
 
@@ -154,7 +121,7 @@ def execute_automatic(
     paths = Paths(plan.destination.root)
     store = swap.staging(paths).store
     with _locked(env, paths, plan) as current:
-        with _replacing(env, paths, current, _NO_PEERS):
+        with _replacing(env, paths, current, NO_PEERS):
             plan, copied = _stage_base(env, current, store, copying)
             reached = replay_into(env.disk, plan, store, progress)
             backup = plan.path.snapshot.manifest
@@ -275,55 +242,6 @@ def _find_corruption(disk: Disk, paths: Paths, catalog: Catalog, done: Restored)
     if not log or log[0].previous.index > manifest.point.index:
         return f"{paths.wal} does not hold the log after index {manifest.point.index}"
     return ""
-
-
-async def refuse_living_cluster(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> Seen:
-    """InUse if one of these peers serves this cluster. Returns the highest timeline that they know."""
-    replies = await query_peers(net, peers, cluster_id)
-    replies.refuse_if_serving(cluster_id)
-    return replies.seen
-
-
-async def query_peer(net: Net, address: str) -> Mapping[str, Any] | None:
-    """The peer's report of its state, or None if nothing at the address reacts. Any other outcome, such as a
-    failed TLS handshake, is a NeumannError: it is not evidence that the peer is down."""
-    try:
-        report = await net.call(address, "who", [], _QUERY_TIMEOUT_S)
-    except NeumannError as error:
-        if type(error) in (Unavailable, OutcomeUnknown) and not error.detail.get("reached"):
-            return None
-        raise
-    match report:
-        case {"cluster_id": bytes(), "serves": bool()}:
-            return dict(report)
-    raise Unavailable("its response is not that of a neumann node")
-
-
-async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> PeerReplies:
-    """Query all peers about this cluster, in parallel."""
-    if not peers:
-        return _NO_PEERS
-    import asyncio  # loading it takes as long as a small restore
-
-    seen, alive, silent, denying = Seen(), list[str](), list[str](), list[str]()
-
-    async def query(node_id: str, address: str) -> None:
-        nonlocal seen
-        try:
-            report = await query_peer(net, address)
-        except NeumannError as error:
-            denying.append(f"{node_id} at {address} ({error.message})")
-            return
-        if report is None:
-            silent.append(node_id)
-        elif report["cluster_id"] == cluster_id:
-            if report["serves"]:
-                alive.append(f"{node_id} at {address}")
-            if report.get("history"):
-                seen |= Seen.of(history_format.decode(report["history"], f"the response of {node_id}"))
-
-    await asyncio.gather(*(query(*peer) for peer in sorted(peers.items())))
-    return PeerReplies(seen, tuple(sorted(alive)), tuple(sorted(silent)), tuple(sorted(denying)))
 
 
 def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:

@@ -42,8 +42,10 @@ from neumann.backup.restore.adopt import (
     newest_data,
     write_member,
 )
-from neumann.backup.restore.execute import access_denied, query_peer, refuse_changed, refuse_living_cluster
-from neumann.backup.restore.replay import Replay, check_tables, copy_tables
+from neumann.backup.restore.base_tables import check_tables, copy_tables
+from neumann.backup.restore.execute import refuse_changed
+from neumann.backup.restore.peers import access_denied, query_peer, refuse_living_cluster
+from neumann.backup.restore.replay import Replay
 from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.format import names, node_files

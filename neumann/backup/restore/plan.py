@@ -19,13 +19,10 @@ from neumann.backup.archive.catalog import Catalog, KnownSegment, describe_lost_
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.archive.writes import Span, Writes, writes_in
 from neumann.backup.restore import lost_end, newest_backup
+from neumann.backup.restore.base_tables import check_tables, find_tables
 from neumann.backup.restore.bases import has_nearer_base, unlikely_backups
 from neumann.backup.restore.clock_errors import refuse_unreliable_time
 from neumann.backup.restore.path import RecoveryPath, Snapshot, empty_snapshots, find_path, snapshots_in
-from neumann.backup.restore.replay import (
-    check_tables,
-    find_tables,
-)
 from neumann.env.interfaces import Env, Files
 from neumann.errors import (
     ArchiveGap,

@@ -11,40 +11,31 @@ process derives them itself, as it always does where it has no helpers.
 The log does not record whether a condition held, so each one needs its row. Looking them up one by one would
 decode a block for every condition. A replay with many conditions therefore looks ahead to its next flush, and
 reads all their rows in one pass over each table file.
-
-A snapshot's table files are linked within one data directory, and copied from anywhere else, so that a backup
-never shares a byte with the new state. A copy is verified while it is made (download.py).
 """
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain, islice
-from operator import ge
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from itertools import chain
 
-from neumann.backends.router import find_cold, is_cold, require_warm
 from neumann.backup.archive.catalog import Catalog, LogPart
 from neumann.backup.archive.timelines import Stretch
-from neumann.backup.restore.download import Original, download, locate
+from neumann.backup.restore.content import ContentSummary as ContentSummary  # released pickles name it here
+from neumann.backup.restore.content import blocks_per_read
 from neumann.backup.restore.log_frames import LogFrames
 from neumann.env import helpers
-from neumann.env.interfaces import Disk, Files
-from neumann.errors import ColdObject, Corrupt
+from neumann.env.interfaces import Disk
+from neumann.errors import Corrupt
 from neumann.format import names
 from neumann.format import special as special_format
-from neumann.format import table as table_format
-from neumann.format.checksum import DIGEST_BYTES
 from neumann.format.command import decode_body
 from neumann.format.frame import HEADER_BYTES, Frame, FrameHeader, Kind
 from neumann.format.history import History
 from neumann.format.manifest import Archiving, Manifest, TableRef
-from neumann.format.names import Paths
 from neumann.format.special import Marker, check_level
-from neumann.format.table import Columns, Version, fingerprint_of
-from neumann.progress import Progress, no_progress
+from neumann.format.table import Version, fingerprint_of
+from neumann.progress import Progress
 from neumann.storage.machine.apply import (
     Rows,
     apply_data,
@@ -54,11 +45,10 @@ from neumann.storage.machine.apply import (
     unusual,
 )
 from neumann.storage.machine.state import MachineState, apply_special
-from neumann.storage.snapshot.publish import open_published, table_path
 from neumann.storage.store.cache import BlockCache
-from neumann.storage.store.helper_jobs import FLUSH_FRAMES, VERIFY, rows_of
+from neumann.storage.store.helper_jobs import FLUSH_FRAMES, rows_of
 from neumann.storage.store.memtable import sorted_runs
-from neumann.storage.store.merge import BLOCKS_PER_READ, merge, without_tombstones
+from neumann.storage.store.merge import merge, without_tombstones
 from neumann.storage.store.table_reader import Table
 from neumann.storage.store.table_writer import write_runs
 from neumann.storage.store.view import SortedRows, View
@@ -75,17 +65,6 @@ _BATCH_FLUSHES = 2
 BATCH_VALUE_BYTES = 32 * 1024 * 1024
 """A short log may have conditions on large rows. Beyond this size, they are looked up one by one."""
 _CACHE_BYTES = 16 * 1024 * 1024
-_SMALL_BLOCK_BYTES = 128 * 1024
-HELPED_ROWS = 200_000
-"""A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
-COUNT = "count_content"
-
-
-class ContentSummary(NamedTuple):
-    """What a state holds: the number of rows, and the digest of their content."""
-
-    rows: int
-    digest: bytes
 
 
 class Replay:
@@ -273,7 +252,7 @@ class Replay:
     def _merge(self, count: int) -> None:
         """Merge the newest tables, which this replay has written."""
         merged, self._refs = self._refs[:count], self._refs[count:]
-        sources = [table.chunks(blocks_per_read=_blocks_per_read(table)) for table in self._tables[:count]]
+        sources = [table.chunks(blocks_per_read=blocks_per_read(table)) for table in self._tables[:count]]
         del self._tables[:count]
         runs = merge(sources, drop_tombstones=not self._has_older_rows)
         self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
@@ -299,148 +278,3 @@ def _cut_inside(
         commands = None
     kept = through_index - header.first_index + 1
     return header._replace(last_index=through_index), None if commands is None else commands[:kept]
-
-
-def check_tables(files: Files, directory: str, manifest: Manifest) -> None:
-    """Read every table file of a snapshot. Corrupt if one is missing or does not match the manifest."""
-    originals = find_tables(files, directory, manifest.tables)
-    with _naming_cold(files, originals):
-        for ref, original in originals.items():
-            Table(files, original.path, ref).check()
-
-
-def find_tables(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[TableRef, Original]:
-    """Locate table files without reading them. Corrupt if one is missing, ColdObject if some are cold."""
-    originals = locate(files, directory, refs)
-    require_warm(files, [one.path for one in originals.values() if is_cold(files, one.path)])
-    return originals
-
-
-@contextlib.contextmanager
-def _naming_cold(files: Files, originals: Mapping[TableRef, Original]) -> Iterator[None]:
-    """If a read finds a cold file that the listing did not show, the error names all of them."""
-    try:
-        yield
-    except ColdObject:
-        require_warm(files, find_cold(files, [one.path for one in originals.values()]))
-        raise
-
-
-def copy_tables(
-    disk: Disk,
-    source: str,
-    target: str,
-    refs: Sequence[TableRef],
-    root: str,
-    files: Files | None = None,
-    reuse: Sequence[str] = (),
-    *,
-    jobs: int = 0,
-    progress: Progress = no_progress,
-) -> list[Original]:
-    """Copy or link table files from `source` to `target`, durably. Returns those that were copied.
-
-    `root` is the data directory. `files` reads `source` if that may be on another machine. `reuse` are
-    directories below `root` whose good tables are linked instead of copied. Corrupt names a file that is
-    missing, or whose copy is corrupt. Links to `source` are not verified. `progress` counts bytes.
-    """
-    files = files or disk
-    disk.make_dirs(target)
-    absent = [ref for ref in refs if not disk.exists(f"{target}/{names.table_name(ref.digest)}")]
-    copied = {}
-    for ref, original in find_tables(files, source, absent).items():
-        if linked := original.path if is_linked(source, root) else _intact_copy(disk, reuse, ref):
-            disk.link(linked, f"{target}/{names.table_name(ref.digest)}")
-        else:
-            copied[ref] = original
-    with _naming_cold(files, copied):
-        download(files, copied, disk, target, jobs, progress)
-    disk.sync_dir(target)
-    return [*copied.values()]
-
-
-def copied_bytes(
-    disk: Disk, source: str, refs: Sequence[TableRef], root: str, files: Files, reuse: Sequence[str] = ()
-) -> int:
-    """How many bytes `copy_tables` would copy."""
-    if is_linked(source, root):
-        return 0
-    missing = [ref for ref in refs if not _intact_copy(disk, reuse, ref)]
-    return sum(original.size for original in locate(files, source, missing).values())
-
-
-def is_linked(source: str, root: str) -> bool:
-    """Whether tables in `source` are linked, because they are in the same data directory."""
-    return source.startswith(f"{root}/")
-
-
-def _intact_copy(disk: Disk, directories: Sequence[str], ref: TableRef) -> str:
-    """The path of an intact copy of this table in one of the directories, "" for none."""
-    for directory in directories:
-        path = f"{directory}/{names.table_name(ref.digest)}"
-        if disk.exists(path):
-            with contextlib.suppress(Corrupt):
-                Table(disk, path, ref).check()
-                return path
-    return ""
-
-
-def table_directories(disk: Disk, paths: Paths) -> list[str]:
-    """The directories of a node that have tables."""
-    published = [f"{paths.snapshots}/{name}" for name in disk.list(paths.snapshots)]
-    return [paths.store, *published]
-
-
-def read_content(
-    disk: Files, directory: str, manifest: Manifest, copies: Mapping[TableRef, str] | None = None
-) -> ContentSummary:
-    """Read every row of a stopped state, and verify every byte of its tables. `copies` has other paths at
-    which to read some of them."""
-    elsewhere = copies or {}
-    tables = [
-        Table(disk, elsewhere.get(ref) or table_path(disk, directory, ref.digest), ref)
-        for ref in manifest.tables
-    ]
-    if sum(ref.rows for ref in manifest.tables) < HELPED_ROWS or not helpers.useful_count(disk):
-        return _summarize([_verified(table) for table in tables])
-    with contextlib.closing(helpers.Helpers(1)) as helper:
-        helper.submit(VERIFY, {"tables": [(table.path, table.ref) for table in tables]})
-        summary = _summarize([_in_order(table) for table in tables])
-        helper.results()
-        return summary
-
-
-def _in_order(table: Table) -> Iterator[Columns]:
-    """The rows of a table that is not verified yet. A merge of rows that are out of order might never end."""
-    for run in table.chunks(blocks_per_read=_blocks_per_read(table)):
-        if any(map(ge, run.keys, run.keys[1:])):
-            raise Corrupt(f"{table.path}: the rows are out of order")
-        yield run
-
-
-def _summarize(sources: Sequence[Iterator[Columns]]) -> ContentSummary:
-    digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
-    rows = 0
-    for run in merge(sources, drop_tombstones=True):
-        rows += len(run.keys)
-        digest.update(table_format.content_bytes(run))
-    return ContentSummary(rows, digest.digest())
-
-
-def count_content(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
-    """A job for env/worker.py: `read_content` of the published snapshot in `directory`."""
-    directory = params["directory"]
-    content = read_content(disk, directory, open_published(disk, directory))
-    return {"rows": content.rows, "content_digest": content.digest.hex()}
-
-
-def _verified(table: Table) -> Iterator[Columns]:
-    """Verified rows, in runs as large as a merge needs them."""
-    blocks = table.verified_runs()
-    while some := list(islice(blocks, _blocks_per_read(table))):
-        yield table_format.concatenate(some)
-
-
-def _blocks_per_read(table: Table) -> int:
-    """A merge holds a run of every table file, and a block is at least as large as its largest row."""
-    return BLOCKS_PER_READ if table.mean_block_bytes <= _SMALL_BLOCK_BYTES else 1

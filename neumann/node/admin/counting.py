@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from neumann.backup.restore.replay import COUNT
+from neumann.backup.restore.content import COUNT
 from neumann.errors import BadInput, NeumannError, NotFound
 from neumann.format import names
 from neumann.node.lifecycle.host import Host

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from neumann.backup.restore import adopt, swap
-from neumann.backup.restore.replay import table_directories
+from neumann.backup.restore.base_tables import table_directories
 from neumann.config import Config
 from neumann.env import Env
 from neumann.env.files import is_full

@@ -42,7 +42,7 @@ from typing import Any, NamedTuple
 
 from neumann.backup.restore import swap
 from neumann.backup.restore.adopt import read_identity
-from neumann.backup.restore.execute import query_peers
+from neumann.backup.restore.peers import query_peers
 from neumann.config import Config
 from neumann.env import Disk, Env, Net
 from neumann.env.files import is_full, read_file

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore import replay
+from neumann.backup.restore import content, replay
 from neumann.env import helpers, worker
 from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format import names
@@ -41,7 +41,7 @@ def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     monkeypatch.setattr(helpers, "useful_count", lambda _: 2)
     monkeypatch.setattr(replay, "FLUSH_ROWS", 6)
     monkeypatch.setattr(replay, "FLUSHED_TABLES_MAX", 7)
-    monkeypatch.setattr(replay, "HELPED_ROWS", 0)
+    monkeypatch.setattr(content, "HELPED_ROWS", 0)
     yield given
     assert own_children() <= before
 
@@ -109,7 +109,7 @@ def test_a_bad_table_is_found(tmp_path: Path, keys: str, cause: str) -> None:
         file.write(b"X")
     manifest = Cluster.fresh(DISK, str(tmp_path)).manifest._replace(tables=(ref,))
     with pytest.raises(Corrupt, match=cause):
-        replay.read_content(DISK, str(tmp_path), manifest)
+        content.read_content(DISK, str(tmp_path), manifest)
 
 
 def test_a_helper_dies_with_its_command() -> None:

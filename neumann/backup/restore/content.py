@@ -1,0 +1,89 @@
+"""Counts the rows of a state, and computes the digest by which two states are compared."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from operator import ge
+from typing import Any, NamedTuple
+
+from neumann.env import helpers
+from neumann.env.interfaces import Disk, Files
+from neumann.errors import Corrupt
+from neumann.format import table as table_format
+from neumann.format.checksum import DIGEST_BYTES
+from neumann.format.manifest import Manifest, TableRef
+from neumann.format.table import Columns
+from neumann.storage.snapshot.publish import open_published, table_path
+from neumann.storage.store.helper_jobs import VERIFY
+from neumann.storage.store.merge import BLOCKS_PER_READ, merge
+from neumann.storage.store.table_reader import Table
+
+_SMALL_BLOCK_BYTES = 128 * 1024
+HELPED_ROWS = 200_000
+"""A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
+COUNT = "count_content"
+
+
+class ContentSummary(NamedTuple):
+    """What a state holds: the number of rows, and the digest of their content."""
+
+    rows: int
+    digest: bytes
+
+
+def read_content(
+    disk: Files, directory: str, manifest: Manifest, copies: Mapping[TableRef, str] | None = None
+) -> ContentSummary:
+    """Read every row of a stopped state, and verify every byte of its tables. `copies` has other paths at
+    which to read some of them."""
+    elsewhere = copies or {}
+    tables = [
+        Table(disk, elsewhere.get(ref) or table_path(disk, directory, ref.digest), ref)
+        for ref in manifest.tables
+    ]
+    if sum(ref.rows for ref in manifest.tables) < HELPED_ROWS or not helpers.useful_count(disk):
+        return _summarize([_verified(table) for table in tables])
+    with contextlib.closing(helpers.Helpers(1)) as helper:
+        helper.submit(VERIFY, {"tables": [(table.path, table.ref) for table in tables]})
+        summary = _summarize([_in_order(table) for table in tables])
+        helper.results()
+        return summary
+
+
+def _in_order(table: Table) -> Iterator[Columns]:
+    """The rows of a table that is not verified yet. A merge of rows that are out of order might never end."""
+    for run in table.chunks(blocks_per_read=blocks_per_read(table)):
+        if any(map(ge, run.keys, run.keys[1:])):
+            raise Corrupt(f"{table.path}: the rows are out of order")
+        yield run
+
+
+def _summarize(sources: Sequence[Iterator[Columns]]) -> ContentSummary:
+    digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
+    rows = 0
+    for run in merge(sources, drop_tombstones=True):
+        rows += len(run.keys)
+        digest.update(table_format.content_bytes(run))
+    return ContentSummary(rows, digest.digest())
+
+
+def count_content(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+    """A job for env/worker.py: `read_content` of the published snapshot in `directory`."""
+    directory = params["directory"]
+    content = read_content(disk, directory, open_published(disk, directory))
+    return {"rows": content.rows, "content_digest": content.digest.hex()}
+
+
+def _verified(table: Table) -> Iterator[Columns]:
+    """Verified rows, in runs as large as a merge needs them."""
+    blocks = table.verified_runs()
+    while some := list(islice(blocks, blocks_per_read(table))):
+        yield table_format.concatenate(some)
+
+
+def blocks_per_read(table: Table) -> int:
+    """A merge holds a run of every table file, and a block is at least as large as its largest row."""
+    return BLOCKS_PER_READ if table.mean_block_bytes <= _SMALL_BLOCK_BYTES else 1

@@ -1,0 +1,99 @@
+"""Queries the configured peers, so that no restore replaces a member of a cluster that is still serving."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from neumann.env.interfaces import Net
+from neumann.errors import (
+    InUse,
+    NeumannError,
+    OutcomeUnknown,
+    Unavailable,
+)
+from neumann.format import history as history_format
+from neumann.format.history import Seen
+
+_QUERY_TIMEOUT_S = 2.0
+
+
+class PeerReplies(NamedTuple):
+    """What the configured peers report about a cluster: the highest timeline that they know, which of them
+    serve it, which did not respond, and which are running but did not report their state."""
+
+    seen: Seen
+    serving: tuple[str, ...] = ()
+    silent: tuple[str, ...] = ()
+    denying: tuple[str, ...] = ()
+
+    def refuse_if_serving(self, cluster_id: bytes) -> None:
+        """InUse if a peer serves the cluster, or may do so. One that did not respond does not block."""
+        if self.serving:
+            raise InUse(
+                f"cluster {cluster_id.hex()} is alive: {', '.join(self.serving)} serves it",
+                remedy="stop it on all nodes first, or restore to another directory with --to",
+            )
+        if self.denying:
+            raise access_denied(", ".join(self.denying))
+
+
+def access_denied(peer: str) -> InUse:
+    """The error for a peer that is running, and will not report its state."""
+    return InUse(
+        f"a peer is running and does not report its state, so it may be serving a cluster: {peer}",
+        remedy="stop it first, or give this node matching TLS settings and a certificate that it accepts; "
+        "if no node is at that address, remove it from `peers` for this command",
+    )
+
+
+NO_PEERS = PeerReplies(Seen())
+
+
+async def refuse_living_cluster(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> Seen:
+    """InUse if one of these peers serves this cluster. Returns the highest timeline that they know."""
+    replies = await query_peers(net, peers, cluster_id)
+    replies.refuse_if_serving(cluster_id)
+    return replies.seen
+
+
+async def query_peer(net: Net, address: str) -> Mapping[str, Any] | None:
+    """The peer's report of its state, or None if nothing at the address reacts. Any other outcome, such as a
+    failed TLS handshake, is a NeumannError: it is not evidence that the peer is down."""
+    try:
+        report = await net.call(address, "who", [], _QUERY_TIMEOUT_S)
+    except NeumannError as error:
+        if type(error) in (Unavailable, OutcomeUnknown) and not error.detail.get("reached"):
+            return None
+        raise
+    match report:
+        case {"cluster_id": bytes(), "serves": bool()}:
+            return dict(report)
+    raise Unavailable("its response is not that of a neumann node")
+
+
+async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> PeerReplies:
+    """Query all peers about this cluster, in parallel."""
+    if not peers:
+        return NO_PEERS
+    import asyncio  # loading it takes as long as a small restore
+
+    seen, alive, silent, denying = Seen(), list[str](), list[str](), list[str]()
+
+    async def query(node_id: str, address: str) -> None:
+        nonlocal seen
+        try:
+            report = await query_peer(net, address)
+        except NeumannError as error:
+            denying.append(f"{node_id} at {address} ({error.message})")
+            return
+        if report is None:
+            silent.append(node_id)
+        elif report["cluster_id"] == cluster_id:
+            if report["serves"]:
+                alive.append(f"{node_id} at {address}")
+            if report.get("history"):
+                seen |= Seen.of(history_format.decode(report["history"], f"the response of {node_id}"))
+
+    await asyncio.gather(*(query(*peer) for peer in sorted(peers.items())))
+    return PeerReplies(seen, tuple(sorted(alive)), tuple(sorted(silent)), tuple(sorted(denying)))
