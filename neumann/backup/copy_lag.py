@@ -34,7 +34,7 @@ def first_write_ns(repository: RepositoryFiles, history: History, after_ns: int)
             scan = catalog.scan(segment, bodies=False)
             if not scan.entries or scan.last_time_ns <= after_ns:
                 continue
-            for header in catalog.headers(segment):
+            for header in catalog.reader.headers(segment):
                 is_wanted = header.time_ns > after_ns and header.first_index <= stretch.fork_index
                 if header.kind is Kind.DATA and is_wanted:
                     return header.time_ns

@@ -237,7 +237,7 @@ def _was_undone(split: _Split, own: Catalog, archive: Catalog, uploaded_index: i
 def _is_contradicted(archive: Catalog, timeline: Timeline, point: LogPoint) -> bool:
     """A copy of the directory has the same timeline, and may have archived other entries at its indexes."""
     segment = archive.last_to_begin(timeline, point.index)
-    ends = [one.end for one in archive.headers(segment)] if segment is not None else []
+    ends = [one.end for one in archive.reader.headers(segment)] if segment is not None else []
     return bool(ends) and ends[-1].index >= point.index and point not in ends
 
 
@@ -247,7 +247,9 @@ def _leads_to(own: Catalog, fork: HistoryRecord) -> bool:
     assert fork.parent is not None
     if (segment := own.last_to_begin(fork.parent, fork.fork_index)) is None:
         return True  # a node drops only log that it has archived
-    frames = (one for one in own.headers(segment) if one.first_index <= fork.fork_index <= one.last_index)
+    frames = (
+        one for one in own.reader.headers(segment) if one.first_index <= fork.fork_index <= one.last_index
+    )
     return any(frame.time_ns == fork.fork_time_ns for frame in frames)
 
 
@@ -261,7 +263,7 @@ def _last_write(own: Catalog) -> LogPoint:
     start = None
     for segment in own.newest_first(max(own.timelines)) if own.timelines else ():
         scan = own.scan(segment, bodies=False)
-        if own.problems or own.is_corrupt(segment, scan) or start not in (None, scan.last):
+        if own.problems or own.reader.is_corrupt(segment, scan) or start not in (None, scan.last):
             raise Corrupt(f"{own.tail}: the log is corrupt or has a gap")
         if scan.entries and (write := next(client_writes(own, segment), None)) is not None:
             return write.end

@@ -261,7 +261,7 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
             directory = find_source(call, files, archive).wal_directory
             cluster_id = bytes.fromhex(reply["cluster_id"])
             catalog = _catalog(call, files, archive, directory)
-            copy = read_back(catalog.read_path, directory, reply["file"], reply["name"], cluster_id)
+            copy = read_back(catalog.reader.read_path, directory, reply["file"], reply["name"], cluster_id)
             parsed = names.parse_segment(reply["file"])
             assert parsed is not None
             archived = Archived(cluster_id, str(parsed[0]), reply["index"])

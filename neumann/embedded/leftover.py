@@ -134,7 +134,7 @@ def _has_other_members(manifest: Manifest, own: Catalog) -> bool:
     """A learner that joined after the last snapshot is only in the log."""
     configurations = [manifest.configuration]
     for segment in own.walk(manifest.history.timeline, manifest.point.index + 1):
-        configurations += configurations_of(own.read(segment), segment.path)
+        configurations += configurations_of(own.reader.read(segment), segment.path)
     return len(configurations[-1].members) > 1
 
 

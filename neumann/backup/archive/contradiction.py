@@ -31,15 +31,15 @@ def contradiction(catalog: Catalog, manifest: Manifest) -> WrongHistory | None:
 def _is_contradicted(catalog: Catalog, manifest: Manifest) -> bool:
     point, history = manifest.point, manifest.history
     segment = catalog.last_to_begin(history.timeline, point.index + 1)
-    if point == history.base or segment is None or catalog.is_tail(segment):
+    if point == history.base or segment is None or catalog.reader.is_tail(segment):
         return False
     if segment.first_index == point.index + 1:
         return segment.previous != point
     scan = catalog.scan(segment, bodies=False)
-    if scan.end is End.OPEN and not catalog.is_partial(segment):  # its entries may be uncommitted
+    if scan.end is End.OPEN and not catalog.reader.is_partial(segment):  # its entries may be uncommitted
         return False
     if scan.last.index > point.index:
-        return all(header.end != point for header in catalog.headers(segment))
+        return all(header.end != point for header in catalog.reader.headers(segment))
     if scan.last.index == point.index:
         return scan.last != point
     # The log ends before the backup. Terms and times never decrease along one log.

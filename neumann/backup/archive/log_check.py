@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from neumann.backup.archive.catalog import NO_END, Catalog, SegmentFile, gap
+from neumann.backup.archive.catalog import NO_END, Catalog, gap
+from neumann.backup.archive.reader import SegmentFile
 from neumann.errors import (
     ArchiveGap,
     BeyondArchive,
@@ -58,7 +59,7 @@ def check_log(
     for segment, is_read in _to_check(catalog, bodies, since_ns, progress):
         files_read += is_read
         read = catalog.scan(segment, bodies=is_read)
-        if catalog.is_corrupt(segment, read):
+        if catalog.reader.is_corrupt(segment, read):
             detail = {"path": segment.path, "first_index": read.last.index + 1}
             problems.append(Corrupt(read.corruption, detail=detail))
         times = read.first_time_ns, read.last_time_ns

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from neumann.backup.archive.catalog import NO_END, Catalog, SegmentFile, gap
+from neumann.backup.archive.catalog import NO_END, Catalog, gap
+from neumann.backup.archive.reader import SegmentFile
 from neumann.errors import ColdObject, Corrupt, NeumannError
 from neumann.format.command import BATCH, DELETE, PUT, Command, decode_body, is_expiry
 from neumann.format.frame import Frame, FrameHeader, Kind, walk
@@ -70,7 +71,7 @@ def _in_timeline(
         read = catalog.scan(segment, bodies=True)
         if last is not None and last != segment.previous and (timeline, last.index + 1) not in catalog.cold():
             problems.append(gap(timeline, last.index + 1, segment.first_index - 1))
-        if catalog.is_corrupt(segment, read):
+        if catalog.reader.is_corrupt(segment, read):
             problems.append(Corrupt(read.corruption))
         last = read.last
         yield from _in_segment(catalog, segment, read.last.index, query)
@@ -99,7 +100,7 @@ def client_writes(catalog: Catalog, segment: SegmentFile) -> Iterator[FrameHeade
 
 
 def _frames(catalog: Catalog, segment: SegmentFile) -> Iterator[Frame]:
-    return walk(catalog.read(segment), SEGMENT_HEADER_BYTES, catalog.headers(segment))
+    return walk(catalog.reader.read(segment), SEGMENT_HEADER_BYTES, catalog.reader.headers(segment))
 
 
 def _in_frame(

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from enum import Enum, auto
 from typing import NamedTuple
 
-from neumann.backup.archive.catalog import NO_END, Catalog, SegmentFile
+from neumann.backup.archive.catalog import NO_END, Catalog
+from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.archive.search import client_writes
 from neumann.errors import ColdObject, Corrupt
 from neumann.format.frame import Kind
@@ -92,7 +93,7 @@ def _has_changed_rows(catalog: Catalog, span: Span) -> bool:
             and header.last_index > after_index
             and header.first_index <= until_index
             and after_ns < header.time_ns <= until_ns
-            for header in catalog.headers(segment)
+            for header in catalog.reader.headers(segment)
         ):
             return True
     return False
@@ -107,7 +108,7 @@ def _has_client_entries(catalog: Catalog, span: Span) -> bool:
                 break
             if not scan.entries:
                 continue
-            if catalog.is_corrupt(segment, catalog.scan(segment, bodies=True)):
+            if catalog.reader.is_corrupt(segment, catalog.scan(segment, bodies=True)):
                 return True
             if any(
                 one.last_index > after_index and one.first_index <= until_index and one.time_ns <= until_ns
@@ -136,6 +137,6 @@ def _has_unusable_file(catalog: Catalog, span: Span) -> bool:
         segment = catalog.last_to_begin(span.timeline, first_index)
         if segment is None or segment.first_index != first_index:
             return True
-        if catalog.is_corrupt(segment, catalog.scan(segment, bodies=False)):
+        if catalog.reader.is_corrupt(segment, catalog.scan(segment, bodies=False)):
             return True
     return False

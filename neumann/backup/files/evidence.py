@@ -59,7 +59,7 @@ def recorded_evidence(
 ) -> Iterator[Evidence]:
     """See `RecordedEvidence`."""
     timeline = path.cut.history.timeline
-    for scan in catalog.known_scans(timeline):
+    for scan in catalog.reader.known_scans(timeline):
         yield Evidence(scan.last.index, "the cache of log headers", scan.last_time_ns)
     for source in (
         _from_extent(repository, catalog, timeline),

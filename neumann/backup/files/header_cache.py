@@ -16,7 +16,8 @@ from typing import Any
 
 import msgpack
 
-from neumann.backup.archive.catalog import Catalog, KnownSegment
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.files.repository import LOG, Backup, RepositoryFiles
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline

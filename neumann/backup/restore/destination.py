@@ -194,7 +194,7 @@ def _has_several_members(catalog: Catalog, path: RecoveryPath) -> bool:
         segment = part.segment
         if segment.timeline != timeline:
             break
-        if changes := configurations_of(catalog.read(segment), segment.path, part.through_index):
+        if changes := configurations_of(catalog.reader.read(segment), segment.path, part.through_index):
             return len(changes[-1].members) > 1
     manifest = path.snapshot.manifest
     return manifest.history.timeline == timeline and len(manifest.configuration.members) > 1

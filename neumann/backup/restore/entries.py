@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from neumann.backup.archive.catalog import Catalog, SegmentFile
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.restore.path import CutPoint
 from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
@@ -68,7 +69,7 @@ def _summary(catalog: Catalog, segment: SegmentFile, header: FrameHeader, index:
 
 
 def _frame(catalog: Catalog, segment: SegmentFile, header: FrameHeader) -> Frame:
-    data = catalog.read(segment)
+    data = catalog.reader.read(segment)
     for frame in frame_format.walk(data, SEGMENT_HEADER_BYTES, headers_of(data, segment.path)):
         if frame.header.first_index == header.first_index:
             return frame_format.decode(frame.data)

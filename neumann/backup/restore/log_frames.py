@@ -19,7 +19,7 @@ class LogFrames:
     """Iterates over the frames of these parts, once. `ahead` has those that only `peek` has seen so far."""
 
     def __init__(self, catalog: Catalog, parts: Sequence[LogPart]) -> None:
-        catalog.prefetch(part.segment for part in parts)
+        catalog.reader.prefetch(part.segment for part in parts)
         self.ahead: deque[LogFrame] = deque()
         self._unread = (frame for part in parts for frame in frames_in(catalog, part))
 
@@ -38,7 +38,7 @@ class LogFrames:
 
 def frames_in(catalog: Catalog, part: LogPart) -> Iterator[LogFrame]:
     """Yield the frames of one part."""
-    pieces = catalog.read_pieces(part.segment)
+    pieces = catalog.reader.read_pieces(part.segment)
     data, index = next(pieces, b""), part.after_index
     offset = position = SEGMENT_HEADER_BYTES  # of the next frame: in the file, and in `data`
     while index < part.through_index:

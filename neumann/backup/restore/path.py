@@ -24,16 +24,10 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from neumann.backup.archive import backups_only, timelines, writes
-from neumann.backup.archive.catalog import (
-    Catalog,
-    LogPart,
-    SegmentFile,
-    describe_gap,
-    describe_lost_log,
-    restore_points,
-)
+from neumann.backup.archive.catalog import Catalog, LogPart, describe_gap, describe_lost_log, restore_points
 from neumann.backup.archive.contradiction import contradiction
 from neumann.backup.archive.log_check import LogCheck, check_log
+from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.archive.timelines import Lineage, Position, Stretch
@@ -380,7 +374,7 @@ def _named(catalog: Catalog, stretches: list[Stretch], name: str) -> Position:
 
 
 def _last_frame(catalog: Catalog, part: LogPart) -> tuple[SegmentFile, FrameHeader]:
-    headers = catalog.headers(part.segment)
+    headers = catalog.reader.headers(part.segment)
     return part.segment, next(h for h in reversed(headers) if h.first_index <= part.through_index)
 
 
@@ -526,7 +520,7 @@ def _add_segment(
     """Follow the log through one segment. False if the archive ends in it."""
     stretch = stretches[reach.number]
     scan = catalog.scan(segment, bodies=bodies)
-    is_partial = catalog.is_partial(segment)
+    is_partial = catalog.reader.is_partial(segment)
     if is_partial and scan.last.index <= reach.cursor.index:
         _end(catalog, stretches, stop, reach)
         return False
@@ -564,7 +558,7 @@ def _add_all_frames(segment: SegmentFile, scan: SegmentScan, reach: Reach) -> No
 
 def _add_part(catalog: Catalog, segment: SegmentFile, last_index: int, stop: Stop, reach: Reach) -> None:
     """Add the frames of one segment after the cursor, up to an index or a time."""
-    headers = catalog.headers(segment)
+    headers = catalog.reader.headers(segment)
     after = reach.cursor
     if segment.first_index == after.index + 1:
         is_joined = segment.previous == after
@@ -666,7 +660,7 @@ def _find_next_frame(catalog: Catalog, stretches: Sequence[Stretch], reach: Reac
     segment = _segment_at(catalog, stretches[reach.number], reach.cursor.index + 1, bodies=True)
     if segment is None:
         return
-    later = [h for h in catalog.headers(segment) if h.last_index > reach.cursor.index]
+    later = [h for h in catalog.reader.headers(segment) if h.last_index > reach.cursor.index]
     if later:
         reach.next_frame = (segment, later[0])
 

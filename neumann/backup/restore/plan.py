@@ -15,7 +15,8 @@ from typing import NamedTuple, Self
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import parallel_reads
 from neumann.backup.archive import backups_only, claim, sources, timelines
-from neumann.backup.archive.catalog import Catalog, KnownSegment, describe_lost_log
+from neumann.backup.archive.catalog import Catalog, describe_lost_log
+from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.archive.writes import Span, Writes, writes_in
 from neumann.backup.restore import lost_end, newest_backup
@@ -354,7 +355,7 @@ def _notes_on_missing_log(directory: str, path: RecoveryPath, has_snapshots: boo
 
 def _notes_on_tail(catalog: Catalog, path: RecoveryPath) -> list[str]:
     """Only committed entries are archived (R6). Those in a node's own log may not be committed."""
-    tail = [part for part in path.parts if catalog.is_tail(part.segment)]
+    tail = [part for part in path.parts if catalog.reader.is_tail(part.segment)]
     if not tail:
         return []
     first, last = tail[0].after_index + 1, tail[-1].through_index

@@ -21,8 +21,10 @@ from itertools import chain
 
 from neumann.backup.archive.catalog import Catalog, LogPart
 from neumann.backup.archive.timelines import Stretch
-from neumann.backup.restore.content import ContentSummary as ContentSummary  # released pickles name it here
-from neumann.backup.restore.content import blocks_per_read
+from neumann.backup.restore.content import (
+    ContentSummary,  # noqa: F401  # released pickles name it here
+    blocks_per_read,
+)
 from neumann.backup.restore.log_frames import LogFrames
 from neumann.env import helpers
 from neumann.env.interfaces import Disk

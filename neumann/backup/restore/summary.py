@@ -71,7 +71,7 @@ def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> dict[str, A
                 "last_index": catalog.scan(head, bodies=False).last.index,
             }
             for head in catalog.files
-            if catalog.is_partial(head)
+            if catalog.reader.is_partial(head)
         ],
         "wrong": [str(error) for error in problems],
         "notes": survey.notes,

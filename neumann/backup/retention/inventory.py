@@ -186,7 +186,7 @@ def _has_unusable_end(catalog: Catalog, timeline: Timeline) -> bool:
     segment = catalog.last_to_begin(timeline)
     if segment is None or segment.first_index != starts[-1]:
         return True
-    return catalog.is_corrupt(segment, catalog.scan(segment, bodies=False))
+    return catalog.reader.is_corrupt(segment, catalog.scan(segment, bodies=False))
 
 
 def _has_fork(catalog: Catalog, record: HistoryRecord) -> bool:
@@ -200,7 +200,7 @@ def _has_fork(catalog: Catalog, record: HistoryRecord) -> bool:
     if scan.last.index <= record.fork_index:
         return (scan.last.index, scan.last_time_ns) == (record.fork_index, record.fork_time_ns)
     try:
-        frames = catalog.headers(segment)
+        frames = catalog.reader.headers(segment)
     except ColdObject:  # in doubt, retention keeps one more backup
         return False
     return any(
@@ -288,7 +288,7 @@ def _intact_indexes(catalog: Catalog, lost: Container[str]) -> dict[str, int]:
             scan = catalog.scan(segment, bodies=False)
             diverges = end is not None and end.index == segment.previous.index and end != segment.previous
             is_lost = names.segment_name(timeline, segment.first_index) in lost
-            if not (diverges or is_lost or catalog.is_corrupt(segment, scan)):
+            if not (diverges or is_lost or catalog.reader.is_corrupt(segment, scan)):
                 intact[segment.path.rpartition("/")[2]] = scan.last.index
             end = scan.last
     return intact

@@ -85,7 +85,7 @@ def _identity(address: str) -> str:
 
 
 def _newest_first(catalog: Catalog, parts: Sequence[LogPart]) -> Iterator[tuple[int, Command]]:
-    catalog.prefetch(part.segment for part in reversed(parts))
+    catalog.reader.prefetch(part.segment for part in reversed(parts))
     for part in reversed(parts):
         for _, _, header, frame in reversed(list(frames_in(catalog, part))):
             if header.kind is Kind.DATA:

@@ -84,7 +84,7 @@ def _count_sessions(
     parts = window.parts()
     total = sum(part.through_index - part.after_index for part in parts)
     done = 0
-    window.last.catalog.prefetch(part.segment for part in parts)
+    window.last.catalog.reader.prefetch(part.segment for part in parts)
     for part in parts:
         for index, time_ns, command in commands_in(window.last.catalog, part):
             session, writes = _writes_of(command)

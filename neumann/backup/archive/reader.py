@@ -1,0 +1,303 @@
+"""Reads and scans the log files of a catalog, and keeps the results so that no file is fetched twice."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Container, Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from neumann.backends.prefetch import Prefetcher
+from neumann.backends.router import is_plain_file
+from neumann.backup.archive.parts import list_with_parts, part_key, vanished_error
+from neumann.env.interfaces import Files
+from neumann.env.scratch import Spool
+from neumann.errors import (
+    Corrupt,
+    FormatTooNew,
+)
+from neumann.format import frame as frame_format
+from neumann.format import names
+from neumann.format import segment as segment_format
+from neumann.format.frame import HEADER_BYTES, CorruptFrame, FrameHeader
+from neumann.format.ids import LogPoint, Timeline
+from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.storage.wal.segment_file import (
+    SEAL_BYTES_MAX,
+    End,
+    Seal,
+    SegmentScan,
+    headers_of,
+    intact_frames,
+    scan_part,
+    scan_segment,
+    seal_in,
+)
+
+SegmentKey = tuple[Timeline, int]
+"""The timeline and first index of a segment, as in its name."""
+
+
+class SegmentFile(NamedTuple):
+    """A segment file, known by its name and first bytes. `first_time_ns` is 0 if it has no frame."""
+
+    path: str
+    cluster_id: bytes
+    timeline: Timeline
+    first_index: int
+    previous: LogPoint
+    first_time_ns: int
+    bytes: int
+
+
+class KnownSegment(NamedTuple):
+    """A sealed segment or a part whose headers were read before, and the size that a listing showed."""
+
+    bytes: int
+    scan: SegmentScan
+
+
+class LogReader:
+    """The files of one archive, by path. `names` is its listing. `Catalog` describes the arguments."""
+
+    def __init__(
+        self,
+        disk: Files,
+        directory: str,
+        tail: str,
+        prefetcher: Prefetcher,
+        known: Mapping[str, KnownSegment],
+        *,
+        for_replay: bool,
+    ) -> None:
+        self.is_remote = not is_plain_file(disk, directory)
+        self._disk = disk
+        self._directory = directory
+        self._tail = tail
+        self._prefetcher = prefetcher
+        self._spool = Spool(spills=for_replay)
+        self._known = {f"{directory}/{name}": one for name, one in known.items()}
+        self._sizes: dict[str, int] = {}
+        self._scans: dict[tuple[str, bool], SegmentScan] = {}
+        self._downloaded: dict[str, SegmentScan] = {}
+        self.names, self.parts = list_with_parts(disk, directory, prefetcher, self._is_known_part)
+
+    # --- scans -----------------------------------------------------------------------------------
+
+    def is_tail(self, segment: SegmentFile) -> bool:
+        """Whether the file is in a node's own log, and not in the archive."""
+        return bool(self._tail) and segment.path.startswith(f"{self._tail}/")
+
+    def is_partial(self, segment: SegmentFile) -> bool:
+        """Whether the segment may still grow. Then it is not corruption that it has no end."""
+        is_open = self.is_tail(segment) and self.scan(segment, bodies=False).end is End.OPEN
+        return is_open or segment.path.endswith(names.PART)
+
+    def is_corrupt(self, segment: SegmentFile, scan: SegmentScan) -> bool:
+        """Whether this scan of the segment shows corruption."""
+        return scan.end is End.BROKEN or (scan.end is End.OPEN and not self.is_partial(segment))
+
+    def scan(self, segment: SegmentFile, *, bodies: bool) -> SegmentScan:
+        """Read a whole segment, once. With `bodies`, and in a part, every byte is checked; otherwise the
+        frame headers."""
+        scan = self.scanned(segment.path, bodies)
+        if scan is None and segment.path in self.parts.data:
+            scan, bodies = scan_part(self.read(segment), segment.path), True
+        elif scan is None:
+            scan = self._scan_file(segment, bodies)
+        if bodies or (segment.path, True) not in self._scans:
+            self._scans[segment.path, bodies] = scan
+        return scan
+
+    def scanned(self, path: str, bodies: bool) -> SegmentScan | None:
+        """The result of `scan`, if that needs no further read."""
+        scan = self._scans.get((path, True)) or self._scans.get((path, bodies))
+        downloaded = self._downloaded.get(path)
+        return scan or (downloaded if downloaded and (bodies or downloaded.end is End.SEALED) else None)
+
+    def _scan_file(self, segment: SegmentFile, bodies: bool) -> SegmentScan:
+        try:
+            data = self.read(segment)
+        except Corrupt as error:  # a bad sector after its header, which is all that was loaded
+            head, _ = _read_head(self._disk, segment.path)
+            empty = scan_segment(head[:SEGMENT_HEADER_BYTES], segment.path, bodies=bodies)
+            return empty._replace(end=End.BROKEN, corruption=error.message)
+        return scan_segment(data, segment.path, bodies=bodies, may_be_open=self.is_tail(segment))
+
+    def headers(self, segment: SegmentFile) -> list[FrameHeader]:
+        """The headers of a segment's intact frames."""
+        if segment.path not in self.parts.data:
+            return list(headers_of(self.read(segment), segment.path))
+        last = self.scan(segment, bodies=True).last.index
+        return [one for one in headers_of(self.read(segment), segment.path) if one.last_index <= last]
+
+    def seal(self, segment: SegmentFile) -> Seal | None:
+        """The marker that ends a segment. Reads at most the end of the file."""
+        scan = self.scanned(segment.path, False)
+        if scan is not None and (scan.seal is not None or segment.path in self.parts.unread):
+            return scan.seal
+        data = self.parts.data.get(segment.path) or self._spool.get(segment.path)
+        return seal_in(data[-SEAL_BYTES_MAX:] if data else _read_end(self._disk, segment.path))
+
+    def read_seals(self, paths: list[str]) -> Iterator[Seal | None]:
+        """The markers that end these files, which are read in parallel."""
+        return map(seal_in, self._prefetcher.each(_read_end, paths))
+
+    # --- bytes -----------------------------------------------------------------------------------
+
+    def load(self, path: str, key: SegmentKey) -> SegmentFile:
+        """Read the start of a file, or all of a remote one. Corrupt unless it is the segment `key`."""
+        if path in self.parts.data:
+            data = self._read_part(path)
+            return _decode_head(data, len(data), path, key)
+        self._scans.pop((path, False), None)  # it may be from the cache
+        if not self.is_remote or not path.startswith(f"{self._directory}/"):
+            return _decode_head(*_read_head(self._disk, path), path, key)
+        data = self.read_path(path)
+        segment = _decode_head(data, len(data), path, key)
+        self._downloaded[path] = scan_segment(data, path, bodies=True)  # the spool may drop the bytes
+        return segment
+
+    def read(self, segment: SegmentFile) -> bytes:
+        """All bytes of a segment or part."""
+        return (
+            self._read_part(segment.path) if segment.path in self.parts.data else self.read_path(segment.path)
+        )
+
+    def _read_part(self, path: str) -> bytes:
+        if path in self.parts.unread:
+            try:
+                self.parts.data[path] = self._prefetcher.read(path)
+            except FileNotFoundError as error:
+                raise vanished_error(path) from error
+            except Corrupt as error:
+                self.parts.unreadable[path] = error
+            self.parts.unread.remove(path)
+            del self._scans[path, False]
+        if path in self.parts.unreadable:
+            raise self.parts.unreadable[path]
+        return self.parts.data[path]
+
+    def read_pieces(self, segment: SegmentFile) -> Iterator[bytes]:
+        """The bytes of `read`. An earlier download comes in pieces, which saves memory."""
+        is_spooled = segment.path in self._spool and segment.path not in self.parts.data
+        return self._spool.pieces(segment.path) if is_spooled else iter([self.read(segment)])
+
+    def read_path(self, path: str) -> bytes:
+        """All bytes of a file of the archive. A download is kept for the next read."""
+        data = self._spool.get(path)
+        if data is None:
+            data = self._prefetcher.read(path)
+            if self.is_remote:
+                self._spool.put(path, data)
+        return data
+
+    def prefetch(self, segments: Iterable[SegmentFile]) -> None:
+        """These segments are probably read next."""
+        wanted = (one for one in segments if one.path not in self.parts.data and one.path not in self._spool)
+        self._prefetcher.announce((one.path, one.bytes) for one in wanted)
+
+    def prefetch_paths(self, paths: Iterable[str]) -> None:
+        """The same for files that may not have been loaded yet."""
+        if wanted := [path for path in paths if path not in self._spool]:
+            self._prefetcher.announce((path, self.listed_bytes(path)) for path in wanted)
+
+    def listed_bytes(self, path: str) -> int:
+        """The size of a file as the listing has it. It differs from its length if it is encrypted."""
+        is_read = path in self.parts.data and path not in self.parts.unread
+        return len(self.parts.data[path]) if is_read else self._size(path)
+
+    def _size(self, path: str) -> int:
+        """The size of a file when it was first asked for."""
+        if path not in self._sizes:
+            self._sizes[path] = self._disk.stat(path).size_bytes
+        return self._sizes[path]
+
+    # --- the cache of headers --------------------------------------------------------------------
+
+    def is_known(self, path: str) -> bool:
+        """Whether the cache has this file, with its present size."""
+        return path in self._known and self._known[path].bytes == self._size(path)
+
+    def _is_known_part(self, path: str) -> bool:
+        try:
+            # Before the read: with a later size, a part that has grown since would seem to be known.
+            self._size(path)
+        except FileNotFoundError:  # the attempt to read it will tell
+            return False
+        return self.is_known(path) and not self._tail  # a tail is compared with the bytes of the parts
+
+    def load_known(self, path: str, key: SegmentKey) -> SegmentFile:
+        """Like `load`, from the cache."""
+        size, scan = self._known[path]
+        self._scans[path, False] = scan
+        return SegmentFile(path, scan.header.cluster_id, *key, scan.header.previous, scan.first_time_ns, size)
+
+    def known_files(
+        self, parents: Container[Timeline | None], unusable: Container[SegmentKey]
+    ) -> dict[str, KnownSegment]:
+        """The next cache: see `Catalog.known_files`. `parents` are the timelines that have a child."""
+        known = {}
+        for name in self.names:
+            path = f"{self._directory}/{name}"
+            if path in self.parts.data and path not in self.parts.unread:
+                scan = (
+                    _scan_complete_part(self.parts.data[path], path) if part_key(path)[0] in parents else None
+                )
+                if scan is not None and path in self._sizes:
+                    known[name] = KnownSegment(self._size(path), scan)
+            elif path in self.parts.unread or (scan := self.scanned(path, False)) is None:
+                if path in self._known and _key_of(self._known[path].scan) not in unusable:
+                    known[name] = self._known[path]
+            elif scan.seal is not None:
+                known[name] = KnownSegment(self._size(path), scan)
+        return known
+
+    def known_scans(self, timeline: Timeline) -> list[SegmentScan]:
+        """What `known` has of this timeline, including files that are no longer there."""
+        return [one.scan for one in self._known.values() if one.scan.header.timeline == timeline]
+
+
+def _key_of(scan: SegmentScan) -> SegmentKey:
+    return scan.header.timeline, scan.header.first_index
+
+
+def _scan_complete_part(data: bytes, path: str) -> SegmentScan | None:
+    """None unless the part is intact and ends with a frame. Only then does its size identify its content."""
+    try:
+        scan = scan_part(data, path)
+    except (Corrupt, FormatTooNew):
+        return None
+    return scan if _key_of(scan) == part_key(path) and intact_frames(data, path).bytes == len(data) else None
+
+
+def _read_head(disk: Files, path: str) -> tuple[bytes, int]:
+    """The headers of a segment and of its first frame, and the size of the file."""
+    file = disk.open(path)
+    try:
+        return file.pread(SEGMENT_HEADER_BYTES + HEADER_BYTES, 0), file.size()
+    finally:
+        file.close()
+
+
+def _read_end(disk: Files, path: str) -> bytes:
+    """b"" for what is not a regular file or fails authentication: like any corrupt file, it has no seal."""
+    try:
+        with contextlib.closing(disk.open(path)) as file:
+            return file.pread(SEAL_BYTES_MAX, max(0, file.size() - SEAL_BYTES_MAX))
+    except Corrupt:
+        return b""
+
+
+def _decode_head(data: bytes, size: int, path: str, key: SegmentKey) -> SegmentFile:
+    if not size:
+        raise Corrupt(f"{path}: the file is empty")
+    header = segment_format.decode_header(data, path)
+    if (header.timeline, header.first_index) != key:
+        raise Corrupt(
+            f"{path}: is segment {names.segment_name(header.timeline, header.first_index)} under another name"
+        )
+    try:
+        first_time_ns = frame_format.decode_header(data, SEGMENT_HEADER_BYTES).time_ns
+    except CorruptFrame:
+        first_time_ns = 0
+    return SegmentFile(path, header.cluster_id, *key, header.previous, first_time_ns, size)
