@@ -49,22 +49,13 @@ def planned(
     check: BaseCheck | None = None,
     catalog: Catalog | None = None,
 ) -> Iterator[Plan]:
-    """Plan the way to a target, for use in a `with` block. `repository` becomes `request.repo`. For `check`
-    and `catalog`, see `PathFinder`. After an automatic restore, the end of the block renews the repository's
-    header cache."""
-    requested = request.target
-    request = _resolve_backup(repository, request, catalog)
-    if repository is not None:
-        request = replace(request, repo=repository.location)
-    known = known_files(repository) if repository is not None and catalog is None else {}
-    recorded = partial(recorded_evidence, repository) if repository is not None else None
-    with contextlib.closing(PathFinder(env, request, check, known, recorded)) as finder:
-        plan = finder.plan(request, catalog)
-        if request.target != requested and plan.path.rejected:
-            raise plan.path.rejected[0]  # the log has other rows at that backup's index
+    """Plan the way to a target in order to read the past, for use in a `with` block. `repository` becomes
+    `request.repo`. For `check` and `catalog`, see `PathFinder`."""
+    resolved = _resolve(repository, request, catalog)
+    with contextlib.closing(_path_finder(env, resolved, repository, check, catalog)) as finder:
+        plan = finder.plan(resolved, catalog)
+        _refuse_contradicted_backup(request, plan)
         yield plan
-        if request.is_automatic and repository is not None and plan.catalog.timelines:
-            _renew_cache(repository, plan)
 
 
 @contextlib.contextmanager
@@ -80,13 +71,15 @@ def planned_restore(
     """Plan a restore, for use in a `with` block. Changes nothing. DiskFull if there is no disk space.
 
     A dry run reads every byte that the restore will use, and must also work on a machine that has only the
-    repository. A restore of `latest` next to a running `cluster` must reach all that it has archived.
+    repository. A restore of `latest` next to a running `cluster` must reach all that it has archived. After
+    an automatic restore, the end of the block renews the repository's header cache.
     """
     request = replace(request, running=request.running or cluster.timeline)
-    with (
-        _offering_the_rest(request, destination, repository, dry_run=dry_run),
-        planned(env, request, repository, check=verify_base if dry_run else destination.check_base) as way,
-    ):
+    resolved = _resolve(repository, request, None)
+    finder = _path_finder(env, resolved, repository, verify_base if dry_run else destination.check_base)
+    with contextlib.closing(finder), _offering_the_rest(request, destination, repository, dry_run=dry_run):
+        way = finder.plan(resolved)
+        _refuse_contradicted_backup(request, way)
         plan = with_destination(env, way, destination)
         plan.require_space()
         if dry_run:
@@ -98,6 +91,27 @@ def planned_restore(
             if cluster.archived is not None and cluster.is_running:
                 _compare(plan, cluster.archived)
         yield plan
+        if request.is_automatic and repository is not None and plan.catalog.timelines:
+            _renew_cache(repository, plan)
+
+
+def _path_finder(
+    env: Env,
+    request: Request,
+    repository: RepositoryFiles | None,
+    check: BaseCheck | None,
+    catalog: Catalog | None = None,
+) -> PathFinder:
+    if repository is None:
+        return PathFinder(env, request, check)
+    known = known_files(repository) if catalog is None else {}
+    return PathFinder(env, request, check, known, partial(recorded_evidence, repository))
+
+
+def _refuse_contradicted_backup(request: Request, plan: Plan) -> None:
+    """If the request names a backup, the log must not have other rows at that backup's index."""
+    if plan.request.target != request.target and plan.path.rejected:
+        raise plan.path.rejected[0]
 
 
 @contextlib.contextmanager
@@ -163,8 +177,10 @@ def backup_target(backup: Backup) -> tuple[Target, str]:
     return target, str(backup.manifest.history.timeline)
 
 
-def _resolve_backup(repository: RepositoryFiles | None, request: Request, catalog: Catalog | None) -> Request:
-    """Replace the name or id of a backup by its index and timeline."""
+def _resolve(repository: RepositoryFiles | None, request: Request, catalog: Catalog | None) -> Request:
+    """Fill in the repository, and replace the name or id of a backup by its index and timeline."""
+    if repository is not None:
+        request = replace(request, repo=repository.location)
     target = request.target
     if target.kind is TargetKind.BACKUP and repository is None:
         raise BadInput(f"{target.text} needs a repository", remedy="give --repo R")

@@ -15,11 +15,12 @@ from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.files.access import open_repository
 from neumann.backup.files.header_cache import known_files, open_log, remember_log
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.planning import planned
+from neumann.backup.planning import planned, planned_restore
+from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.path import RecoveryPath, all_windows, empty_snapshots, snapshots_in, windows
 from neumann.backup.restore.plan import Request
 from neumann.backup.retention.policy import DAY_NS, Keep
-from neumann.config import Config
+from neumann.config import Config, NodeConfig
 from neumann.config.by_name import encode_config
 from neumann.errors import BeyondArchive, Corrupt, WrongHistory
 from neumann.format import names
@@ -39,6 +40,13 @@ def opened(location: Path | str) -> RepositoryFiles:
 def path_to(location: Path | str, target: Target = LATEST, **options: object) -> RecoveryPath:
     with planned(file_env(), Request(target, **options), opened(location)) as plan:
         return plan.path
+
+
+def plan_start(location: Path, root: Path) -> None:
+    """Plan an automatic restore, which renews the header cache."""
+    destination = Destination.of(Config(node=NodeConfig(id="n1", data_dir=str(root / "started"))))
+    with planned_restore(file_env(), Request(LATEST, is_automatic=True), destination, opened(location)):
+        pass
 
 
 def downloaded(bucket: Bucket, word: str) -> int:
@@ -63,13 +71,13 @@ def test_a_run_reads_few_files_of_earlier_runs(bucket, tmp_path):
 
 
 @pytest.mark.parametrize("has_parts", [True, False])
-def test_an_automatic_restore_spares_the_next_one_its_requests(bucket, has_parts):
+def test_an_automatic_restore_spares_the_next_one_its_requests(bucket, has_parts, tmp_path):
     requests = []
     for runs in (5, RUNS):
         write_starts(bucket.root / str(runs), runs)
         for part in () if has_parts else bucket.root.glob("*/wal/*.part"):
             part.unlink()
-        path_to(bucket.root / str(runs), is_automatic=True)
+        plan_start(bucket.root / str(runs), tmp_path)
         bucket.reset()
         path_to(f"{LOCATION}/{runs}")
         requests.append(bucket.requests)
@@ -90,7 +98,7 @@ def test_an_old_target_needs_few_manifests(bucket, kind):
 @pytest.mark.parametrize("is_appended", [True, False])
 def test_a_late_upload_of_a_distant_ancestor_is_a_conflict(tmp_path, is_appended):
     ancestor = write_starts(tmp_path, RUNS)[2]
-    path_to(tmp_path, is_automatic=True)
+    plan_start(tmp_path, tmp_path)
     write_log(tmp_path, ancestor, [put(-1)], names.PART)
     cached, late = sorted(tmp_path.glob("wal/00000003-*.part"))
     assert cached.name in known_files(opened(tmp_path))

@@ -9,6 +9,7 @@ lost_end.py       refuses `latest` if the end of the log is known to be missing
 clock_errors.py   unreliable timestamps
 entries.py        describes the entries around a target
 plan.py           the request, and the way to its target
+notes.py          what a plan tells the operator
 destination.py    the directory and node of a restore, and what it will do to them
 execute.py        executes a plan
 peers.py          checks that no peer serves the cluster

@@ -183,23 +183,11 @@ class Survey(NamedTuple):
     snapshots: Sequence[Snapshot] = ()
 
 
-def find_path(
-    catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, timeline: str = "", running: str = ""
-) -> RecoveryPath:
-    """The path to `target`. The module lists the errors. `snapshots` are the usable ones. `timeline` is the
-    operator's choice, and `running` that of a running cluster."""
-    for snapshot in snapshots:
-        catalog.add_history(snapshot.manifest.history)
+def choose_lineage(catalog: Catalog, target: Target, timeline: str, running: str) -> list[Stretch]:
+    """The timelines that lead to `target`. `timeline` is the operator's choice, and `running` that of a
+    running cluster."""
     _check_one_cluster(catalog)
-    stretches = timelines.stretches(_history(catalog, target, timeline, running))
-    if (path := _path_into_pause(catalog, snapshots, target, stretches)) is not None:
-        return path
-    try:
-        return _path_on(catalog, snapshots, target, stretches)
-    except (BadInput, BeyondArchive) as refusal:
-        if not timeline and target.kind in (TargetKind.INDEX, TargetKind.NAME):
-            _name_other_timeline(catalog, snapshots, target, refusal)
-        raise
+    return timelines.stretches(_history(catalog, target, timeline, running))
 
 
 def latest_history(catalog: Catalog) -> History:
@@ -244,7 +232,7 @@ def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> H
     return timelines.lineage_of(catalog, target, running).history
 
 
-def _path_into_pause(
+def path_between_runs(
     catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, stretches: list[Stretch]
 ) -> RecoveryPath | None:
     """The path to the fork, if the target is a time between two runs and the archive reaches that fork."""
@@ -256,11 +244,11 @@ def _path_into_pause(
     at_base = Stop((len(stretches), child.base.index))
     for lineage, stop in ((stretches, at_fork), (timelines.stretches(child), at_base)):
         with contextlib.suppress(ArchiveGap, BeyondArchive):  # the caller reports where the log ends
-            return _path_on(catalog, snapshots, target, lineage, stop)
+            return find_path(catalog, snapshots, target, lineage, stop)
     return None
 
 
-def _path_on(
+def find_path(
     catalog: Catalog,
     snapshots: Sequence[Snapshot],
     target: Target,
@@ -269,6 +257,7 @@ def _path_on(
     *,
     bodies: bool = True,
 ) -> RecoveryPath:
+    """The path to `target` along these timelines. The module lists the errors."""
     own = on_lineage(snapshots, stretches)
     stop = stop or _stop(catalog, stretches, target)
     usable = [snapshot for snapshot in own if _is_usable(snapshot, stop)]
@@ -391,17 +380,19 @@ def _highest_seen(catalog: Catalog, snapshots: Sequence[Snapshot]) -> Seen:
     return seen
 
 
-def _name_other_timeline(
+def name_other_timeline(
     catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, refusal: NeumannError
 ) -> None:
     """If another timeline has the entry or the name, add that to the remedy. A restore uses it only if the
     operator names it."""
+    if target.kind not in (TargetKind.INDEX, TargetKind.NAME):
+        return
     continued = _continued_timelines(catalog, snapshots)
     for lineage in reversed(timelines.lineages_in(catalog)):
         if lineage.timeline in continued:
             continue
         try:
-            _path_on(catalog, snapshots, target, timelines.stretches(lineage.history))
+            find_path(catalog, snapshots, target, timelines.stretches(lineage.history))
         except NeumannError:
             continue
         there = (
@@ -808,7 +799,7 @@ def latest_refusal(catalog: Catalog, snapshots: Sequence[Snapshot], history: His
 
 def outline_latest(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> RecoveryPath:
     """The path to the end of this lineage, for a check. Reads headers only, and may omit `cut.last_frame`."""
-    return _path_on(catalog, snapshots, LATEST, timelines.stretches(history), bodies=False)
+    return find_path(catalog, snapshots, LATEST, timelines.stretches(history), bodies=False)
 
 
 def snapshots_in(

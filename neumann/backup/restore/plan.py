@@ -1,29 +1,39 @@
 """Plans the way to a recovery target: the snapshot, the log, and notes for the operator. Changes nothing.
 
+`PathFinder.plan` has the steps. It lists the archive, and `choose_base` tries one snapshot after another.
+For each, `find_path` (path.py) follows the log to the target.
+
 That is enough to read the past. A restore also needs a destination (`destination.py`).
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import pairwise
 from typing import NamedTuple, Self
 
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import parallel_reads
 from neumann.backup.archive import backups_only, claim, sources, timelines
-from neumann.backup.archive.catalog import Catalog, describe_lost_log
+from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.targets import Target, TargetKind
-from neumann.backup.archive.writes import Span, Writes, writes_in
 from neumann.backup.restore import lost_end, newest_backup
 from neumann.backup.restore.base_tables import check_tables, find_tables
 from neumann.backup.restore.bases import has_nearer_base, unlikely_backups
 from neumann.backup.restore.clock_errors import refuse_unreliable_time
-from neumann.backup.restore.path import RecoveryPath, Snapshot, empty_snapshots, find_path, snapshots_in
+from neumann.backup.restore.notes import notes_on_missing_log, notes_on_path
+from neumann.backup.restore.path import (
+    RecoveryPath,
+    Snapshot,
+    choose_lineage,
+    empty_snapshots,
+    find_path,
+    name_other_timeline,
+    path_between_runs,
+    snapshots_in,
+)
 from neumann.env.interfaces import Env, Files
 from neumann.errors import (
     ArchiveGap,
@@ -32,12 +42,10 @@ from neumann.errors import (
     ColdObject,
     Corrupt,
     NeumannError,
-    NotFound,
     Unavailable,
     WrongHistory,
 )
 from neumann.format.names import SNAPSHOTS, WAL, Paths
-from neumann.format.times import time_text
 from neumann.storage.store.manifests import load_newest
 
 BaseCheck = Callable[[Files, Snapshot], None]
@@ -91,6 +99,24 @@ class Plan:
         self.finder.close()
 
 
+class Archive(NamedTuple):
+    """The log, the directory of the backups, and the names in that. An archive `is_unused` if a cluster has
+    claimed it, and was lost before it stored anything."""
+
+    catalog: Catalog
+    backups: str
+    listed: list[str]
+    is_unused: bool
+
+
+class Choice(NamedTuple):
+    """A path, notes on the snapshots that it leaves out, and whether the archive has a usable one."""
+
+    path: RecoveryPath
+    notes: list[str]
+    has_snapshots: bool
+
+
 class PathFinder:
     """Makes plans from the locations of `request`. `known` is cached metadata of the archive's segments.
     Without a `check`, no table file is looked at. `recorded` reads the evidence of a lost end of the log."""
@@ -111,26 +137,31 @@ class PathFinder:
         self._prefetcher = Prefetcher(env.backends, jobs)
 
     def plan(
-        self, request: Request, catalog: Catalog | None = None, corrupt: Mapping[str, str] | None = None
+        self,
+        request: Request,
+        catalog: Catalog | None = None,
+        corrupt: Mapping[str, str] | None = None,
+        evidence: lost_end.Evidence | None = None,
     ) -> Plan:
         """Raises what `find_path` raises, and NotFound for a missing location. The `catalog` of an earlier
-        plan has the log that it has downloaded. `corrupt` is as in `Plan`."""
-        plan, backups = self._plan(request, catalog, corrupt or {})
-        if request.target.kind is not TargetKind.LATEST:
-            return plan
-        evidence = lost_end.evidence_beyond(plan.catalog, plan.path, backups, self._recorded)
-        if evidence is None:
-            return plan
-        # A running cluster may have written the evidence after the log was listed.
-        again, _ = self._plan(request, None, plan.corrupt)
-        if again.path.cut.index < evidence.reached_index:
-            raise lost_end.refusal(again.catalog, again.path, evidence)
-        return again
+        plan has the log that it has downloaded. `corrupt` is as in `Plan`. `evidence` is what a first attempt
+        has found of later log."""
+        env, corrupt = self._env, corrupt or {}
+        archive = self._list_archive(request, catalog)
+        check = partial(self._check_base, corrupt)
+        choice = guess_base(env, request, archive, check) or choose_base(env, request, archive, check)
+        catalog, path = archive.catalog, choice.path
+        notes = choice.notes + _check_target(request, archive, choice)
+        notes += notes_on_path(catalog, path, follows_running=bool(request.running and not request.timeline))
+        if evidence is not None and path.cut.index < evidence.reached_index:
+            raise lost_end.refusal(catalog, path, evidence)
+        if evidence is None and request.target.kind is TargetKind.LATEST:
+            evidence = lost_end.evidence_beyond(catalog, path, archive.backups, self._recorded)
+            if evidence is not None:  # A running cluster may have written it after the log was listed.
+                return self.plan(request, None, corrupt, evidence)
+        return Plan(request, catalog, path, tuple(notes), self, corrupt)
 
-    def _plan(
-        self, request: Request, catalog: Catalog | None, corrupt: Mapping[str, str]
-    ) -> tuple[Plan, str]:
-        """The plan, and the directory of the backups."""
+    def _list_archive(self, request: Request, catalog: Catalog | None) -> Archive:
         files = self._env.backends
         first_start = claim.unused_history(files, request.repo) if request.is_automatic else None
         source = _source(files, request, may_be_empty=first_start is not None)
@@ -140,24 +171,8 @@ class PathFinder:
         )
         if first_start is not None:
             catalog.add_history(first_start)
-        backups, check = source.snapshot_directory, partial(self._check_base, corrupt)
-        path, notes, has_snapshots = _choose_path(self._env, request, catalog, backups, check)
-        if request.target.kind is TargetKind.TIME:
-            refuse_unreliable_time(catalog, path)
-        if _means_newest_backup(request, catalog):
-            is_named = bool(request.timeline or request.running)
-            newest_backup.require_newest(catalog, backups, path, is_timeline_named=is_named)
-            notes.append(newest_backup.describe(path))
-        elif catalog.is_empty and first_start is None:
-            notes += _notes_on_missing_log(source.wal_directory or f"{request.repo}/wal", path, has_snapshots)
-        notes += [f"not used: {error.message}" for error in path.rejected]
-        notes += catalog.unused_tail + _notes_on_tail(catalog, path) + _notes_on_restores(catalog, path)
-        if path.note:
-            notes.append(path.note)
-        if request.running and not request.timeline:
-            notes += _notes_on_running(catalog, path)
-        notes += [str(problem.error) for problem in catalog.problems]
-        return Plan(request, catalog, path, tuple(notes), self, corrupt), backups
+        backups = source.snapshot_directory
+        return Archive(catalog, backups, files.list(backups) if backups else [], first_start is not None)
 
     def close(self) -> None:
         """Stop the threads that fetch files."""
@@ -211,48 +226,81 @@ def _means_newest_backup(request: Request, catalog: Catalog) -> bool:
     return request.target.kind is TargetKind.LATEST and not catalog.tail and backups_only.is_on(catalog.names)
 
 
-class _Choice(NamedTuple):
-    """A path, notes on the snapshots that it leaves out, and whether the source has a usable one."""
-
-    path: RecoveryPath
-    notes: list[str]
-    has_snapshots: bool
-
-
-def _choose_path(env: Env, request: Request, catalog: Catalog, directory: str, check: BaseCheck) -> _Choice:
-    """Try the few backups that the target probably needs, and then all of them."""
-    listed = env.backends.list(directory) if directory else []
-    if skipped := unlikely_backups(catalog, listed, request.target):
-        known = set(catalog.histories)
-        # The second attempt repeats a refusal, and knows everything that can be restored instead.
-        with contextlib.suppress(ArchiveGap, BadInput, BeyondArchive, ColdObject, Corrupt, WrongHistory):
-            likely = [name for name in listed if name not in skipped]
-            choice = _path_from(env, request, catalog, directory, likely, check)
-            is_as_guessed = choice.has_snapshots and catalog.histories.keys() == known
-            if is_as_guessed and not has_nearer_base(skipped, choice.path):
-                return choice
-    return _path_from(env, request, catalog, directory, listed, check)
+def guess_base(env: Env, request: Request, archive: Archive, check: BaseCheck) -> Choice | None:
+    """A shortcut for a repository with many backups: `choose_base` among the few that the target probably
+    needs. None if the others might change the result."""
+    catalog = archive.catalog
+    if not (skipped := unlikely_backups(catalog, archive.listed, request.target)):
+        return None
+    known, likely = set(catalog.histories), [name for name in archive.listed if name not in skipped]
+    try:
+        choice = choose_base(env, request, archive._replace(listed=likely), check)
+    except (ArchiveGap, BadInput, BeyondArchive, ColdObject, Corrupt, WrongHistory):
+        return None  # With all backups, a refusal can tell everything that is restorable instead.
+    is_as_guessed = choice.has_snapshots and catalog.histories.keys() == known
+    return choice if is_as_guessed and not has_nearer_base(skipped, choice.path) else None
 
 
-def _path_from(
-    env: Env, request: Request, catalog: Catalog, directory: str, listed: list[str], check: BaseCheck
-) -> _Choice:
-    """The path from one of the listed backups, or from a snapshot in the data directory."""
-    files = env.backends
-    notes: list[str] = []
-    snapshots, unused = snapshots_in(files, directory, listed)
-    notes += unused
-    has_snapshots = bool(snapshots)
+def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) -> Choice:
+    """The path from the newest snapshot that passes the `check`. If the target can't be reached without a
+    corrupt snapshot, Corrupt names the first one."""
+    catalog, target = archive.catalog, request.target
+    backups, incomplete = snapshots_in(env.backends, archive.backups, archive.listed)
+    notes = list(incomplete)
+    snapshots = _candidates(env, request, catalog, backups, notes)
+    corruption: Corrupt | None = None
+    while True:
+        bases = snapshots + empty_snapshots(catalog, snapshots, request.block_bytes)
+        try:
+            lineage = choose_lineage(catalog, target, request.timeline, request.running)
+            path = path_between_runs(catalog, bases, target, lineage)
+            path = path or find_path(catalog, bases, target, lineage)
+        except NeumannError as refusal:
+            if isinstance(refusal, BadInput | BeyondArchive) and not request.timeline:
+                name_other_timeline(catalog, bases, target, refusal)
+            if corruption is not None:
+                corruption.remedy = f"copy it again; without it: {refusal}"
+                raise corruption from refusal
+            if isinstance(refusal, ArchiveGap | BeyondArchive):
+                refusal.remedy = "; ".join(filter(None, [refusal.remedy, *incomplete]))
+            raise
+        snapshot = path.snapshot
+        try:
+            if snapshot.directory:
+                check(env.backends, snapshot)
+            return Choice(path, notes, bool(backups))
+        except (Corrupt, FileNotFoundError) as error:
+            notes.append(f"snapshot {snapshot.manifest.snapshot_id} is corrupt and not used: {error}")
+            corruption = corruption or Corrupt(f"{snapshot.kind} {snapshot.directory} is corrupt: {error}")
+            snapshots = [one for one in snapshots if one != snapshot._replace(position=(0, 0))]
+
+
+def _candidates(
+    env: Env, request: Request, catalog: Catalog, backups: list[Snapshot], notes: list[str]
+) -> list[Snapshot]:
+    """The backups and local snapshots that the request allows. Adds their timelines to the catalog."""
+    snapshots = list(backups)
     clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
     if request.data_dir and not _means_newest_backup(request, catalog):
         snapshots += _local_snapshots(env, Paths(request.data_dir), clusters, notes)
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
     snapshots = [one for one in snapshots if one.manifest.snapshot_id != request.without]
-    if request.timeline:
-        snapshots = _select_cluster(catalog, snapshots, request.timeline, notes)
-    path = _find_intact_path(files, catalog, snapshots, request, notes, unused, check)
-    return _Choice(path, notes, has_snapshots)
+    return _select_cluster(catalog, snapshots, request.timeline, notes) if request.timeline else snapshots
+
+
+def _check_target(request: Request, archive: Archive, choice: Choice) -> list[str]:
+    """Refuse a path that may not end where the operator means. Returns notes on what `latest` means here."""
+    catalog, path = archive.catalog, choice.path
+    if request.target.kind is TargetKind.TIME:
+        refuse_unreliable_time(catalog, path)
+    if _means_newest_backup(request, catalog):
+        is_named = bool(request.timeline or request.running)
+        newest_backup.require_newest(catalog, archive.backups, path, is_timeline_named=is_named)
+        return [newest_backup.describe(path)]
+    if catalog.is_empty and not archive.is_unused:
+        return notes_on_missing_log(catalog.directory or f"{request.repo}/{WAL}", path, choice.has_snapshots)
+    return []
 
 
 def _source(files: Files, request: Request, *, may_be_empty: bool) -> sources.Source:
@@ -261,43 +309,6 @@ def _source(files: Files, request: Request, *, may_be_empty: bool) -> sources.So
     return sources.source(
         files, repo=request.repo, wal_dir=request.wal_dir, snapshot_dir=request.snapshot_dir
     )
-
-
-def _find_intact_path(
-    files: Files,
-    catalog: Catalog,
-    snapshots: list[Snapshot],
-    request: Request,
-    notes: list[str],
-    unused: Sequence[str],
-    check: BaseCheck,
-) -> RecoveryPath:
-    """The path from the newest snapshot without any corruption.
-
-    If the target can't be reached without a corrupt snapshot, Corrupt names the first one. `unused` has a
-    note for each incomplete snapshot, and explains a gap.
-    """
-    corruption: Corrupt | None = None
-    while True:
-        bases = snapshots + empty_snapshots(catalog, snapshots, request.block_bytes)
-        try:
-            path = find_path(catalog, bases, request.target, request.timeline, request.running)
-        except NeumannError as refusal:
-            if corruption is None:
-                if isinstance(refusal, ArchiveGap | BeyondArchive):
-                    refusal.remedy = "; ".join(filter(None, [refusal.remedy, *unused]))
-                raise
-            corruption.remedy = f"copy it again; without it: {refusal}"
-            raise corruption from refusal
-        snapshot = path.snapshot
-        try:
-            if snapshot.directory:
-                check(files, snapshot)
-            return path
-        except (Corrupt, FileNotFoundError) as error:
-            notes.append(f"snapshot {snapshot.manifest.snapshot_id} is corrupt and not used: {error}")
-            corruption = corruption or Corrupt(f"{snapshot.kind} {snapshot.directory} is corrupt: {error}")
-            snapshots = [one for one in snapshots if one != snapshot._replace(position=(0, 0))]
 
 
 def _select_cluster(
@@ -332,67 +343,3 @@ def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[s
             f"{len(snapshots) - len(own)} snapshots in {paths.root} are of another cluster: not used"
         )
     return own
-
-
-def _notes_on_missing_log(directory: str, path: RecoveryPath, has_snapshots: bool) -> list[str]:
-    """For a source without a log, if the cluster archived its log or the source has no snapshots either.
-    `latest` means the end of that log: NotFound, unless a node's own log supplies entries."""
-    manifest, is_nothing = path.snapshot.manifest, not path.snapshot.directory
-    if path.target.kind is not TargetKind.LATEST:
-        return []
-    if has_snapshots and not (manifest.archiving.on or is_nothing):
-        return []
-    what = describe_lost_log(directory, manifest.snapshot_id if manifest.archiving.on else "")
-    if path.parts:
-        return [f"{what}: what is in no node's own log is not restored"]
-    alone = "" if is_nothing else f" --until-index {path.cut.index} takes the snapshot alone"
-    raise NotFound(
-        what,
-        remedy=f"is it mounted, and was it copied?{alone}",
-        detail={"snapshot_index": path.cut.index},
-    )
-
-
-def _notes_on_tail(catalog: Catalog, path: RecoveryPath) -> list[str]:
-    """Only committed entries are archived (R6). Those in a node's own log may not be committed."""
-    tail = [part for part in path.parts if catalog.reader.is_tail(part.segment)]
-    if not tail:
-        return []
-    first, last = tail[0].after_index + 1, tail[-1].through_index
-    return [f"entries {first}..{last} are from {catalog.tail}: they may never have been committed"]
-
-
-def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
-    """What earlier restores have undone: what of it this one leaves out, and what it brings back."""
-    cut, own = path.cut, path.cut.history.timeline
-    notes = []
-    if path.target.kind is TargetKind.LATEST and path.origin[0] != own:
-        notes.append(f"nothing was written on timeline {own}")
-    for parent, child in pairwise(cut.history.records):
-        if writes_in(catalog, Span(parent.timeline, child.fork_index), counts_expiry=True) is Writes.SOME:
-            notes.append(
-                f"what was written on timeline {parent.timeline} after index {child.fork_index} was left by "
-                f"the restore of {time_text(child.time_ns, 3)}: --timeline {parent.timeline} has it"
-            )
-    for history in catalog.histories.values():
-        child = history.records[-1]
-        is_before = child.parent == own and cut.time_ns <= child.time_ns
-        undone = Span(own, child.fork_index, cut.index)
-        if is_before and writes_in(catalog, undone, counts_expiry=True) is Writes.SOME:
-            notes.append(
-                f"this is the state that the restore of {time_text(child.time_ns, 3)} left: it had undone "
-                f"what was written after index {child.fork_index}"
-            )
-    return notes
-
-
-def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
-    """The target may mean another timeline, or none, when the cluster is stopped for the restore."""
-    timeline = path.stretches[-1].timeline
-    with contextlib.suppress(WrongHistory):
-        if timelines.lineage_of(catalog, path.target).timeline == timeline:
-            return []
-    return [
-        f"the running cluster is on timeline {timeline}; when it is stopped for the restore, add --timeline "
-        f"{timeline}"
-    ]

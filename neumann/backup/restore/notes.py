@@ -1,0 +1,92 @@
+"""The notes of a plan, which tell the operator what a restore leaves out, and why."""
+
+from __future__ import annotations
+
+import contextlib
+from itertools import pairwise
+
+from neumann.backup.archive import timelines
+from neumann.backup.archive.catalog import Catalog, describe_lost_log
+from neumann.backup.archive.targets import TargetKind
+from neumann.backup.archive.writes import Span, Writes, writes_in
+from neumann.backup.restore.path import RecoveryPath
+from neumann.errors import (
+    NotFound,
+    WrongHistory,
+)
+from neumann.format.times import time_text
+
+
+def notes_on_path(catalog: Catalog, path: RecoveryPath, *, follows_running: bool) -> list[str]:
+    """`follows_running`: the timeline was chosen because a running cluster is on it."""
+    notes = [f"not used: {error.message}" for error in path.rejected]
+    notes += catalog.unused_tail + _notes_on_tail(catalog, path) + _notes_on_restores(catalog, path)
+    if path.note:
+        notes.append(path.note)
+    if follows_running:
+        notes += _notes_on_running(catalog, path)
+    return notes + [str(problem.error) for problem in catalog.problems]
+
+
+def notes_on_missing_log(directory: str, path: RecoveryPath, has_snapshots: bool) -> list[str]:
+    """For a source without a log, if the cluster archived its log or the source has no snapshots either.
+    `latest` means the end of that log: NotFound, unless a node's own log supplies entries."""
+    manifest, is_nothing = path.snapshot.manifest, not path.snapshot.directory
+    if path.target.kind is not TargetKind.LATEST:
+        return []
+    if has_snapshots and not (manifest.archiving.on or is_nothing):
+        return []
+    what = describe_lost_log(directory, manifest.snapshot_id if manifest.archiving.on else "")
+    if path.parts:
+        return [f"{what}: what is in no node's own log is not restored"]
+    alone = "" if is_nothing else f" --until-index {path.cut.index} takes the snapshot alone"
+    raise NotFound(
+        what,
+        remedy=f"is it mounted, and was it copied?{alone}",
+        detail={"snapshot_index": path.cut.index},
+    )
+
+
+def _notes_on_tail(catalog: Catalog, path: RecoveryPath) -> list[str]:
+    """Only committed entries are archived (R6). Those in a node's own log may not be committed."""
+    tail = [part for part in path.parts if catalog.reader.is_tail(part.segment)]
+    if not tail:
+        return []
+    first, last = tail[0].after_index + 1, tail[-1].through_index
+    return [f"entries {first}..{last} are from {catalog.tail}: they may never have been committed"]
+
+
+def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
+    """What earlier restores have undone: what of it this one leaves out, and what it brings back."""
+    cut, own = path.cut, path.cut.history.timeline
+    notes = []
+    if path.target.kind is TargetKind.LATEST and path.origin[0] != own:
+        notes.append(f"nothing was written on timeline {own}")
+    for parent, child in pairwise(cut.history.records):
+        if writes_in(catalog, Span(parent.timeline, child.fork_index), counts_expiry=True) is Writes.SOME:
+            notes.append(
+                f"what was written on timeline {parent.timeline} after index {child.fork_index} was left by "
+                f"the restore of {time_text(child.time_ns, 3)}: --timeline {parent.timeline} has it"
+            )
+    for history in catalog.histories.values():
+        child = history.records[-1]
+        is_before = child.parent == own and cut.time_ns <= child.time_ns
+        undone = Span(own, child.fork_index, cut.index)
+        if is_before and writes_in(catalog, undone, counts_expiry=True) is Writes.SOME:
+            notes.append(
+                f"this is the state that the restore of {time_text(child.time_ns, 3)} left: it had undone "
+                f"what was written after index {child.fork_index}"
+            )
+    return notes
+
+
+def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
+    """The target may mean another timeline, or none, when the cluster is stopped for the restore."""
+    timeline = path.stretches[-1].timeline
+    with contextlib.suppress(WrongHistory):
+        if timelines.lineage_of(catalog, path.target).timeline == timeline:
+            return []
+    return [
+        f"the running cluster is on timeline {timeline}; when it is stopped for the restore, add --timeline "
+        f"{timeline}"
+    ]
