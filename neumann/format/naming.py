@@ -13,6 +13,7 @@ from neumann.format.command import ABSENT, BATCH, CHECK, encode_batch
 
 WRITER_TABLE = "neumann_writer"
 UNNAMED = "unnamed"
+WITHOUT_SESSION = f"{UNNAMED}:0"
 NAME_CHARACTERS_MAX = 100
 
 _KEY = re.compile(r"([0-9]{1,20}) ([0-9]{1,20}) (.+)")
@@ -31,7 +32,22 @@ class Writer(NamedTuple):
 def program_of(writer: str) -> str:
     """Return the text that selects all runs of a run's program. Sessions without a name are unrelated."""
     name, _, _ = writer.partition(":")
-    return writer if name == UNNAMED else name
+    return exact_selector(writer) if name == UNNAMED else name
+
+
+def exact_selector(writer: str) -> str:
+    """Return the text that selects this run and no other."""
+    return WITHOUT_SESSION if writer == UNNAMED else writer
+
+
+def selects_program(selector: str, program: str) -> bool:
+    """Return whether a value of --writer selects all runs of a program, as `program_of` names it.
+
+    Up to release 0.7.0, `unnamed` was the way to select writes over HTTP, so it still includes them.
+    """
+    if selector == UNNAMED:
+        return program == WITHOUT_SESSION or is_default_http_name(program)
+    return selector == program
 
 
 def is_default_http_name(name: str) -> bool:

@@ -296,6 +296,8 @@ class Repository:
             changed: Select the updates that changed exactly these top-level fields, which may be none.
             writer: Select the changes of a program such as "offboard.py", of one run such as
                 "offboard.py:8312", or of a list of them. `neumann-admin history` lists the writers.
+                "unnamed:0" selects the writes without a session, and "unnamed" adds the HTTP clients that
+                sent no name.
             progress: Called with the number of log entries replayed, and their total.
 
         Returns:

@@ -19,7 +19,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import BadInput
 from neumann.format import command
 from neumann.format.frame import Kind
-from neumann.format.naming import Writer, encode_naming
+from neumann.format.naming import Writer, encode_naming, name_like
 from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.log_window import Query
 from neumann.offline.changes.selection import Selection
@@ -192,13 +192,24 @@ def test_the_filters_for_changed_fields_and_deleted_rows(log):
     assert keys(repo.history("t", only="inserted", where={"active": False})) == "bc"
 
 
-@pytest.mark.parametrize("words", [["t"], ["--writer=a b"], ["t", "--where", "x=0"]], ids=str)
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["t"],
+        ["--writer=a b"],
+        ["--writer=unnamed"],
+        ["--writer=a b:RUN", "--writer=unnamed:0"],
+        ["t", "--where", "x=0"],
+    ],
+    ids=str,
+)
 def test_the_command_of_a_line_selects_what_the_line_counts(log, history, words):
-    sessions = [log.open("a b"), log.open("a b"), log.open(), 0]
+    sessions = [log.open("a b"), log.open("a b"), log.open(), 0, log.open("http/curl@ops")]
+    words = [word.replace("RUN", str(sessions[0])) for word in words]
     log.write(0, *(Put("t", str(number), {"x": 1, "y": 1}) for number in range(36)))
     for number in range(36):
         value = {"x": 0 if number < 30 else 5, "y": 1 if number % 3 else 2}
-        log.write(sessions[number % 4], Put("t", str(number), value), Put("u", "a", number))
+        log.write(sessions[number % 5], Put("t", str(number), value), Put("u", "a", number))
     lines = re.findall(r"Z +(\d+) +--from .*\n +neumann-admin revert (.*)", history(*words, "--limit=99").out)
     selected = []
     for count, options in lines:
@@ -257,3 +268,22 @@ def test_the_shell_gets_stored_text_as_it_is(log, history, tmp_path):
     words = subprocess.check_output(["bash", "-c", f"printf '%s\\0' {condition} {offered}"], cwd=tmp_path)
     assert {field, f'{field}="{value}"'} <= set(words.decode().split("\0"))
     assert not list(tmp_path.glob("[ab]"))
+
+
+def test_unnamed_includes_the_http_clients_that_sent_no_name(log):
+    names = "http/curl@10.0.0.7", "http/node@shop", "http/chosen", None
+    for session, key in zip([0, *map(log.open, names)], "abcde", strict=True):
+        log.write(session, Put("t", key, 1))
+    changes = log.repo().history(writer="unnamed")
+    [listed] = changes.warnings
+    assert keys(changes) == "abc" and names[0] in listed and names[1] in listed
+    assert keys(log.repo().history(writer="unnamed:0")) == "a"
+    assert keys(log.repo().history(writer=names[0])) == "b"
+
+
+@pytest.mark.parametrize("text", ["--help", "--repo", "--", "-5", " ", "=a", "http/$(id)'!@fe80::1%eth0"])
+def test_any_name_survives_its_printed_command(log, history, text):
+    log.write(log.open(name_like(text)), Put("t", "a", 1))
+    [options] = re.findall(r"revert .* --table t (.*)", history("t").out)
+    words = subprocess.check_output(["bash", "-c", f"printf '%s\\n' {options}"], text=True).splitlines()
+    assert history(*words, "--format=json").json["key"] == "a"

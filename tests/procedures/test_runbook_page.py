@@ -93,8 +93,8 @@ def test_the_page(site: Site) -> None:
     site.replaced["1254378"] = str(deleted["revision"])
     site.replaced["1254377"] = str(deleted["revision"] - 1)
     site.put("new", "written since")
-    offered = f"--to {deleted['revision']} --table cities --writer unnamed --only deleted"
-    assert offered in site.section("Undo a mistake")
+    offered = rf"--to {deleted['revision']} --table cities --writer \S+ --only deleted"
+    assert re.search(offered, site.section("Undo a mistake"))
     assert site.rows(site.cluster) == {**before, "new": "written since"}
     site.section("Restore to a point in time")
     assert site.rows(site.cluster) == before

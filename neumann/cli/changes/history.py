@@ -17,6 +17,7 @@ from neumann.cli.changes.text import bounds_text, describe
 from neumann.cli.changes.window import Window, filter_options, window_options
 from neumann.cli.row_keys import key_json_option, key_of
 from neumann.errors import BadInput
+from neumann.format.naming import exact_selector
 from neumann.format.times import time_text
 from neumann.offline.changes.history import history as read_changes
 from neumann.offline.changes.selection import Selection
@@ -43,7 +44,8 @@ def history(
     """Show who wrote to which tables, what they changed, or each change of one row.
 
     Alone, this lists the writers of the last day, and counts their attempts. NAME:N is one run of a program,
-    unnamed:N is a session without a known name, and unnamed has the writes without a session, as over HTTP.
+    unnamed:N is a session without a known name, and unnamed:0 has the writes without a session. An HTTP
+    client that sent no name is http/PRODUCT@WHO. --writer unnamed selects those clients and unnamed:0.
 
     With TABLE or --writer, it groups the exact changes by writer, kind and changed fields, and splits a group
     where its rate changes sharply. Each line has the command that previews its undo, and bounds that you can
@@ -90,7 +92,8 @@ def _print_changes(call: Call, window: Window, selection: Selection) -> None:
             print_lines(changes)
             return
         rows = [
-            (one.index, time_text(one.time_ns), one.kind, one.writer or "-", describe(one)) for one in changes
+            (one.index, time_text(one.time_ns), one.kind, exact_selector(one.writer or "-"), describe(one))
+            for one in changes
         ]
     columns = "index", "time", "change", "writer", "details"
     output.write(

@@ -19,6 +19,7 @@ from neumann.env.interfaces import Disk
 from neumann.env.scratch import use_for_scratch
 from neumann.errors import BeyondArchive
 from neumann.format import values
+from neumann.format.naming import UNNAMED, WITHOUT_SESSION
 from neumann.format.times import time_text
 from neumann.offline.changes.bounds import Bound, parse_bound
 from neumann.offline.changes.filters import Filter
@@ -117,6 +118,7 @@ def _bound_json(bound: Bound) -> dict[str, Any]:
 def _group_json(group: Group) -> dict[str, Any]:
     return {
         **group.likeness._asdict(),
+        "writer": UNNAMED if group.likeness.writer == WITHOUT_SESSION else group.likeness.writer,
         "usual": {name: _shortened(_json_text(value)) for name, value in group.usual.items()},
         "changes": group.changes,
         "entries": group.entries,

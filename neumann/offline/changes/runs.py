@@ -26,7 +26,7 @@ from neumann.format.command import (
     read_expiry_record,
 )
 from neumann.format.ids import Timeline
-from neumann.format.naming import UNNAMED, Writer, program_of, read_naming
+from neumann.format.naming import UNNAMED, Writer, program_of, read_naming, selects_program
 from neumann.offline.changes.log_window import LogWindow
 from neumann.offline.changes.names import Names, commands_in
 from neumann.progress import Progress
@@ -152,11 +152,16 @@ def select_runs(
     selected: Runs = {}
     warnings = []
     for name in wanted:
-        matches = [writer for writer in runs if name in (str(writer), program_of(str(writer)))]
+        matches = [one for one in runs if name == str(one) or selects_program(name, program_of(str(one)))]
         if not matches:
             raise _unknown(name, runs, start_index)
         matches = [one for one in matches if tables is None or any(map(runs[one].may_change, tables))]
-        if len(matches) > 1:
+        if name == UNNAMED and any(one.run for one in matches):
+            programs = sorted({program_of(str(one)) for one in matches})
+            warnings.append(
+                f"{UNNAMED} includes the HTTP clients that sent no name, and selects: {_listed(programs)}"
+            )
+        elif len(matches) > 1:
             warnings.append(f"{name} matches {len(matches):,} runs, and all are selected: {_listed(matches)}")
         selected |= {writer: runs[writer] for writer in matches}
     return selected, warnings + warn_of_earlier_runs(selected, start_index)

@@ -88,11 +88,11 @@ def summarize(
 ) -> Summary:
     """Summarize what `Repository.history` yields, in up to `limit` groups.
 
-    The changes are grouped by table, program, kind and changed fields, and by run if the query names writers.
+    The changes are grouped by table, program, kind and changed fields, and by run if the query names runs.
     A group is split where its rate changes sharply. With the bounds of a group as `since` and `until`, that
     group is split further, down to single entries.
     """
-    tally = Tally(by_run=bool(query.filter.writers))
+    tally = Tally(query.filter.writers)
     extent = read_history(env, files, query, tally.add, steps)
     tally.finish()
     is_chosen = query.since is not None and query.until != "latest"

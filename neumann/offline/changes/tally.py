@@ -18,7 +18,7 @@ from neumann.client.undo.change import Change
 from neumann.client.undo.fields import changed_fields
 from neumann.client.undo.row_change import RowChange
 from neumann.client.undo.spool import Spool, decode, encode, scratch_errors
-from neumann.format.naming import program_of
+from neumann.format.naming import program_of, selects_program
 
 _Item = TypeVar("_Item")
 
@@ -54,16 +54,18 @@ class Series(NamedTuple):
 
 
 class Tally(Spool):
-    """Call `add` for each entry and then `finish`, before you read it."""
+    """Call `add` for each entry and then `finish`, before you read it.
 
-    def __init__(self, *, by_run: bool) -> None:
+    The runs of a program are counted together, unless the selected `writers` include only some of them."""
+
+    def __init__(self, writers: Sequence[str]) -> None:
         super().__init__(
             "CREATE TABLE labels (id INTEGER PRIMARY KEY, encoded UNIQUE);"
             "CREATE TABLE counts (series, entry, kind, time_ns, size, mark, others,"
             " PRIMARY KEY (series, entry)) WITHOUT ROWID;"
             "CREATE TABLE samples (series, entry, encoded, UNIQUE (series, entry))"
         )
-        self._by_run = by_run
+        self._writers = writers
         self._pending: list[tuple[object, ...]] = []
         self._ids: dict[object, int] = {}
         self._credit_bytes: Counter[int] = Counter()
@@ -72,9 +74,7 @@ class Tally(Spool):
     def add(self, changes: list[Change], others: list[str]) -> None:
         """A `history.Consumer`."""
         tables = self._id_of(tuple(sorted({*others, *(change.table for change in changes)})))
-        writer = changes[0].writer
-        if writer is not None and not self._by_run:
-            writer = program_of(writer)
+        writer = self._folded(changes[0].writer)
         alike: dict[Likeness, tuple[object, list[Change]]] = {}
         for change in changes:
             old, new = (change.before.value, change.after.value) if change.kind == "updated" else (None, None)
@@ -90,6 +90,13 @@ class Tally(Spool):
             self._pending.append((series, index, self._id_of(kind), time_ns, len(group), mark, tables))
         if len(self._pending) >= _ENTRIES_AT_ONCE:
             self.finish()
+
+    def _folded(self, run: str | None) -> str | None:
+        if run is None:
+            return None
+        program = program_of(run)
+        is_whole = not self._writers or any(selects_program(one, program) for one in self._writers)
+        return program if is_whole else run
 
     def _sample(self, series: int, changes: list[Change]) -> None:
         self._credit_bytes[series] += sum(

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.env.interfaces import Env
-from neumann.format.naming import UNNAMED, Writer
+from neumann.format.naming import UNNAMED, Writer, exact_selector
 from neumann.format.times import time_text
 from neumann.offline.changes.bounds import Bound, Planner, bound_of
 from neumann.offline.changes.log_window import Query, find_window
@@ -56,7 +56,7 @@ class Listed(NamedTuple):
     def title(self) -> str:
         first, *others = self.writers
         if not others:
-            return str(first)
+            return exact_selector(str(first))
         if first.name == UNNAMED:
             return f"{first} and {len(others):,} more"
         return f"{first.name}, {len(self.writers):,} runs"

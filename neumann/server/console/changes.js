@@ -154,7 +154,7 @@ function groupTitle({ kind, fields, usual }) {
 
 function groupRow(group) {
   const title = groupTitle(group);
-  const origin = scopeText({ table: shownSummary().table ? "" : group.table, writer: group.writer ?? "" });
+  const origin = scopeText({ table: shownSummary().table ? "" : group.table, writer: exactWriter(group.writer ?? "") });
   const row = element("tr", { onclick: () => selectGroup(group) },
     tableCell("change", element("button", { type: "button", title }, swatch(group.kind), title),
       element("div", { className: "quiet origin" }, origin)),

@@ -1,5 +1,8 @@
 // Who wrote to which tables. The view of changes opens on this list.
 
+// As a selection, "unnamed" would also include the HTTP clients that sent no name.
+const exactWriter = (writer) => (writer === "unnamed" ? "unnamed:0" : writer);
+
 function showWriters(list) {
   at("writers-area").hidden = !list?.writers.length;
   at("writers").replaceChildren(...(list?.writers ?? []).flatMap(writerRows));
@@ -9,7 +12,7 @@ function showWriters(list) {
 }
 
 function writerRows({ writer, title, first_time: first, last_time: last, lines }) {
-  const name = writer === null ? visible(title) : button(visible(title), () => openChanges("", writer));
+  const name = writer === null ? visible(title) : button(visible(title), () => openChanges("", exactWriter(writer)));
   return lines.map(({ tables: [table, ...others], puts, deletes }, number) => element("tr", {},
     tableCell("writer", number ? "" : name),
     tableCell("spare", number ? "" : period(first, last)),
