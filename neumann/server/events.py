@@ -16,6 +16,7 @@ import asyncio
 import json
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
+from typing import NamedTuple
 
 from aiohttp import web
 
@@ -23,7 +24,7 @@ from neumann.errors import BadInput, NeumannError
 from neumann.format import values
 from neumann.format.times import time_text
 from neumann.node.node import Node
-from neumann.node.replica.recent_changes import PackedChange
+from neumann.node.replica.recent_changes import PackedChange, Page
 from neumann.server.request import AiohttpRequest
 
 _HEADERS = {
@@ -40,8 +41,17 @@ _SHARED_MAX, _SHARED_BYTES_MAX = 2048, 2048
 """The number and size of recent events whose text is cached, because all streams of a table need the same."""
 
 
+class Selection(NamedTuple):
+    """The rows of a watch, as in a scan: `start` is inclusive, `stop` is exclusive, and "" sets no bound."""
+
+    table: str
+    prefix: str
+    start: str
+    stop: str
+
+
 async def stream_changes(
-    node: Node, request: AiohttpRequest, table: str, prefix: str, since: int | None
+    node: Node, request: AiohttpRequest, selection: Selection, since: int | None
 ) -> web.StreamResponse:
     """Stream events until the client disconnects. An error before the first one is an ordinary response."""
     last = request.headers.get("Last-Event-ID", "")
@@ -50,7 +60,7 @@ async def stream_changes(
             raise BadInput(f"Last-Event-ID {last!r:.40} is not an event id")
         since = int(last)
     with node.watching.streams.take():
-        changes, through = await node.watching.read(table, prefix, since, 0.0)
+        changes, through = await _read(node, selection, since, 0.0)
         response = web.StreamResponse(headers=_HEADERS)
         await request.begin(response)
         if request.method == "HEAD":
@@ -61,7 +71,7 @@ async def stream_changes(
             while True:
                 for part in _parts(changes) if changes else [f"id: {through}\n\n"]:
                     await _write(response, part)
-                changes, through = await node.watching.read(table, prefix, through, _ALIVE_S)
+                changes, through = await _read(node, selection, through, _ALIVE_S)
         except NeumannError as error:
             body = {"error": error.message, "code": error.code, "remedy": error.remedy}
             await _write(response, f"event: error\ndata: {json.dumps(body, ensure_ascii=False)}\n\n")
@@ -69,6 +79,14 @@ async def stream_changes(
             if (transport := request.connection.transport) is not None:
                 transport.abort()  # to close it would wait until the client has read everything
         return response
+
+
+async def _read(node: Node, selection: Selection, since: int | None, wait_s: float) -> Page:
+    table, prefix, start, stop = selection
+    changes, through = await node.watching.read(table, prefix, since, wait_s)
+    if start or stop:
+        changes = [change for change in changes if start <= change.key and (not stop or change.key < stop)]
+    return Page(changes, through)
 
 
 async def _write(response: web.StreamResponse, text: str) -> None:
