@@ -1,0 +1,119 @@
+"""The names of writers over HTTP on real clusters, from the request to `history` and `revert`."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections import Counter
+from urllib.request import Request, urlopen
+
+import aiohttp
+import pytest
+
+import neumann
+from neumann.format.naming import program_of
+from neumann.node.named_writes import NAMES_MAX
+from tests.procedures.releases import check_out, version_of
+from tests.support.cluster import Cluster, must
+from tests.support.programs import require
+
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+CURL = "http/curl@127.0.0.1"
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    """Three protected nodes that have not started. A busy machine does not make them change their leader."""
+    (tmp_path / "repo").mkdir()
+    sections = {"backup": {"protect": str(tmp_path / "repo")}, "raft": {"election_timeout_ms": 3000}}
+    with Cluster(tmp_path, sections=sections, is_closed=False) as cluster:
+        yield cluster
+
+
+def wait_until_safe(cluster):
+    cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE", 180)
+
+
+def writers_of(cluster, table):
+    """Return the writer of each change, as the repository has it."""
+    cluster.leader().must_request("POST", "/admin/archive/flush")
+    return [change.writer for change in neumann.Repository(str(cluster.root / "repo")).history(table)]
+
+
+async def put_as(member, table, names):
+    """Write one row for each name, over 300 connections."""
+    async with aiohttp.ClientSession(member.admin_url, connector=aiohttp.TCPConnector(limit=300)) as http:
+
+        async def put(key, name):
+            path = f"/kv/{table}/{key}?timeout_s=60"
+            async with http.put(path, json=1, headers={"X-Neumann-Writer": name}) as response:
+                assert response.status == 200, await response.text()
+
+        await asyncio.gather(*(put(key, name) for key, name in enumerate(names)))
+
+
+def test_one_revert_brings_back_exactly_the_rows_that_curl_deleted(cluster, monkeypatch):
+    require("curl")
+    monkeypatch.chdir(cluster.root)  # A revert leaves its report in the working directory.
+    cluster.start("--bootstrap")
+    wait_until_safe(cluster)
+    node = cluster["n1"]
+    puts = [{"put": {"table": "orders", "key": str(key), "value": key}} for key in range(40)]
+    node.must_request("POST", "/kv", {"ops": puts})
+    for key in range(20):
+        member = cluster.members[key % 3]
+        must(["curl", "-fsS", "-X", "DELETE", f"{member.admin_url}/kv/orders/{key}"])
+        member.must_request("DELETE", f"/kv/orders/{key + 20}")
+    assert CURL in node.must_admin("history")
+    node.must_admin("revert", "--writer", CURL, "--confirm")
+    rows = node.must_request("GET", "/kv/orders")["rows"]
+    assert {row["key"]: row["value"] for row in rows} == {str(key): key for key in range(20)}
+
+
+def test_sessions_runs_and_watches_end_with_their_timeline(cluster):
+    """One node keeps running through a restore, and rejoins."""
+    cluster.start("--bootstrap")
+    wait_until_safe(cluster)
+    restored, running, lost = cluster.members
+    revision = running.must_request("PUT", "/kv/t/before", 1)["revision"]
+    running.must_request("POST", "/admin/archive/flush")
+    lost.kill()
+    restored.kill()
+    running.process.wait_until(lambda: not running.serves(), 60, "without a quorum")
+    running.process.send(signal.SIGSTOP)
+    try:
+        restored.must_admin("restore", "--until", "latest", "--yes")
+    finally:
+        running.process.send(signal.SIGCONT)
+    restored.start()
+    restored.process.wait_until(restored.serves, 60, "serving")
+    running.must_admin("rejoin", "--yes")
+    cluster.wait_serving()
+    running.must_request("PUT", "/kv/t/after", 1)
+    assert running.request("GET", f"/kv/t?watch=true&since={revision}").status == 410
+    name, _, run = writers_of(cluster, "t")[-1].partition(":")
+    assert name == "http/unknown@127.0.0.1" and int(run) > revision
+
+
+def test_many_connections_and_many_names_with_a_leader_of_0_7_0(cluster, tmp_path_factory):
+    old, new, _ = cluster.members
+    old.start("--bootstrap", launcher=check_out(tmp_path_factory.mktemp("old"), "0.7.0").launcher)
+    cluster.start("--bootstrap")
+    wait_until_safe(cluster)
+    if cluster.leader() is not old:
+        old.must_admin("leader-transfer", old.id)
+    session = new.must_request("POST", "/sessions", {"writer": "shop"})["session"]
+
+    asyncio.run(put_as(new, "one_name", ["service"] * 1500))
+    asyncio.run(put_as(new, "many_names", [f"job {number}" for number in range(1100)]))
+    asyncio.run(put_as(new, "one_name", ["service"]))
+
+    assert version_of(cluster.leader()) == "0.7.0"
+    [(run, writes)] = Counter(writers_of(cluster, "one_name")).items()
+    assert (program_of(run), writes) == ("service", 1501)
+    writers = writers_of(cluster, "many_names")
+    assert (len(writers), sum(writer.startswith("job ") for writer in writers)) == (1100, NAMES_MAX - 1)
+    # The names have not evicted the idle session of another client.
+    headers = {"X-Neumann-Session": f"{session}/1"}
+    urlopen(Request(f"{new.admin_url}/kv/t/k", b"1", headers, method="PUT")).close()
