@@ -15,7 +15,7 @@ test_tools=(aws curl rsync strace)
 engine_tools=(curl debootstrap docker-compose dockerd ip iptables)
 # Only CI installs these, because the packages of sshd, nginx and dockerd start servers, and Go and Chromium are
 # large. Without them, the tests that need them are skipped.
-ci_tools=("${test_tools[@]}" "$etcd_raft" chromedriver chromium go jq nginx rclone ssh sshd systemd-analyze)
+ci_tools=("${test_tools[@]}" "$etcd_raft" chromedriver chromium go jq nginx node rclone ssh sshd systemd-analyze)
 ci_root_tools=("${engine_tools[@]}" mkfs.ext4)
 
 declare -A package_of=( # only where the package has another name than the tool
@@ -26,6 +26,7 @@ declare -A package_of=( # only where the package has another name than the tool
     [go]=golang-go
     [ip]=iproute2
     [mkfs.ext4]=e2fsprogs
+    [node]=nodejs
     [ssh]=openssh-client
     [sshd]=openssh-server
     [systemd-analyze]=systemd

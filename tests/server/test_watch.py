@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shutil
 import socket
-import subprocess
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -20,7 +18,8 @@ from neumann.config import Config
 from neumann.errors import BadInput, Compacted, ConditionFailed
 from neumann.format import command
 from tests.server.conftest import Web, serving
-from tests.support.nodes import config_of, one_node, until
+from tests.support.nginx import nginx
+from tests.support.nodes import config_of, one_node
 from tests.support.ports import free_ports
 from tests.support.programs import require
 
@@ -307,22 +306,10 @@ async def test_an_etag_that_a_proxy_has_changed_is_a_condition(web, form):
 async def behind_nginx(web, tmp_path):
     """The node through nginx with default settings, except that it compresses."""
     require("nginx")
-    url = f"127.0.0.1:{free_ports(1)[0]}"
-    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    (tmp_path / "nginx.conf").write_text(
-        f"daemon off; master_process off; pid {tmp_path}/pid; events {{}} http {{ access_log off;"
-        + "".join(f"{kind}_temp_path {tmp_path}/temporary;" for kind in kinds)
-        + f"gzip on; gzip_types application/json; server {{ listen {url};"
-        + f"location / {{ proxy_pass {web.url}; }} }} }}"
-    )
-    program = shutil.which("nginx") or "/usr/sbin/nginx"
-    nginx = subprocess.Popen([program, "-e", "stderr", "-p", tmp_path, "-c", tmp_path / "nginx.conf"])
-    try:
-        await until((tmp_path / "pid").exists, "nginx listens")
-        yield Web(web.session, f"http://{url}", web.node)
-    finally:
-        nginx.kill()
-        nginx.wait()
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    server = f"server {{ listen {address}; location / {{ proxy_pass {web.url}; }} }}"
+    with nginx(tmp_path, f"gzip on; gzip_types application/json; {server}"):
+        yield Web(web.session, f"http://{address}", web.node)
 
 
 async def test_events_and_conditions_pass_through_nginx(behind_nginx):

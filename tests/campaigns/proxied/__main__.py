@@ -1,0 +1,52 @@
+"""Runs the HTTP guide's Node program behind the guide's nginx, while leaders are killed and stopped.
+
+After each fault, every counter must equal its acknowledged increments, and every copy that listed and then
+watched a table must equal that table. Exits 1 otherwise, as it does with --release 0.7.0. It needs the Debian
+packages nginx and nodejs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+from random import Random
+
+from tests.campaigns.proxied.scenario import KILL, STOP, SUSPEND, THIS_RELEASE, run
+from tests.procedures.releases import RELEASED, check_out
+
+
+def main() -> int:
+    """The command line."""
+    parser = argparse.ArgumentParser(prog="scripts/campaign http", description=__doc__)
+    parser.add_argument("--kills", type=int, default=10, metavar="N", help="leaders that get SIGKILL (10)")
+    parser.add_argument("--stops", type=int, default=5, metavar="N", help="leaders that get SIGTERM (5)")
+    parser.add_argument("--suspends", type=int, default=5, metavar="N", help="leaders that get SIGSTOP (5)")
+    parser.add_argument("--seed", type=int, default=1, metavar="S", help="decides their order and times (1)")
+    parser.add_argument("--release", choices=RELEASED, help="run the nodes of an earlier release")
+    given = parser.parse_args()
+    faults = [KILL] * given.kills + [STOP] * given.stops + [SUSPEND] * given.suspends
+    Random(given.seed).shuffle(faults)
+    root = Path(tempfile.mkdtemp(prefix="neumann-http-"))
+    print(f"The logs are in {root}, which is kept if the campaign fails.")
+    launcher = check_out(root, given.release).launcher if given.release else THIS_RELEASE
+    increments = copies = problems = 0
+    for number, result in enumerate(run(root, faults, given.seed, launcher), 1):
+        summary = f"{number}. {result.fault}: {result.increments} increments, {result.copies} copies"
+        print(summary, *result.problems, sep="\n  WRONG: ", flush=True)
+        increments += result.increments
+        copies += result.copies
+        problems += len(result.problems)
+    print(f"{len(faults)} faults, {increments} increments, {copies} copies, {problems} problems")
+    if problems:
+        print(f"To repeat it: {parser.prog} {shlex.join(sys.argv[1:])}")
+        return 1
+    shutil.rmtree(root)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
