@@ -34,9 +34,7 @@ async def compact(replica: Replica, *, upgrade: bool) -> dict[str, Any]:
             remedy=UPGRADE_REMEDY,
             detail={"reason": "feature_level", "feature_level": level},
         )
-    request = _Request(replica)
-    async with replica.full_merges.request_turn:
-        return asdict(await request.run())
+    return asdict(await _Request(replica).run())
 
 
 class _Request:
@@ -50,6 +48,14 @@ class _Request:
         self._arrival_bytes = replica.store.disk_bytes
 
     async def run(self) -> CompactResult:
+        async with self._merges.request_turn:
+            if self._merges.last_request is not None:
+                merged_index, result = self._merges.last_request
+                if merged_index > self._arrival_index:
+                    return result
+            return await self._compact()
+
+    async def _compact(self) -> CompactResult:
         replica = self._replica
         await self._wait(replica.peers.has_all_reports)
         self._check_members_support_level()
@@ -63,12 +69,15 @@ class _Request:
                 await self._order()
             else:
                 await self._install()
+        merged_index = self._merges.merged_index
         await self._release()
         current = replica.store.manifest.tables
         bytes_after = replica.store.disk_bytes
         measure = partial(published.pinned_bytes, replica.env.disk, replica.paths.snapshots, current)
         pinned_bytes = await replica.io_threads.io.run(measure)
-        return CompactResult(bytes_before, bytes_after, pinned_bytes, replica.state.feature_level)
+        result = CompactResult(bytes_before, bytes_after, pinned_bytes, replica.state.feature_level)
+        self._merges.last_request = merged_index, result
+        return result
 
     def _is_merged(self) -> bool:
         return self._merges.merged_index > self._arrival_index

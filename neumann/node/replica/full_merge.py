@@ -21,6 +21,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from neumann.errors import Corrupt, DiskFull, NeumannError
+from neumann.format.compact_result import CompactResult
 from neumann.format.limits import FULL_MERGE_LEVEL
 from neumann.format.manifest import Manifest, TableRef
 from neumann.format.special import Publish
@@ -62,6 +63,8 @@ class FullMerges:
     ) -> None:
         self.merged_index = 0
         self.request_turn = asyncio.Lock()
+        self.last_request: tuple[int, CompactResult] | None = None
+        """The `merged_index` that the last request has confirmed on all members, and its result."""
         self._context = context
         self._clock = context.env.clock
         self._store = context.store
