@@ -17,6 +17,7 @@ from neumann.format.status import Status
 from neumann.node import status as node_status
 from neumann.node.protection.report import LAG_S_MAX
 from tests.campaigns.protection.world import DAY_S, HANG_S, Host, World
+from tests.campaigns.sim import merges
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.loop import ProcessDied, SimLoop, current_process
 from tests.campaigns.sim.net import Network
@@ -60,7 +61,9 @@ class Scenario:
         world = self.world
         await asyncio.gather(*(host.boot() for host in world.hosts))
         await self.until_safe()
-        tasks = [world.loop.create_task(work) for work in (world.client(), self.watch_verdict())]
+        tasks = [
+            world.loop.create_task(work) for work in (world.client(), self.watch_verdict(), self.compact())
+        ]
         for _ in range(self.random.randint(3, 7)):
             await self.sleep(0, 5)
             chosen = self.random.sample(self.faults, min(len(self.faults), self.random.choice((1, 1, 2))))
@@ -80,6 +83,15 @@ class Scenario:
         done, _ = await asyncio.wait([asyncio.ensure_future(work), *tasks], return_when="FIRST_COMPLETED")
         for task in done:
             task.result()
+
+    async def compact(self):
+        """Beside all faults, an operator requests full merges. The first may raise the feature level."""
+        while True:
+            await self.sleep(1, 30)
+            if (host := self.world.leader()) is not None:
+                with contextlib.suppress(NeumannError, ProcessDied):
+                    reply = await merges.compact(host, upgrade=True)
+                    self.world.note("upgrades" if reply["upgraded"] else "compactions")
 
     # --- Honest ------------------------------------------------------------------------------------
 
@@ -367,7 +379,8 @@ def simulate(seed, key_file="", faults=None, kind=Scenario):
     with SimLoop() as loop:
         scenario = kind(loop, seed, key_file, faults)
         try:
-            loop.run(scenario.run())
+            with merges.scaled_down(Random(f"{seed}/merges"), scenario.world.counts):
+                loop.run(scenario.run())
         except Exception as error:
             world = scenario.world
             error.add_note("\n".join(list(world.trace.lines)[-25:]))

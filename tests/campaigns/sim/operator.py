@@ -1,5 +1,5 @@
 """An operator who works while things go wrong: snapshots, restore points, pauses that end early or expire,
-leadership transfers, scrubs, members that are removed and added again, nodes that must rejoin.
+leadership transfers, scrubs, compactions, members that are removed and added again, nodes that must rejoin.
 
 The answers must be true. For example, an answered snapshot is published, complete, where the answer says.
 """
@@ -15,6 +15,7 @@ from neumann.errors import DiskFull, NeumannError, RefusedByState, StorageFailed
 from neumann.format import names
 from neumann.node.node import Node
 from neumann.storage.snapshot import publish
+from tests.campaigns.sim import merges
 from tests.campaigns.sim.checkers.layout import Layout
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.loop import Process, ProcessDied
@@ -24,6 +25,7 @@ TIMEOUT_S = 5.0
 PAUSE_MAX_S = 0.5
 SETTLE_S = 0.5
 _TWO_SHARE = 0.4
+_UPGRADE_SHARE = 0.8
 
 
 class Operator:
@@ -64,7 +66,7 @@ class Operator:
                 await self._run("add", machine)
 
     async def _act(self, machine: Machine) -> None:
-        verbs = ["snapshot", "snapshot", "pause", "restore_point", "transfer", "scrub"]
+        verbs = ["snapshot", "snapshot", "pause", "restore_point", "transfer", "scrub", "compact", "compact"]
         if self.removed:
             verbs.append("add")
         elif self._has_spare():
@@ -89,6 +91,10 @@ class Operator:
         try:
             if verb == "rejoin":
                 response = await self._rejoin(machine, process, node)
+            elif verb == "compact":
+                response = await merges.compact(machine, upgrade=self._random.random() < _UPGRADE_SHARE)
+                if response["upgraded"]:
+                    self._note("upgrades")
             else:
                 response = await self._do(verb, process, node)
         except (NeumannError, ProcessDied) as error:

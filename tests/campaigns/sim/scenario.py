@@ -18,6 +18,7 @@ from typing import Any
 from neumann.config import NodeConfig
 from neumann.errors import OutcomeUnknown, RefusedByState, Unavailable
 from neumann.node.node import Node
+from tests.campaigns.sim import merges
 from tests.campaigns.sim.callers import SHORT_PATHS
 from tests.campaigns.sim.clients import THINK_S, Client
 from tests.campaigns.sim.disaster import rejoin, restore_apart, strike
@@ -71,6 +72,8 @@ EVENTS = (
     "operator's transfer",
     "operator's pause",
     "operator's rejoin",
+    "operator's compact",
+    *merges.EVENTS,
     "grows",
     "restores",
     "ended",
@@ -117,7 +120,8 @@ def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> 
     world = World(f"{seed}/{'+'.join(kinds)}", keep_trace=keep_trace)
     drawn = kinds or draw(world.random("kinds"))
     options = f" --kinds {','.join(kinds)}" if kinds else ""
-    return simulate(world, _script(world, drawn, begins_alone(seed)), seed, drawn, options, RUN_LIMIT_S)
+    with merges.scaled_down(world.random("merges"), world.counts):
+        return simulate(world, _script(world, drawn, begins_alone(seed)), seed, drawn, options, RUN_LIMIT_S)
 
 
 def simulate(

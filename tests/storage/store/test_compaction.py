@@ -19,7 +19,9 @@ from neumann.storage.store.compaction import (
     TIER_BYTES_MIN,
     choose,
     drops_tombstones,
+    inputs_of,
     install,
+    is_optional,
     next_manifest,
 )
 from tests.support.rows import manifest_of
@@ -202,3 +204,19 @@ def test_the_bytes_merged_for_a_job_of_a_queue_at_most_double_with_ten_times_the
         per_job.append(merged_bytes / (snapshot * jobs))
     # The figure jumps at each full merge, so compare means around 100,000 jobs and 1,000,000.
     assert mean(per_job[250:350]) <= 2 * mean(per_job[25:35])
+
+
+def test_from_level_4_a_marker_that_names_itself_chooses_all_tables() -> None:
+    order = Marker(snapshot=True, compaction=10)
+    before = tables(SMALL, LARGE)._replace(feature_level=4)
+    after = snapshot_at(before, order, FLUSHED)
+    assert inputs_of(after) == [FLUSHED, *before.tables] and is_optional(after)
+    many = tables(*[SMALL] * (INPUTS_MAX + 1))._replace(feature_level=4)
+    assert inputs_of(snapshot_at(many, order, None)) == list(many.tables)
+    assert not is_optional(many._replace(compaction=choose(many)))
+    for unaffected in (
+        before._replace(feature_level=3),
+        before._replace(pause=Pause("n1", 1, "")),
+        many._replace(compaction=choose(many)),
+    ):
+        assert snapshot_at(unaffected, order, FLUSHED).compaction == unaffected.compaction
