@@ -28,6 +28,7 @@ DEPLOY, UPGRADE, TOOLS = (DOCS / f"guides/{name}.md" for name in ("deploy", "upg
 SECTIONS = {
     "Look first",
     "The archive fails",
+    "A disk is full",  # in test_full_disk.py
     "The repository is full",  # in test_full_repository.py
     "The repository is corrupt",
     "Undo a mistake",
@@ -38,7 +39,7 @@ SECTIONS = {
     "A majority is lost",
     "All nodes are lost",
 }
-LINES_MAX, COMMANDS_MAX = 300, 5
+LINES_MAX, COMMANDS_MAX = 350, 5
 
 
 @pytest.fixture
