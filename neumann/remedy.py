@@ -8,6 +8,11 @@ def admin_command(*words: object) -> str:
     return shlex.join(["neumann-admin", *map(str, words)])
 
 
+def restart_safely(node: str) -> str:
+    """The step that restarts a node which still counts toward the quorum."""
+    return f"restart {node} (in a cluster, only if all other voters are up)"
+
+
 def shell_word(word: str) -> str:
     """Quote stored text for bash or zsh. Control characters become escapes, which no terminal acts on."""
     if word.isprintable():

@@ -251,7 +251,7 @@ groups:
           summary: "The indexes of {{ $labels.instance }} use over 80% of their memory limit, or one has failed"
           description: >-
             `find` and `count` raise TooLarge if their index does not fit. Raise `[limits] index_bytes_max`
-            on every node, and restart one node at a time. Runbook: "What happened".
+            on every node, and restart one node at a time while all others are up. Runbook: "What happened".
 
       # --- job queues ----------------------------------------------------------------------------
       # Only the leader's counts are used, because a partitioned follower still has jobs that are done.

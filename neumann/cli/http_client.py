@@ -174,9 +174,7 @@ class Endpoint:
         except ssl.SSLError as error:
             remedy = "--ca-file names the authority of the cluster's certificates, http:// a plain port"
             if getattr(error, "verify_code", 0) == _CERTIFICATE_EXPIRED:
-                remedy = (
-                    "install a new certificate on the node, then send it SIGHUP (kill -HUP) or restart it"
-                )
+                remedy = "install a new certificate on the node, then send it SIGHUP (kill -HUP)"
             raise Unavailable(f"no TLS with {self.url}: {error}", remedy=remedy) from error
         except OSError as error:
             raise Unavailable(

@@ -244,7 +244,7 @@ def running_timeline(call: Call, *, is_guard: bool = False) -> str:
         if is_guard and is_unanswered(failure):
             raise Unavailable(
                 f"nothing was changed, because {unknown}: {failure.message}",
-                remedy="give a longer --timeout, name another node with --admin, or stop that node",
+                remedy="give a longer --timeout, or name another node with --admin",
             ) from failure
         call.note(f"{unknown}: {failure}")
     return cluster.timeline

@@ -472,7 +472,7 @@ async def member_remove(replica: Replica, node_id: str) -> dict[str, Any]:
             raise _refusal(
                 "no_majority",
                 f"without {node_id} only {len(heard)} of {len(rest)} voters would be there: no majority",
-                "restart the others first, or remove those that are lost",
+                "start the voters that are down first, or remove those that are lost",
             )
     await _change_members(replica, configuration.without(node_id))
     return _members_after_removal(replica)

@@ -23,7 +23,7 @@ from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.proposer import BACKLOG_HOLDS_PROPOSALS
 from neumann.node.replica.replica import Replica
 from neumann.raft.quorum import majority
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, restart_safely
 
 HELD = "this cluster was restored from another cluster's backup, and archiving has not been confirmed"
 HELD_REMEDY = f"give it a repository of its own, then run {admin_command('archive-check', '--begin')}"
@@ -168,7 +168,8 @@ def verdict(
     ]
     problems += own_problems(replica)
     for member in replica.raft.configuration.members:
-        problems += replica.peers.problems.get(member.node_id, ())
+        if member.node_id not in silent:
+            problems += replica.peers.problems.get(member.node_id, ())
     if len(voters) < wanted:
         remedy = "start the missing nodes or promote a learner; see neumann-admin member-list"
         problems.append(Problem("voters", f"{len(voters)} of {wanted} voters", remedy))
@@ -220,7 +221,7 @@ def own_problems(replica: Replica) -> list[Problem]:
         problems.append(Problem("disk-space", cause, _FREE_SPACE.format(own)))
     holds_writes = replica.store.backlog >= BACKLOG_HOLDS_PROPOSALS
     if (stalled_s := replica.snapshots.stalled_s) > (_HELD_WRITES_S if holds_writes else _STALLED_FLUSH_S):
-        remedy = f"check the disk, the CPU load and the helper processes of {own}, or restart it"
+        remedy = f"check the disk, the CPU load and the helper processes of {own}, or {restart_safely(own)}"
         problems.append(Problem("flush", f"a flush on {own} has not finished for {stalled_s:.0f} s", remedy))
     return problems
 

@@ -45,9 +45,8 @@ def of_unreachable_leader(node_id: str, leader: str, address: str, failure: Prob
     cause = f"{node_id} cannot reach the leader {leader} at {address}"
     if failure.step != SILENT:
         return Problem(LEADER_PORT, f"{cause}: {failure.cause}", f"on {node_id}, {failure.remedy}")
-    return Problem(
-        LEADER_PORT, cause, f"open {address} to the other members, or stop {leader} so that another leads"
-    )
+    # Another leader might help too, but a follower cannot tell whether the others could elect one.
+    return Problem(LEADER_PORT, cause, f"open {address} to the other members")
 
 
 def of_rollback(node_id: str) -> Problem:

@@ -45,7 +45,7 @@ class MemberPoll:
         return await self._host.formation.probe_member(replica, node_id, replica.address_of(node_id))
 
     async def _poll_member(self, node_id: str) -> None:
-        """Without a response, the member's last report stays in effect."""
+        """Without a response, the member's last report stays. The status omits that of a silent member."""
         if (progress := self._raft.progress.get(node_id)) is None:
             return
         term, known, match_index = self._raft.term, progress.incarnation, progress.match_index

@@ -26,7 +26,7 @@ from neumann.node.protection.report import USES_PARENT, Report
 from neumann.node.protection.schedule import Schedule
 from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, restart_safely
 
 _log = logging.getLogger("neumann.protection")
 _FRESH_S, _REFRESH_S = 3.0, 2.5
@@ -93,7 +93,7 @@ class Leadership:
                 await loop()
             except Exception as error:
                 _log.exception("an unexpected error in %s", loop.__qualname__)
-                remedy = "restart the leader, and report this bug with its log"
+                remedy = f"{restart_safely('the leader')}, and report this bug with its log"
                 self._failures.add("internal", NeumannError(repr(error), remedy=remedy))
                 self.stream.detach()
             await asyncio.sleep(_RESTART_PAUSE_S)

@@ -17,6 +17,7 @@ from neumann.format.frame import Frame
 from neumann.node.replica.context import Context
 from neumann.node.replica.index import Index
 from neumann.node.replica.repair import Repair
+from neumann.remedy import restart_safely
 from neumann.storage.machine.apply import Rows, derive_rows
 
 T = TypeVar("T")
@@ -166,7 +167,7 @@ class Indexes:
             f"{index_name(index.table, index.fields)} does not fit in [limits] index_bytes_max = {limit}: "
             f"it took {index.size_bytes} bytes at {index.entries.rows} rows, "
             f"and other indexes in use take {self._size_bytes() - index.size_bytes}",
-            remedy="raise index_bytes_max and restart the node, or use scan",
+            remedy=f"raise index_bytes_max and {restart_safely('the node')}, or use scan",
             detail={"table": index.table, "setting": "index_bytes_max"},
         )
 

@@ -4,17 +4,21 @@
   to it both ways.
 - Any other node that cannot serve reports a reason and a remedy.
 - No node reports SAFE while a member cannot serve.
+- No remedy stops or restarts a voter that the quorum needs, unless it states a condition.
+- The status does not repeat the problems that a member reported before it went down.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format.command import encode_put, pack_value
 from neumann.node.node import Node
+from neumann.raft.quorum import majority
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.loop import ProcessDied
 from tests.campaigns.sim.machine import Machine
@@ -29,6 +33,10 @@ _PAUSE_S = 0.3
 _RETRY_S = 0.01
 _RETRIES_S = 10.0
 """The worst weather breaks half of all calls, and delays a message by up to a second."""
+_STOP = re.compile(r"\b(?:stop|restart) (n[0-9]|the leader|the node|it)\b")
+_CONDITION = re.compile(r"\bif\b")
+_OWN_STEPS = ("leader-port", "corruption", "disk-space", "flush")
+"""The problems that a member reports about itself. Their cause names it first."""
 
 
 class Service:
@@ -77,6 +85,27 @@ class Service:
                 return f"{machine.name} reports SAFE while {', '.join(failing)} cannot serve"
             if not (status["reason"] and status["remedy"]):
                 return f"{machine.name} reports {status['verdict']} without a reason and a remedy"
+            if complaint := self.bad_advice(status, leader, running):
+                return f"{machine.name} {complaint}"
+        return ""
+
+    def bad_advice(self, status: dict[str, Any], leader: Machine, running: list[Machine]) -> str:
+        """The first rule about problems and remedies that this status breaks, or ""."""
+        if (replica := self._world.leader()) is None:
+            return ""
+        voters, up = set(replica.raft.configuration.voters), {machine.name for machine in running}
+        for problem in [
+            {"step": "", "cause": status["reason"], "remedy": status["remedy"]},
+            *status["problems"],
+        ]:
+            subject = next(iter(re.findall(r"\bn[0-9]\b", problem["cause"])), leader.name)
+            if problem["step"] in _OWN_STEPS and subject not in up:
+                return f"repeats a problem of {subject}, which is down: {problem['cause']}"
+            names = {"the leader": leader.name, "the node": subject, "it": subject}
+            stopped = {names.get(name, name) for name in _STOP.findall(problem["remedy"])}
+            loses_quorum = stopped and len((voters & up) - stopped) < majority(len(voters))
+            if loses_quorum and not _CONDITION.search(problem["remedy"]):
+                return f"has a remedy that would end the quorum: {problem['remedy']}"
         return ""
 
     def _reaches(self, source: Machine, target: Machine) -> bool:

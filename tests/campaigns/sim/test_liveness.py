@@ -122,6 +122,46 @@ def test_a_leader_behind_a_firewall_names_its_port_and_keeps_leading(remedy):
     run(script)
 
 
+def test_no_remedy_stops_the_leader_of_the_last_quorum():
+    async def script(world, leader, one, other):
+        world.crash(other)
+        world.network.firewalls.add((one.name, leader.name))
+        await Service(world).demand([leader])
+        assert await steps_of(leader) == ["contact", "leader-port"]
+
+    run(script)
+
+
+def test_no_remedy_restarts_a_follower_of_the_last_quorum():
+    async def script(world, leader, one, other):
+        one.node.env.jobs.run = lambda *job, **options: asyncio.Event().wait()
+        await write(leader, range(1))
+        await leader.process.call(leader.node.snapshot())
+        world.crash(other)
+        await asyncio.sleep(25)
+        status = await status_of(leader)
+        assert [problem["step"] for problem in status["problems"]] == ["contact", "flush"]
+        assert not Service(world).bad_advice(status, leader, [leader, one])
+
+    run(script)
+
+
+@pytest.mark.parametrize("step", ["leader-port", "disk-space"])
+def test_the_problem_of_a_follower_leaves_the_status_when_it_dies(step):
+    async def script(world, leader, one, other):
+        if step == "leader-port":
+            world.network.firewalls.add((one.name, leader.name))
+        else:
+            one.disk.capacity_bytes = one.disk.used_bytes() + 60 * 1024
+        await asyncio.sleep(10)
+        assert await steps_of(leader) == [step]
+        world.crash(one)
+        await Service(world).demand([leader, other])
+        assert await steps_of(leader) == ["contact"]
+
+    run(script)
+
+
 @pytest.mark.parametrize("starts", [1, 2])
 def test_a_follower_on_an_old_image_is_reported_and_rejoin_repairs_it(starts):
     async def script(world, leader, one, other):
