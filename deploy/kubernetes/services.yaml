@@ -8,7 +8,8 @@ spec:
   selector: {app: neumann}
   ports: [{name: rpc, port: 7878}, {name: https, port: 9090}]
 ---
-# Any ready pod: for HTTP clients and the console.
+# Any ready pod: for HTTP clients and the console. A load balancer that checks the pods itself should probe
+# /health/ready?serving=true, which passes earlier after a restore.
 apiVersion: v1
 kind: Service
 metadata: {name: neumann-http}

@@ -15,7 +15,7 @@ import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.config import Config
 from neumann.errors import ConfigError, InUse, NeumannError, Unavailable
 from neumann.format.limits import KEY_BYTES_MAX
-from neumann.node.admin.inputs import Inputs, timeout
+from neumann.node.admin.inputs import Flag, Inputs, timeout
 from neumann.node.admin.operations import within
 from neumann.node.lifecycle import readiness
 from neumann.node.node import Node
@@ -72,11 +72,16 @@ class AdminRoutes:
         body |= {"error": reason, "code": "unavailable", "remedy": remedy}
         return json_response(body, status=503, headers={"Retry-After": "1"})
 
-    @route("GET", "/health/ready", "anybody")
+    @route("GET", "/health/ready", "anybody", query=[Flag("serving")])
     async def get_ready(self, request: Request, inputs: Inputs) -> Response:
         """200 if this node serves, has caught up, and can vote if it is meant to, so that a rollout may stop
-        the next one; otherwise 503, with the reason and the remedy."""
-        if (problem := readiness.problem(self._node.host, is_embedded=False)) is not None:
+        the next one; otherwise 503, with the reason and the remedy. A load balancer adds ?serving=true, which
+        checks only that the node serves and has caught up."""
+        if inputs["serving"]:
+            serves, reason, remedy = self._node.host.serving(is_anonymous=True)
+            if not serves:
+                raise Unavailable(reason, remedy=remedy)
+        elif (problem := readiness.problem(self._node.host, is_embedded=False)) is not None:
             raise problem
         try:
             await self._node.barrier(_CATCH_UP_S)

@@ -17,6 +17,7 @@ from neumann.config import Config, split_address
 from neumann.errors import Forbidden
 
 _OWN_SITES = ("same-origin", "none")  # "none": a person has typed the address
+_PASS_HOST = "a proxy must forward the browser's Host header (nginx: proxy_set_header Host $http_host)"
 _PORT = re.compile(r":\d*$")
 _IP_ADDRESS = re.compile(r"[\d.]+|\[[\da-f:.]+\]")
 
@@ -36,13 +37,14 @@ def check_origin(method: str, headers: Mapping[str, str], config: Config | None)
     if not is_own and not is_link:
         raise Forbidden(
             f"cross-origin request from {origin or site} denied; nothing was done",
-            remedy="use the page that this node serves at /, or a program. A proxy must pass Host on",
+            remedy=f"use the page that this node serves at /, or a program; {_PASS_HOST}",
         )
     name = _PORT.sub("", host)
     if config is not None and not (_is_safe(name) or name in _host_names(config)):
         raise Forbidden(
             f"browser request denied: {name!r:.80} is not a host name of this cluster",
-            remedy="open the page by IP address or [node] advertise, or set [security] token_file",
+            remedy="open the page by IP address or [node] advertise, or set [security] token_file; "
+            + _PASS_HOST,
         )
 
 

@@ -14,12 +14,24 @@ import pytest
 import neumann
 from neumann.config import BackupConfig
 from neumann.errors import Unavailable
+from neumann.node.replica.applier import BACKLOG_STOPS_APPLY
 from neumann.server.running import running
 from tests.backends.quirks import LOCATION, store  # noqa: F401
 from tests.backends.scripted_s3 import error
 from tests.server.secured import make_credentials, serving, with_tls
-from tests.support.nodes import config_of, until
+from tests.support.nodes import (
+    config_of,
+    configs_of,
+    is_formed,
+    leads,
+    one_node,
+    suspend_election_timeouts,
+    until,
+    write_rows,
+)
 from tests.support.pages import DOCS
+
+BALANCER_PROBE = "/health/ready?serving=true"
 
 
 async def check_like_the_image(config, mode):
@@ -67,10 +79,64 @@ async def test_no_node_repeats_the_text_of_a_backend(store, tmp_path, free_ports
         # The restore's process has a low priority, so on a busy machine it takes long to start.
         await until(lambda: all(private in node.serving()[1] for node in nodes), "both know the cause", 200)
         for own in (node.config.node for node in nodes):
-            for path in ("/health", "/health/ready"):
+            for path in ("/health", "/health/ready", BALANCER_PROBE):
                 async with http.get(f"http://{own.admin_listen}{path}") as response:
                     assert response.status == 503
                     assert private not in await response.text()
             with pytest.raises(Unavailable) as raised:
                 await neumann.connect(own.listen, timeout_s=0.3).__aenter__()
             assert private not in str(raised.value)
+
+
+def with_http(config, free_ports):
+    return replace(config, node=replace(config.node, admin_listen=f"127.0.0.1:{free_ports(1)[0]}"))
+
+
+async def status_of(node, path):
+    url = f"http://{node.config.node.admin_listen}{path}"
+    async with aiohttp.ClientSession() as http, http.get(url) as response:
+        return response.status
+
+
+async def until_status(node, path, status):
+    async with asyncio.timeout(60):
+        while await status_of(node, path) != status:
+            await asyncio.sleep(0.05)
+
+
+async def test_a_balancer_keeps_the_only_voter_whose_peers_have_not_joined(tmp_path, free_ports):
+    """That is the state after a restore."""
+    config = with_http(configs_of(tmp_path, 3)[0], free_ports)
+    async with one_node(replace(config, node=replace(config.node, peers={}))):
+        pass
+    async with running(config) as server:
+        await until_status(server.node, BALANCER_PROBE, 200)
+        assert await status_of(server.node, "/kv") == 200
+        assert await status_of(server.node, "/health/ready") == 503
+
+
+async def test_a_balancer_drops_a_follower_until_it_has_caught_up(tmp_path, free_ports, monkeypatch):
+    async with AsyncExitStack() as stack:
+        servers = [
+            await stack.enter_async_context(running(with_http(config, free_ports), bootstrap=True))
+            for config in configs_of(tmp_path, 3)
+        ]
+        await until(lambda: is_formed(servers), "three voters")
+        suspend_election_timeouts(servers)
+        follower, _, leader = sorted((server.node for server in servers), key=leads)
+        released, run = asyncio.Event(), follower.env.jobs.run
+        stack.callback(released.set)
+
+        async def run_late(*job, **options):
+            await released.wait()
+            return await run(*job, **options)
+
+        # A node whose flushes are stalled stops applying entries.
+        monkeypatch.setattr(follower.env.jobs, "run", run_late)
+        for _ in range(BACKLOG_STOPS_APPLY + 1):
+            await write_rows(leader, range(1))
+            await leader.snapshot()
+        assert await status_of(follower, "/health") == 200
+        assert await status_of(follower, BALANCER_PROBE) == 503
+        released.set()
+        await until_status(follower, BALANCER_PROBE, 200)
