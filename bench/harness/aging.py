@@ -44,7 +44,7 @@ class _Neumann:
         self._data, self._repository = root / "data", root / "repository"
         self._repository.mkdir()
         self._backed_up_bytes = 0
-        self.can_compact = hasattr(db, "compact")
+        self.can_compact = hasattr(db, "compact")  # 0.7.0 cannot.
 
     async def put_all(self, rows: Batch) -> None:
         await self._db.batch([neumann.Put(TABLE, key, value) for key, value in rows])
@@ -53,7 +53,7 @@ class _Neumann:
         await self._db.batch([neumann.Delete(TABLE, key) for key in keys])
 
     async def compact(self) -> None:
-        await getattr(self._db, "compact")()  # noqa: B009
+        await self._db.compact()
 
     def table_bytes(self) -> int:
         return self._replica.store.disk_bytes
