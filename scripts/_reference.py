@@ -175,7 +175,8 @@ def routes() -> Iterator[str]:
     yield "JSON on `[node] admin_listen`. Any node takes any request. A failure is never a 2xx, and its body"
     yield 'is `{"error", "code", "remedy"}`. With a token file in `[security]`, a route with a role needs'
     yield "`Authorization: Bearer TOKEN` ([roles](../guides/security.md#tokens-and-roles)). Cross-origin"
-    yield "requests from browsers are refused. `GET /openapi.json` has the same list as OpenAPI 3.1."
+    yield "requests from browsers are refused. `GET /openapi.json` has the same list as OpenAPI 3.1, with"
+    yield "schemas for all requests, for errors, and for the responses of the data routes."
     yield ""
     columns = ("route", "role", "meaning", "query parameters", "body")
     yield from table(columns, map(_route, routes_of(*HANDLERS)))

@@ -13,7 +13,7 @@ The HTTP server:
 admin.py              starts it, and serves /health
 http_fast_path.py     simple requests, without aiohttp; http_aiohttp.py handles all others
 dispatch.py           checks, routes and counts each request; origin.py denies cross-origin ones
-routes.py             how a route declares its inputs and response
+routes.py             how a route declares its inputs and response; bodies.py has the schemas of responses
 request.py, http.py   requests; responses, errors and counters
 writers.py            the session or the name of a write
 connections.py        which connection is closed to admit a new one

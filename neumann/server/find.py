@@ -21,6 +21,7 @@ from neumann.format.sort_keys import KINDS, PLAIN
 from neumann.node.admin.inputs import Flag, Input, Inputs, Integer, Schema, Seconds, Text
 from neumann.node.node import Node
 from neumann.node.reads.finding import LIMIT_MAX, WAIT_S_MAX, Freshness, NotReady, Options
+from neumann.server import bodies
 from neumann.server.http import Response, json_response
 from neumann.server.kv import listed_rows
 from neumann.server.request import Request
@@ -44,7 +45,7 @@ class _ByField(_Value):
     """An object whose keys are the names of fields."""
 
     def schema(self) -> Schema:
-        return {"type": "object"}
+        return {"type": "object", "additionalProperties": True}
 
     def check(self, value: object) -> Any:
         checked = super().check(value)
@@ -64,6 +65,9 @@ class _Where(_ByField):
 
 class _Kinds(_ByField):
     """The kind of each field that is not compared as it is stored."""
+
+    def schema(self) -> Schema:
+        return {"type": "object", "additionalProperties": {"type": "string", "enum": list(KINDS)}}
 
     def check(self, value: object) -> Any:
         kinds = super().check(value)
@@ -109,6 +113,7 @@ class FindRoutes:
             Integer("limit", default=1000, most=LIMIT_MAX),
             Text("cursor", takes_null=True),
         ],
+        returns=bodies.FIND_PAGE,
     )
     async def post_find(self, request: Request, inputs: Inputs) -> Response:
         """One page of the rows whose fields equal `where`. `kinds` compares a field as a `decimal`,
@@ -123,7 +128,7 @@ class FindRoutes:
         cursor = search.http_cursor_at(position) if position else None
         return json_response({"rows": listed_rows(rows), "cursor": cursor})
 
-    @route("POST", "/count/{table:[^/]+}", "read", body=_COMMON)
+    @route("POST", "/count/{table:[^/]+}", "read", body=_COMMON, returns=bodies.COUNT)
     async def post_count(self, request: Request, inputs: Inputs) -> Response:
         """The number of rows whose fields equal `where`, or of all rows in the table."""
         search = _search_of(inputs)

@@ -1,7 +1,7 @@
 """GET /openapi.json: the routes as an OpenAPI 3.1 document, generated from their declarations (routes.py).
 
 It is the same for every node and configuration of a release. It leaves open what no declaration says: the
-keys of a response, and which errors a route can return besides those that all routes share.
+keys of an admin route's response, and which errors a route can return besides those that all routes share.
 """
 
 from __future__ import annotations
@@ -9,13 +9,15 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator
+from http import HTTPStatus
 from typing import Any
 
 from neumann import __version__
 from neumann.errors import BadInput, Forbidden, NeumannError, TooLarge, Unauthorized, all_error_classes
 from neumann.node.admin.inputs import Input, Schema
+from neumann.server import bodies
 from neumann.server.access import ANYBODY
-from neumann.server.routes import Route
+from neumann.server.routes import Header, Route
 
 _ABOUT = (
     "Any node takes any request. Every GET route also serves HEAD. A parameter or key that is not named "
@@ -27,7 +29,12 @@ _SUCCESS = {
     206: "the requested range",
     304: "the row is the one that the client has",
 }
-_ERROR_SCHEMA = {"$ref": "#/components/schemas/Error"}
+_NODE = Header("X-Neumann-Node", "the id of the node that responded")
+_EVENTS = (
+    "; with watch=true, a text/event-stream instead: the data of a `put` or `delete` event is a Change, and "
+    "that of an `error` event is an Error"
+)
+"""As a second content type, the stream would make the generated type of every page `Page | string`."""
 
 
 def document(routes: Iterable[Route]) -> bytes:
@@ -43,7 +50,7 @@ def document(routes: Iterable[Route]) -> bytes:
         "paths": paths,
         "components": {
             "securitySchemes": {"token": _TOKEN},
-            "schemas": {"Error": _error()},
+            "schemas": bodies.SCHEMAS,
             "responses": dict(_shared_responses()),
         },
     }
@@ -85,7 +92,7 @@ def _parameters(route: Route) -> Iterator[dict[str, Any]]:
     for each in route.query:
         yield {"name": each.name, "in": "query", "required": each.needed, "schema": each.schema()}
     for header in route.headers:
-        yield {"name": header.name, "in": "header", "description": header.text, "schema": {"type": "string"}}
+        yield {"name": header.name, "in": "header", **_header(header)}
 
 
 def _body(route: Route) -> tuple[Schema, bool]:
@@ -107,9 +114,8 @@ def _key(of_body: Input) -> Schema:
 
 
 def _responses_of(route: Route) -> Iterator[tuple[str, dict[str, Any]]]:
-    content = {route.returns.content_type: {"schema": route.returns.schema}}
     for status in route.statuses:
-        yield str(status), {"description": _SUCCESS[status], "content": content}
+        yield str(status), _success(route, status)
     shared: list[type[NeumannError]] = [BadInput]
     if route.role != ANYBODY:
         shared += [Unauthorized, Forbidden]
@@ -120,9 +126,22 @@ def _responses_of(route: Route) -> Iterator[tuple[str, dict[str, Any]]]:
     yield "default", {"$ref": "#/components/responses/default"}
 
 
+def _success(route: Route, status: int) -> dict[str, Any]:
+    content_type, schema, headers = route.returns
+    response: dict[str, Any] = {"description": _SUCCESS[status] + (_EVENTS if route.streams else "")}
+    response["headers"] = {header.name: _header(header) for header in (*headers, _NODE)}
+    if status != HTTPStatus.NOT_MODIFIED:
+        response["content"] = {content_type: {"schema": schema}}
+    return response
+
+
+def _header(header: Header) -> dict[str, Any]:
+    return {"description": header.text, "schema": {"type": "string"}}
+
+
 def _shared_responses() -> Iterator[tuple[str, dict[str, Any]]]:
     """A response for each status that an error can have."""
-    content = {"application/json": {"schema": _ERROR_SCHEMA}}
+    content = {"application/json": {"schema": bodies.ERROR.schema}}
     codes: dict[int, list[str]] = {}
     for code, error in sorted(all_error_classes().items()):
         codes.setdefault(error.http_status, []).append(code)
@@ -130,17 +149,3 @@ def _shared_responses() -> Iterator[tuple[str, dict[str, Any]]]:
         yield str(status), {"description": ", ".join(codes[status]), "content": content}
     text = "any of components/responses"
     yield "default", {"description": text, "content": content}
-
-
-def _error() -> Schema:
-    """The body that http.error_response makes; /health adds a key to it."""
-    return {
-        "type": "object",
-        "required": ["error", "code", "remedy"],
-        "properties": {
-            "error": {"type": "string", "description": "what failed and where"},
-            "code": {"type": "string", "enum": sorted(all_error_classes())},
-            "remedy": {"type": "string", "description": "what to do about it"},
-            "detail": {"type": "object"},
-        },
-    }

@@ -17,6 +17,7 @@ from neumann.errors import BadInput
 from neumann.format import values
 from neumann.node.admin.inputs import Flag, Input, Inputs, Integer, Schema, Text, timeout
 from neumann.node.node import Node
+from neumann.server import bodies
 from neumann.server.http import Response
 from neumann.server.request import Request, while_connected
 from neumann.server.routes import route
@@ -29,7 +30,7 @@ class _Params(Input):
     """The values for `?` or `:name`."""
 
     def schema(self) -> Schema:
-        return {"type": ["array", "object"]}
+        return {"anyOf": [{"type": "array", "items": {}}, {"type": "object", "additionalProperties": True}]}
 
     def check(self, value: object) -> list[object] | dict[str, object]:
         try:
@@ -65,6 +66,7 @@ class QueryRoutes:
             Integer("rows_max", takes_null=True),
             _TIMEOUT,
         ],
+        returns=bodies.QUERY_RESULT,
     )
     async def post_query(self, request: Request, inputs: Inputs) -> Response:
         """Run one SQL statement over all tables."""

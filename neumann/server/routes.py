@@ -49,7 +49,7 @@ _Handler = Callable[[Any, Any, Inputs], Awaitable[Reply]]
 
 
 class Header(NamedTuple):
-    """A header that a route reads. The handler checks it, since the rules differ by route."""
+    """A header that a route reads or sends. The handler validates those that it reads."""
 
     name: str
     text: str
@@ -59,14 +59,14 @@ class Header(NamedTuple):
 
 
 class Content(NamedTuple):
-    """The type of a response's content, and its JSON Schema."""
+    """The type of a response's content, its JSON Schema, and the headers that come with it."""
 
     content_type: str
     schema: Schema
+    headers: Sequence[Header] = ()
 
 
-OBJECT = Content("application/json", {"type": "object"})
-VALUE = Content("application/json", {})
+OBJECT = Content("application/json", {"type": "object", "additionalProperties": True})
 PLAIN = Content("text/plain", {"type": "string"})
 HTML = Content("text/html", {"type": "string"})
 EVENTS = Content("text/event-stream", {"type": "string"})

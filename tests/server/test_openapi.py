@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,8 +18,13 @@ import neumann
 from neumann.config import Config, SecurityConfig
 from neumann.errors import all_error_classes
 from neumann.server import admin
-from neumann.server.routes import Routes
+from neumann.server.find import FindRoutes
+from neumann.server.kv import KvRoutes
+from neumann.server.query import QueryRoutes
+from neumann.server.routes import Routes, routes_of
 from tests.server.conftest import Planted, Reply, Web, serving
+
+DATA_OPERATIONS = {route.name for route in routes_of(KvRoutes, FindRoutes, QueryRoutes)}
 
 
 class Document:
@@ -46,8 +53,10 @@ class Document:
         return only
 
     def check(self, schema: dict[str, Any], value: object) -> None:
-        """Raises if the value does not match the schema."""
-        root = {"$ref": "#/wanted", "wanted": schema, "components": self.read["components"]}
+        """Raises if the value does not match the schema, or has a key that a named schema lacks."""
+        named = self.read["components"]["schemas"]
+        closed = {name: one | {"additionalProperties": False} for name, one in named.items()}
+        root = {"$ref": "#/wanted", "wanted": schema, "components": {"schemas": closed}}
         Draft202012Validator(root).validate(value)
 
     def check_reply(self, operation: dict[str, Any], reply: Reply) -> None:
@@ -57,6 +66,12 @@ class Document:
         declared = responses.get(status) or shared[status]
         if "$ref" in declared:
             declared = shared[declared["$ref"].rpartition("/")[2]]
+        if reply.status < 400 and operation["operationId"] in DATA_OPERATIONS:
+            sent = {name for name in reply.headers if name == "etag" or name.startswith("x-neumann-")}
+            assert sent == {name.lower() for name in declared["headers"]}
+        if reply.status == 304:
+            assert "content" not in declared and not reply.body
+            return
         content_type = reply.headers["content-type"].partition(";")[0]
         self.check(declared["content"][content_type]["schema"], reply.body)
 
@@ -179,6 +194,14 @@ EXAMPLES: tuple[tuple[str, str, Any, int], ...] = (
     ("POST", "/find/cities", {"order_by": "population", "cursor": None}, 200),
     ("POST", "/count/cities", {"where": {"population": 1}}, 200),
     ("POST", "/query", {"sql": "SELECT key FROM cities", "rows_max": None, "params": []}, 200),
+    ("PUT", "/kv/cities/bonn?expires_in=600", {"key": {"$bytes": "AA=="}, "population": 1}, 200),
+    ("GET", "/kv/cities?limit=1", None, 200),
+    ("GET", "/kv/empty", None, 200),
+    ("POST", "/find/cities", {"order_by": "population", "kinds": {"population": "number"}, "limit": 1}, 200),
+    ("POST", "/query", {"sql": "SELECT :a, NULL, 0.5, x'00'", "params": {"a": "text"}}, 200),
+    ("POST", "/query", {"sql": "SELECT FROM"}, 400),
+    ("POST", "/kv", {"ops": [{"check": {"table": "t", "key": key, "if_revision": 1}} for key in "ab"]}, 412),
+    ("PUT", "/kv/t/large", "x" * 5000, 413),
     ("GET", "/", None, 200),
     ("GET", "/health", None, 200),
     ("GET", "/health/live", None, 200),
@@ -201,6 +224,7 @@ EXAMPLES: tuple[tuple[str, str, Any, int], ...] = (
     ("GET", "/admin/snapshots/{id}", None, 200),
     ("GET", "/admin/snapshots/{id}/content", None, 200),
     ("GET", "/admin/snapshots/{id}/files/manifest", None, 200),
+    ("POST", "/admin/compact", {}, 200),
     ("POST", "/admin/writes/pause", {"max_s": 60, "reason": "an example"}, 200),
     ("PUT", "/kv/cities/ulm", 1, 503),
     ("POST", "/admin/writes/resume", None, 200),
@@ -237,6 +261,49 @@ async def test_an_example_of_each(web: Web) -> None:
         if (method, url) == ("POST", "/admin/snapshot"):
             snapshot = reply.body["id"]
     assert seen == set(document.operations)
+
+
+def schemas_in(part: object) -> Iterator[dict[str, Any]]:
+    """Every schema with a type, at any depth."""
+    if isinstance(part, dict):
+        if "type" in part:
+            yield part
+        part = list(part.values())
+    if isinstance(part, list):
+        for item in part:
+            yield from schemas_in(item)
+
+
+async def test_a_generator_finds_a_type_for_every_body(web: Web) -> None:
+    """For a bare object or array, generators declare a type that can hold nothing."""
+    document = await document_of(web)
+    for schema in schemas_in(document.read):
+        assert "object" not in schema["type"] or schema.get("properties") or schema["additionalProperties"]
+        assert "array" not in schema["type"] or "items" in schema
+    for operation in document.operations.values():
+        if operation["operationId"] in DATA_OPERATIONS - {"get_row"}:
+            [content] = operation["responses"]["200"]["content"].values()
+            assert "$ref" in content["schema"], operation["operationId"]
+
+
+async def test_the_warnings_of_a_query_match_the_document(web: Web) -> None:
+    document = await document_of(web)
+    await web.request("PUT", "/kv/t/k", {"key": "a field with the name of a column"})
+    reply = await web.request("POST", "/query", {"sql": "SELECT key FROM t"})
+    assert reply.body["warnings"]
+    document.check_reply(document.operations["POST", "/query"], reply)
+
+
+async def test_the_events_of_a_watch_match_the_document(web: Web) -> None:
+    document = await document_of(web)
+    async with web.session.get(f"{web.url}/kv/t?watch=true&start=a&stop=z") as stream:
+        await web.request("PUT", "/kv/t/k", [1])
+        await web.request("DELETE", "/kv/t/k")
+        for has_value in (True, False):
+            await stream.content.readuntil(b"data: ")
+            change = json.loads(await stream.content.readline())
+            document.check({"$ref": "#/components/schemas/Change"}, change)
+            assert ("value" in change) == has_value
 
 
 async def test_documented_headers_have_an_effect(web: Web) -> None:

@@ -74,7 +74,7 @@ class Integer(Input):
     most: int | None = None
 
     def schema(self) -> Schema:
-        schema: Schema = {"type": "integer", "minimum": 1}
+        schema: Schema = {"type": "integer", "format": "int64", "minimum": 1}
         return schema | _known(maximum=self.most, default=self.default)
 
     def parse(self, text: str) -> object:
