@@ -24,6 +24,7 @@ from neumann.client.rows import Row, condition, revision_of, row_of
 from neumann.client.transactions.own_writes import TableWrites, Write
 from neumann.client.transactions.pinned import PinnedView, ViewLost
 from neumann.client.transactions.seen_rows import SeenRows
+from neumann.client.transactions.unawaited import Call, first_unfinished
 from neumann.client.transport import Address, Range, Scanned, Transport, is_from_old_node, is_from_release_0_5
 from neumann.client.typed.opened import OpenedTables
 from neumann.client.watch import newest_index
@@ -102,6 +103,7 @@ class Attempt:
         self.writes: dict[Address, Write] = {}
         self.spans: list[Span | Found] = []
         self.completed: list[Claim] = []
+        self.calls: list[Call] = []
         self.has_tried_commit = False
         self.is_outdated = False
         self._lifetime = lifetime
@@ -141,6 +143,17 @@ class Attempt:
         if self._is_stopped:
             raise Stopped
         self._lifetime.check()
+
+    def check_awaited(self) -> None:
+        """Raise BadInput if the function has returned before one of its updates could write."""
+        if call := first_unfinished(self.calls):
+            name = call.coroutine.__name__
+            raise BadInput(
+                f"the call of {name} at {call.file}:{call.line} had not finished when the function returned; "
+                f"{NOT_COMMITTED}",
+                remedy="await that call, or the task that runs it",
+                detail={"reason": "not_awaited", "call": name},
+            )
 
     def fence(self, table: str, key: str, revision: int, lost: LockLost) -> None:
         """Unless the row has this revision at the commit, write nothing and raise `lost`, without a retry."""

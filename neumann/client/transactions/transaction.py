@@ -19,6 +19,7 @@ from neumann.client.transactions.attempt import NOT_COMMITTED, Attempt
 from neumann.client.transactions.attempt_reads import Find, Scan, count
 from neumann.client.transactions.own_writes import Write
 from neumann.client.transactions.retries import Attempts
+from neumann.client.transactions.unawaited import must_finish
 from neumann.client.transactions.update import BufferedUpdate
 from neumann.client.transport import Transport
 from neumann.client.typed.models import M, TableCodec, TypedRow
@@ -43,6 +44,7 @@ async def transact(
                 try:
                     with FunctionRun(transport.context):
                         result = await arguments.call_async(function, Transaction(attempt))
+                    attempt.check_awaited()
                 except Exception as error:
                     if await attempt.finish(error):
                         raise
@@ -329,6 +331,7 @@ class TransactionTable(BaseTransactionTable[M]):
         """
         return await count(self._attempt, self._codec.search(where))
 
+    @must_finish
     async def update(self, key: str, function: Callable[[M | None], M], *, keep_expiry: bool = False) -> M:
         """Read a row, and replace its value with `function(value)` at the commit.
 
@@ -504,6 +507,7 @@ class Transaction(BaseTransaction):
         """
         return await count(self._attempt, build_search(table, where))
 
+    @must_finish
     async def update(
         self, table: str, key: str, function: Callable[[Any], Any], *, keep_expiry: bool = False
     ) -> Any:
@@ -527,6 +531,7 @@ class Transaction(BaseTransaction):
         await update.read()
         return update.apply(function)
 
+    @must_finish
     async def increment(self, table: str, key: str, by: int = 1, *, expires_in: float | None = None) -> int:
         """Read a counter, which starts at 0, and add to it at the commit.
 
