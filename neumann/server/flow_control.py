@@ -12,7 +12,7 @@ does the node stop reading from the socket. None of this needs the client's coop
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import islice
@@ -23,7 +23,6 @@ from neumann.node.node import Node
 from neumann.node.replica.responses import ReadSink, Version
 
 _LARGE_READS = (
-    "get",
     "scan",
     "find",
     "view.get",
@@ -36,7 +35,7 @@ _LARGE_READS = (
     "snapshot.read",
     "table.read",
 )
-"""The methods besides `watch` and `offer` that change nothing and may have a large result."""
+"""The methods besides `get`, `watch` and `offer` that change nothing and may have a large result."""
 
 _FULL_BYTES = 4 * 1024 * 1024
 _BACKLOG_BYTES_MAX = 16 * 1024 * 1024
@@ -57,15 +56,16 @@ class FlowControl:
         self._has_drained = asyncio.Event()
         self._turn = asyncio.Lock()
         self._is_input_paused = False
-        self._postponed: deque[tuple[int, str]] = deque()
+        # Both dicts are keyed by `stale`, because a stale get must not wait behind one that needs a quorum.
+        self._postponed: defaultdict[bool, deque[tuple[int, str]]] = defaultdict(deque)
+        self._resubmitting: dict[bool, asyncio.Task[None]] = {}
         self._postponed_bytes = 0
-        self._resubmitting: asyncio.Task[None] | None = None
 
     def close(self) -> None:
         """Drop the postponed gets, because the connection has ended."""
         self._postponed.clear()
-        if self._resubmitting is not None:
-            self._resubmitting.cancel()
+        for task in self._resubmitting.values():
+            task.cancel()
 
     def drained(self) -> None:
         """Continue, because the send buffer is no longer full."""
@@ -138,29 +138,54 @@ class FlowControl:
 
     # --- gets ------------------------------------------------------------------------------------
 
-    def postpone(self, ids: Sequence[int], rows: Sequence[str]) -> None:
+    def postpone(self, ids: Sequence[int], rows: Sequence[str], *, stale: bool) -> None:
         """Submit these gets again when their rows may be sent."""
         if self._transport.is_closing():
             return
-        self._postponed.extend(zip(ids, rows, strict=True))
+        self._postponed[stale].extend(zip(ids, rows, strict=True))
         self._postponed_bytes += sum(map(len, rows)) + _GET_BYTES * len(rows)
         self.regulate_input()
-        if self._resubmitting is None:
-            self._resubmitting = asyncio.get_running_loop().create_task(self._resubmit())
+        if stale not in self._resubmitting:
+            self._resubmitting[stale] = asyncio.get_running_loop().create_task(self._resubmit(stale))
 
-    async def _resubmit(self) -> None:
+    async def _resubmit(self, stale: bool) -> None:
         """Serve the postponed gets in their order, with one run in flight."""
-        while self._postponed:
+        postponed = self._postponed[stale]
+        while postponed:
             await self._wait_for_memory()
-            ids, rows = zip(*islice(self._postponed, _GETS_PER_TURN), strict=True)
+            ids, rows = zip(*islice(postponed, _GETS_PER_TURN), strict=True)
             turn = _Turn(self._connection)
-            self._node.submit_gets(turn, ids, rows, stale=False)
+            self._node.submit_gets(turn, ids, rows, stale=stale)
             await turn.has_ended.wait()
             for _ in range(turn.completed):
-                _, row = self._postponed.popleft()
+                _, row = postponed.popleft()
                 self._postponed_bytes -= len(row) + _GET_BYTES
             self.regulate_input()
-        self._resubmitting = None
+        del self._resubmitting[stale]
+
+
+class StaleGets:
+    """The sink of a connection's stale gets. They remain stale if they are postponed."""
+
+    def __init__(self, connection: ReadSink, flow: FlowControl) -> None:
+        self._connection = connection
+        self._flow = flow
+
+    @property
+    def is_full(self) -> bool:
+        return self._connection.is_full
+
+    def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
+        self._connection.got(ids, rows)
+
+    def postponed(self, ids: Sequence[int], rows: Sequence[str]) -> None:
+        self._flow.postpone(ids, rows, stale=True)
+
+    def failed(self, ids: Sequence[int], error: NeumannError) -> None:
+        self._connection.failed(ids, error)
+
+    def flush(self) -> None:
+        self._connection.flush()
 
 
 class _Turn:

@@ -104,13 +104,18 @@ async def test_large_rows_arrive_from_a_follower(tmp_path):
         await check_responses(follower, GET)
 
 
+async def test_postponed_stale_gets_need_no_quorum_round(server):
+    await check_responses(server, READS["stale get"])
+    assert sum(server.node.replica.metrics.stale_get_seconds.buckets) == COUNT
+
+
 async def test_writes_continue_and_a_disconnect_leaves_nothing(server):
     replica = server.node.replica
     async with congested(server, GET) as (wire, connection):
         wire.send((rpc.REQUEST, COUNT, "write", (put("b"),)))
         await until(lambda: replica.store.get(command.row_key("t", "b")) is not None, "the row is written")
         assert replica.reader._waiting_bytes == 0
-    await until(connection._flow._resubmitting.done, "its gets are dropped")
+    await until(connection._flow._resubmitting[False].done, "its gets are dropped")
 
 
 async def test_requests_wait_in_the_socket_while_the_backlog_is_large(server):

@@ -4,6 +4,8 @@ The function reads the live store, and its writes are buffered. They are committ
 row that was read is a condition. The leader checks the scanned ranges (replica/ranges.py). Until then the
 reads may contradict each other, so they are also validated before a read-only result or an exception is
 passed on, and now and then during a long run. Only a run on a pinned view (retries.py) needs no validation.
+
+Because of that validation, only the first get waits for a quorum round. The others are stale reads.
 """
 
 from __future__ import annotations
@@ -206,7 +208,8 @@ class Attempt:
             self._repeats += 1
         else:
             self._requests += 1
-            read = self.view.get(table, key) if self.view else self.transport.read(table, key, False)
+            stale = self._may_read_stale()
+            read = self.view.get(table, key) if self.view else self.transport.read(table, key, stale)
             version = await self.fetch(read)
             self.reads.setdefault(address, version)  # A concurrent read of this row may have been faster.
             self.check_open()
@@ -226,12 +229,19 @@ class Attempt:
         for start in range(0, len(missing), READS_AT_ONCE):
             some = missing[start : start + READS_AT_ONCE]
             if self.view is None:
-                versions = await self.fetch(self.transport.read_many(some, False))
+                versions = await self.fetch(self.transport.read_many(some, self._may_read_stale()))
             else:
                 versions = [await self.fetch(self.view.get(*address)) for address in some]
             for address, version in zip(some, versions, strict=True):
                 self.reads.setdefault(address, version)
             self.check_open()
+
+    def _may_read_stale(self) -> bool:
+        """Return whether a get may skip the quorum round, which is so once another one has returned.
+
+        The first get must be linearizable, because a run with a single read is not validated. It also brings
+        its node up to date. If a later get reaches another node that lags, the run fails its validation."""
+        return bool(self.reads)
 
     def current_row(self, table: str, key: str) -> Row | None:
         """Return a row that is among the reads or the writes, for the function to see."""

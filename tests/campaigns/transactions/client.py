@@ -20,6 +20,8 @@ from tests.campaigns.sim.world import World
 _CALL_S = 60.0
 """Longer than any timeout of the client."""
 _BROKEN_SHARES = {"write": 0.1, "write_if": 0.3}
+_MOVED_SHARE = 0.5
+"""So many stale gets go to any node, as after a new connection. That node may lag, or be cut off."""
 _LATE_S = (0.0, 0.05, 0.05, 0.07)
 """The delays of a request whose connection broke: it arrives before, with or after its resent copy."""
 
@@ -45,6 +47,10 @@ class SimClient(Client):
             self.world.fault("broken connection", self.name)
             watch(self._send_late(address, method, params))
             raise OutcomeUnknown("the connection was lost before the response arrived")
+        if method == "get" and params[2]:
+            self.world.counts["stale gets"] += 1
+            if not self.world.is_calm and self.random.random() < _MOVED_SHARE:
+                address = self.random.choice(self.world.machines).address
         result = await self.net.call(address, method, list(params), _CALL_S)
         if method in ("view.get", "view.scan", "view.find"):
             self.world.counts["lost views" if result is None else method] += 1

@@ -26,11 +26,13 @@ FAULT_COUNT = 3
 LIMIT_S = 20.0
 NESTING_SEEDS = range(7, 2**63, 8)
 """These seeds read only nested ranges, which random reads seldom produce."""
+GETTING_SEEDS = range(3, 2**63, 8)
+"""These seeds read only single rows. A scan would validate the run, and so hide an outdated get."""
 EVENTS = (
     *("committed", "read", "conflicts", "cancelled", "increments"),
     *("completed jobs", "failed jobs", "lost leases"),
     *("broken connection", "crash", "partition", "transfer", "installed"),
-    *("find", "count", "one_of", "view.get", "view.scan", "view.find", "lost views"),
+    *("find", "count", "one_of", "view.get", "view.scan", "view.find", "lost views", "stale gets"),
 )
 _SLOWNESSES = (3, 10, 20)
 """Slow disks fill the frames, and prolong the time in which a new leader has not applied the old entries."""
@@ -48,7 +50,7 @@ def configure(node_id: str, peers: dict[str, str], random: Random, _: bool) -> C
 
 
 def run(seed: int, *, keep_trace: bool = False) -> Report:
-    script = partial(_script, nests_ranges=seed in NESTING_SEEDS)
+    script = partial(_script, nests_ranges=seed in NESTING_SEEDS, only_gets=seed in GETTING_SEEDS)
     return run_script("transactions", script, EVENTS, seed, keep_trace)
 
 
@@ -75,9 +77,9 @@ def run_script(
     return Report(seed, (), world.trace.digest(), world.loop.steps, virtual_s, operations, counts)
 
 
-async def _script(world: World, nests_ranges: bool) -> None:
+async def _script(world: World, nests_ranges: bool, only_gets: bool) -> None:
     await form(world)
-    workload, random = Workload(world, nests_ranges), world.random("faults")
+    workload, random = Workload(world, nests_ranges, only_gets), world.random("faults")
     queueing = workload.queueing
     plain = (*[workload.write] * 4, *[workload.increment] * 2, queueing.put)
     async with asyncio.TaskGroup() as group:

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from neumann import Delete, Put
-from neumann.client.transactions.attempt import Found
+from neumann.client.transactions.attempt import Attempt, Found
 from neumann.errors import ConditionFailed, OutcomeUnknown, TooLarge, Unavailable
 from neumann.format.one_of import NO_PREFIXES
 from neumann.node.replica.ranges import Ranges
@@ -88,7 +88,18 @@ def trust_refusal_of_resent_commit(patch):
     patch.setattr(SimClient, "send", send)
 
 
+def skip_the_round_of_the_first_get(patch):
+    patch.setattr(Attempt, "_may_read_stale", lambda self: True)
+
+
+def trust_stale_gets(patch):
+    """A run that returns or raises after nothing but gets is not validated."""
+    patch.setattr(Attempt, "_are_current", lambda self, rows: True)
+
+
 SEEDS_BY_BUG = {
+    skip_the_round_of_the_first_get: scenario.GETTING_SEEDS[:50],
+    trust_stale_gets: scenario.GETTING_SEEDS[:50],
     # Few seeds find this bug, so the search starts at one that did. An outdated start only costs time.
     check_too_early: range(68, 68 + SEEDS),
     shorten_an_enclosing_range: scenario.NESTING_SEEDS[:10],
@@ -106,6 +117,8 @@ SEEDS_BY_BUG = {
         (check_too_early, "not serializable"),
         (shorten_an_enclosing_range, "not serializable"),
         (trust_missing_history, "not serializable"),
+        (skip_the_round_of_the_first_get, "not serializable"),
+        (trust_stale_gets, "not serializable"),
         (trust_refusal_of_resent_commit, "applied twice"),
     ],
 )

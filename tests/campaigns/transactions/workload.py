@@ -40,13 +40,16 @@ class _Abort(Exception):
 
 
 class Workload:
-    """The clients' operations and their results. With `nests_ranges`, every read is a scan within a scan."""
+    """The clients' operations and their results.
 
-    def __init__(self, world: World, nests_ranges: bool) -> None:
+    With `nests_ranges`, every read is a scan within a scan. With `only_gets`, every read is a get."""
+
+    def __init__(self, world: World, nests_ranges: bool, only_gets: bool) -> None:
         self.calls: list[Call] = []
         self.queueing = Queueing(world)
         self._world = world
         self._nests_ranges = nests_ranges
+        self._only_gets = only_gets
         self._increments: list[int] = []
         self._increments_begun = 0
 
@@ -82,7 +85,8 @@ class Workload:
         world, random = self._world, db.random
         call = Call(f"{db.name}-{len(self.calls)}", world.committed.last.index)
         self.calls.append(call)
-        (plan,) = random.choices(("commit", "read", "raise", "any"), (6, 1, 1, 2))
+        weights = (3, 4, 2, 1) if self._only_gets else (6, 1, 1, 2)
+        (plan,) = random.choices(("commit", "read", "raise", "any"), weights)
         ending = plan
 
         async def function(tx: Transaction) -> list[Step]:
@@ -91,12 +95,14 @@ class Workload:
                 ending = "commit" if len(call.attempts) % 2 else "read"
             name, steps = f"{call.name}/{len(call.attempts)}", []
             call.attempts.append(steps)
-            for _ in range(random.choice((1, 1, 2)) if ending == "commit" else 2):
+            for _ in range(random.choice((1, 1, 2)) if ending == "commit" or self._only_gets else 2):
                 group = random.choice(_GROUPS)
                 if ending != "read" and random.random() < 0.3:
                     steps.append(_write(tx, random, name, group))
                 if self._nests_ranges:
                     steps += await _scan_nested(tx, group)
+                elif self._only_gets:
+                    steps += [await _get(tx, _key(random, group)) for _ in range(random.choice((1, 3)))]
                 elif random.random() < 0.1:
                     steps += await _get_many(tx, random)
                 else:
@@ -169,6 +175,11 @@ async def _update(tx: Transaction, random: Random, name: str, group: str) -> lis
     return [*steps, ("write", key, value)]
 
 
+async def _get(tx: Transaction, key: str) -> Step:
+    row = await tx.get(ROWS, key)
+    return "get", key, [_plain(row)] if row else []
+
+
 async def _get_many(tx: Transaction, random: Random) -> list[Step]:
     keys = [_key(random, random.choice(_GROUPS)) for _ in range(3)]
     rows = await tx.get_many(ROWS, keys)
@@ -188,8 +199,7 @@ async def _read(tx: Transaction, random: Random, group: str) -> Step:
         where, colors = _condition(random)
         return "count", colors, await tx.count(ROWS, where)
     if random.random() < 0.2:
-        row = await tx.get(ROWS, key := _key(random, group))
-        return "get", key, [_plain(row)] if row else []
+        return await _get(tx, _key(random, group))
     limit, reverse = random.choice((None, None, 1, 2)), random.random() < 0.5
     if random.random() < 0.35:
         where, colors = _condition(random)

@@ -1,0 +1,91 @@
+"""Only the first get of a transaction waits for a quorum round. The others are validated at its end."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+from neumann import Put
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.world import World
+from tests.campaigns.transactions import scenario
+from tests.campaigns.transactions.client import SimClient
+
+KEYS = list("abcdefghij")
+ENDINGS = ["commit", "return", "raise"]
+
+
+class Routed(SimClient):
+    """While `gets_from` has an address, that node serves the gets."""
+
+    gets_from = ""
+
+    async def send(self, address, method, params):
+        return await super().send((method == "get" and self.gets_from) or address, method, params)
+
+
+def simulate(script):
+    async def run():
+        await form(world)
+        world.calm()
+        db = Routed(world, "client")
+        await db.batch([Put("t", key, "old") for key in KEYS])
+        await world.until(world.is_converged, 5.0, "all replicas equal")
+        await script(world, db, next(one for one in world.machines if one is not world.leading()))
+
+    world = World("rounds", configure=scenario.configure)
+    with world:
+        world.loop.run(run(), 60.0)
+
+
+def end(tx, ending):
+    if ending == "commit":
+        tx.put("t", "result", 1)
+    elif ending == "raise":
+        raise LookupError
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("is_follower", [False, True])
+def test_ten_gets_take_one_quorum_round(ending, is_follower):
+    async def script(world, db, follower):
+        def rounds():
+            return world.leader().reader._token  # The leader numbers its rounds.
+
+        async def read(tx):
+            for key in KEYS:
+                await tx.get("t", key)
+            await tx.get_many("t", ["x", "y"])
+            assert rounds() - before == 1
+            end(tx, ending)
+
+        db.gets_from = follower.address if is_follower else ""
+        before = rounds()
+        with suppress(LookupError):
+            await db.transact(read)
+        assert rounds() - before == (1 if ending == "commit" else 2)  # A commit needs no other validation.
+
+    simulate(script)
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("key", ["b", "new row"])
+def test_a_run_that_has_moved_to_a_lagging_node_is_repeated(ending, key):
+    async def script(world, db, follower):
+        async def read(tx):
+            await tx.get("t", "a")
+            db.gets_from = "" if seen else follower.address
+            row = await tx.get("t", key)
+            db.gets_from = ""
+            seen.append(row and row.value)
+            end(tx, ending)
+
+        seen = []
+        world.network.isolate(follower.name, [one.name for one in world.machines if one is not follower])
+        await db.put("t", key, "new")
+        with suppress(LookupError):
+            await db.transact(read)
+        assert seen == ["old" if key in KEYS else None, "new"]
+
+    simulate(script)
