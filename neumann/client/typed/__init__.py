@@ -6,6 +6,7 @@ opened.py         the tables that a store has opened, for its transactions and S
 evolution.py      rows that were written with another version of the model
 schema.py         the fields of a model, whichever library defines it
 convert.py        instances to plain values and back, with aliases
+dates.py          subclasses of `datetime` and `date`
 stored_values.py  undoes the changes that a model's own code makes during a read
 compare.py        finds where a value that was read differs from the one that was put
 search.py         how `find` compares a field

@@ -8,10 +8,11 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import date
 from functools import lru_cache
 from typing import Any, Literal, get_args, get_origin
 
-from neumann.client.typed import schema
+from neumann.client.typed import dates, schema
 
 _BINARY = (bytes, bytearray)  # MessagePack holds them, so they need no base64
 
@@ -22,7 +23,7 @@ def dump(value: Any, in_pydantic: bool = False) -> Any:
         return _dump_pydantic(value)
     if schema.traits(value.__class__).has_pydantic_dataclass:
         value = _dump_dataclasses(value)
-    return _to_builtins(value, _dump_pydantic)
+    return _to_builtins(value, _dump_custom)
 
 
 def dump_part(value: Any) -> Any:
@@ -37,9 +38,16 @@ def _to_builtins(value: Any, hook: Callable[[Any], Any]) -> Any:
 
 
 def _dump_other(value: Any) -> Any:
+    if isinstance(value, date):
+        return dates.to_standard(value)
     from pydantic_core import to_jsonable_python
 
     return value.get_secret_value() if hasattr(value, "get_secret_value") else to_jsonable_python(value)
+
+
+def _dump_custom(value: Any) -> Any:
+    """Convert a value in a dataclass whose type msgspec does not know."""
+    return dates.to_standard_exactly(value) if isinstance(value, date) else _dump_pydantic(value)
 
 
 def _dump_pydantic(value: Any) -> Any:
@@ -76,7 +84,7 @@ def _dump_dataclasses(value: Any) -> Any:
     cls = value.__class__
     if schema.is_pydantic_dataclass(cls):
         with suppress(TypeError):
-            return _to_builtins(_dump_fields(value), _dump_pydantic)
+            return _to_builtins(_dump_fields(value), _dump_custom)
     if schema.is_pydantic(cls):
         return _dump_pydantic(value)
     if schema.is_model(cls):
@@ -115,7 +123,7 @@ def load_field(model: Any, field: schema.Field, plain: Any, in_pydantic: bool) -
 def _convert(plain: Any, annotation: Any) -> Any:
     import msgspec
 
-    return msgspec.convert(plain, annotation, builtin_types=_BINARY, dec_hook=_load_pydantic)
+    return msgspec.convert(plain, annotation, builtin_types=_BINARY, dec_hook=_load_custom)
 
 
 @lru_cache(schema.CACHED_MAX)
@@ -150,6 +158,15 @@ def _missing_defaults(cls: Any, plain: dict[Any, Any]) -> dict[str, Any]:
                 raise TypeError(f"only pydantic can fill the field {field.name}")
             defaults[field.name] = field.default.get_default(call_default_factory=True)
     return defaults
+
+
+def _load_custom(cls: Any, plain: Any) -> Any:
+    """Create a value of a declared type that msgspec does not know."""
+    if standard := dates.standard_class(cls):
+        value = _convert(plain, standard)
+        # An annotation that was resolved under freezegun names its subclass, which accepts standard values.
+        return value if isinstance(value, cls) else dates.as_class(cls, value)
+    return _load_pydantic(cls, plain)
 
 
 def _load_pydantic(model: Any, plain: Any) -> Any:

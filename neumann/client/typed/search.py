@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from contextlib import suppress
-from datetime import date, datetime
+from datetime import datetime
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
@@ -14,7 +14,7 @@ from types import NoneType
 from typing import Annotated, Any, Literal, get_args, get_origin
 from uuid import UUID
 
-from neumann.client.typed import convert, schema
+from neumann.client.typed import convert, dates, schema
 from neumann.errors import BadInput
 from neumann.format.find import Field
 from neumann.format.mistakes import remedy_for
@@ -22,10 +22,9 @@ from neumann.format.one_of import OneOf
 from neumann.format.sort_keys import BOOLEAN, DATETIME, DECIMAL, NUMBER, PLAIN, UUID_KIND
 
 _KINDS = {
-    datetime: DATETIME,
     Decimal: DECIMAL,
     UUID: UUID_KIND,
-    **dict.fromkeys((str, int, float, bytes, date, PurePath, IPv4Address, IPv6Address), PLAIN),
+    **dict.fromkeys((str, int, float, bytes, PurePath, IPv4Address, IPv6Address), PLAIN),
 }
 _PYDANTIC_KINDS = {  # by name, because pydantic is optional
     **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), DATETIME),
@@ -106,7 +105,8 @@ def operand(model: Any, name: str, value: Any) -> Any:
     """The stored form of a condition or a bound. One of a wrong type is refused: it would match nothing."""
     field_of(model, name)
     field = schema.fields(model)[name]
-    if value is None or type(value) in _exact_types(field):
+    cls = dates.standard_class(type(value)) or type(value)
+    if value is None or cls in _exact_types(field):
         return convert.dump_part(value)
     with suppress(Exception):  # it may quote the value, so the error below replaces it
         parsed = convert.load_field(model, field, convert.dump_part(value), schema.is_pydantic(model))
@@ -124,7 +124,7 @@ def _exact_types(field: schema.Field) -> list[Any]:
     if int in types or float in types:
         types += [int, float]
     if any(_kind(one) == DATETIME for one in types):
-        types.append(datetime)
+        types.append(dates.standard_class(datetime))
     return types
 
 
@@ -144,6 +144,8 @@ def _classes(annotation: Any) -> list[Any]:
 def _kind(cls: Any) -> str | None:
     if cls is Any:
         return PLAIN
+    if standard := dates.standard_class(cls):
+        return DATETIME if issubclass(standard, datetime) else PLAIN
     for base in getattr(cls, "__mro__", ()):
         if base in _KINDS:
             return _KINDS[base]

@@ -1,0 +1,58 @@
+"""Subclasses of `datetime` and `date` in dataclasses."""
+
+from dataclasses import make_dataclass
+from datetime import UTC, date, datetime, timedelta, timezone
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from neumann.client.typed.models import Codec
+from neumann.errors import ModelMismatch
+
+
+class Moment(datetime):
+    pass
+
+
+class Day(date):
+    pass
+
+
+class WithNanoseconds(datetime):
+    nanosecond = 7
+
+
+class WithOwnEquality(datetime):
+    __hash__ = None
+
+    def __eq__(self, other):
+        return self is other
+
+
+def encode(annotation, value):
+    model = make_dataclass("Loan", [("at", annotation)])
+    return Codec("loans", model).encode("1", model(value))
+
+
+@pytest.mark.parametrize("zone", [None, UTC, timezone(timedelta(hours=-3)), ZoneInfo("Europe/Berlin")])
+@pytest.mark.parametrize("annotation", [datetime, datetime | None, Moment, Any])
+def test_a_time_is_stored_as_a_standard_one(annotation, zone):
+    repeated_hour = 2024, 10, 27, 2, 30, 0, 120, zone
+    expected = encode(datetime, datetime(*repeated_hour, fold=1))
+    assert encode(annotation, Moment(*repeated_hour, fold=1)) == expected
+
+
+@pytest.mark.parametrize("declared", [date, Day])
+def test_days_are_stored_at_any_depth(declared):
+    day = Day(2024, 1, 29)
+    assert encode(dict[declared, list[declared]], {day: [day]}) == {"at": {"2024-01-29": ["2024-01-29"]}}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "cls"),
+    [(datetime, WithNanoseconds), (Any, WithNanoseconds), (datetime, WithOwnEquality), (date, Moment)],
+)
+def test_a_value_that_would_lose_precision_is_refused(annotation, cls):
+    with pytest.raises(ModelMismatch):
+        encode(annotation, cls(2024, 1, 15, 9, 30, tzinfo=UTC))
