@@ -447,6 +447,15 @@ def test_the_index_column_of_pandas_and_r(online, db, data):
     assert stored(db, "csv") == {"a": {"n": 1}, "b": {"n": 2}}
 
 
+@pytest.mark.parametrize("missing", ["NA", "#N/A", "null", "-"])
+def test_the_remedy_for_missing_numbers_works(online, db, missing):
+    db.delete_all("csv")
+    data = "key,n,zip\na,1,10115\nb,{},01234\n"
+    assert load(online, data.format(missing)).err.count("--overwrite") == 1
+    assert load(online, data.format(""), "--overwrite").code == 0
+    assert stored(db, "csv") == {"a": {"n": 1, "zip": "10115"}, "b": {"zip": "01234"}}
+
+
 def test_row_labels_can_be_the_keys(online, db):
     db.delete_all("csv")
     data = '"","mpg"\n"Mazda RX4",21\n'

@@ -34,6 +34,10 @@ _TITLE_ROWS_MAX = 20
 """How far down the header may be: a title or empty rows may precede it."""
 _UNNAMED = "unnamed"
 """What --key calls a first column without a name, as pandas and R write for their row labels."""
+_EMPTY_CELLS = (
+    'if that means a missing value, leave such cells empty (in R: write.csv(..., na="")), '
+    "and import again with --overwrite"
+)
 
 _EXPONENT = r"([eE][-+]\d{1,9})?"
 """1e5 is text, because it may be an id."""
@@ -122,7 +126,8 @@ def _notices(header: _Header, columns: dict[str, _Column], reading: Reading) -> 
             yield Notice("warning", line, what)
         if column.text is not None and (column.has_data or column.ambiguous):
             line, cell = column.text
-            yield Notice("note", line, f"column {name} is text, not numbers, because of {cell!r:.40}")
+            what = f"column {name} is text, not numbers, because of {cell!r:.40}"
+            yield Notice("note", line, f"{what}; {_EMPTY_CELLS}" if _may_mean_missing(cell) else what)
         doubtful = column.long_integer or (None if column.has_data else column.not_finite)
         if column.text is None and (first := column.lossy or doubtful):
             line, cell = first
@@ -133,6 +138,11 @@ def _notices(header: _Header, columns: dict[str, _Column], reading: Reading) -> 
             )
             keep_text = f"--text {shlex.quote(name)} keeps it as written"
             yield Notice("warning", line, f"column {name} is read as numbers, {what}; {keep_text}")
+
+
+def _may_mean_missing(cell: str) -> bool:
+    """Programs and people write NA, #N/A, NULL, a dash and much else for a missing number, but no digit."""
+    return not any(map(str.isdigit, cell))
 
 
 def _rows(text: TextIO, delimiter: str, has_spaces: bool) -> Iterator[tuple[int, list[str], str]]:
