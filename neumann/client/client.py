@@ -26,6 +26,9 @@ class Client(Store):
     ) -> None:
         super().__init__(RpcTransport(addresses, timeout_s, credentials, writer))
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.transport.location!r}>"
+
     async def __aenter__(self) -> Self:
         await self.transport.open()
         return self

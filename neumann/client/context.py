@@ -18,6 +18,7 @@ from neumann.format.times import NS_PER_S
 T = TypeVar("T")
 POLL_S = 5.0
 """The longest time for which a node holds a long poll."""
+_DUE_MARGIN_NS = 100_000
 
 
 def monotonic_s() -> float:
@@ -65,3 +66,10 @@ class Context:
             now_ns = self._last_ns + 1
         self._last_ns = now_ns
         return now_ns
+
+    def due_by_ns(self) -> int:
+        """Return the latest time of a job that is due now.
+
+        On a stopped clock, as in an application's tests, `now_ns` puts each job a nanosecond further ahead,
+        and the node rounds times. The margin covers both, and is shorter than the claim of a job takes."""
+        return self.now_ns() + _DUE_MARGIN_NS

@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
+from neumann.client.context import monotonic_s
 from neumann.embedded.control_messages import (
     ATTACH,
     ATTACHED,
@@ -140,7 +141,7 @@ class Attachment:
         self.problem: NeumannError | None = None
         self.recovery_steps = 0
         self.failure: NeumannError | None = None
-        self.heard_s = time.monotonic()
+        self.heard_s = monotonic_s()
         self.is_inherited = False
         self._data_dir = data_dir
         self._claim = claim
@@ -170,7 +171,7 @@ class Attachment:
     @property
     def silent_s(self) -> float:
         """The time since the node process's last message."""
-        return time.monotonic() - self.heard_s
+        return monotonic_s() - self.heard_s
 
     @property
     def restarts_for_upload(self) -> bool:
@@ -334,7 +335,7 @@ class Attachment:
         unpacker = rpc.new_unpacker()
         with contextlib.suppress(ConnectionError):
             while data := control.recv(65536):
-                self.heard_s = time.monotonic()
+                self.heard_s = monotonic_s()
                 unpacker.feed(data)
                 yield from unpacker
 
@@ -358,10 +359,10 @@ class Attachment:
         try:
             is_starter = has_spawned = False
             may_replace = is_in_use = self._has_run
-            start_s = time.monotonic() + (_DEFER_S if self._defers else 0)
+            start_s = monotonic_s() + (_DEFER_S if self._defers else 0)
             while not self._leaving.is_set():
                 self._claim.directory.check(self._data_dir)
-                is_starter = is_starter or (time.monotonic() >= start_s and try_lock(start_lock.fileno()))
+                is_starter = is_starter or (monotonic_s() >= start_s and try_lock(start_lock.fileno()))
                 if (messages := self._greet(may_replace=is_starter and may_replace)) or has_spawned:
                     return messages
                 if is_starter and self._outdated and not may_replace:
@@ -398,8 +399,8 @@ class Attachment:
 
     def _wait_for_process(self) -> Iterator[Any] | None:
         """None if this application leaves, or may start the node process itself by now."""
-        deadline = time.monotonic() + _RESTART_S
-        while self._has_run or (local.will_restart(self._data_dir) and time.monotonic() < deadline):
+        deadline = monotonic_s() + _RESTART_S
+        while self._has_run or (local.will_restart(self._data_dir) and monotonic_s() < deadline):
             if self._leaving.wait(5 * _POLL_S):
                 return None
             self._claim.directory.check(self._data_dir)

@@ -24,7 +24,7 @@ from neumann.embedded.attachment import CLOSE_S, READY, SCRIPT_RANK, STARTING, A
 from neumann.embedded.control_messages import Environment
 from neumann.embedded.options import NODE_ID, Options, not_open
 from neumann.env import local
-from neumann.env.clock import RealClock
+from neumann.env.clock import RealClock, pause
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.env.shared_page import PageReceiver
@@ -126,7 +126,7 @@ class SharedTransport(RpcTransport):
                 deadline, steps = loop.time() + wait_s, attachment.recovery_steps
             elif loop.time() > deadline:
                 raise self._not_ready()
-            await asyncio.sleep(_POLL_S)
+            await pause(_POLL_S)
         await self._ready_by(deadline)
 
     async def _ready_by(self, deadline: float) -> None:
@@ -145,7 +145,7 @@ class SharedTransport(RpcTransport):
             self._disconnect_all()
             if (attachment := self._attachment) and not attachment.is_inherited and not attachment.failure:
                 while (attachment := self._attachment) is not None and attachment.restarts_for_upload:
-                    await asyncio.sleep(_POLL_S)
+                    await pause(_POLL_S)
         finally:
             failure = await self._detach()
         if failure is not None:
@@ -227,7 +227,7 @@ class SharedTransport(RpcTransport):
                     f"the node process of {self._data_dir} does not respond",
                     remedy=f"kill the process whose id is in {self._data_dir}/lock",
                 )
-            await asyncio.sleep(_POLL_S)
+            await pause(_POLL_S)
 
     async def _formed(self, deadline: float) -> None:
         while not self._was_ready:
@@ -236,7 +236,7 @@ class SharedTransport(RpcTransport):
             elif asyncio.get_running_loop().time() > deadline:
                 raise self._not_ready()
             else:
-                await asyncio.sleep(_POLL_S)
+                await pause(_POLL_S)
 
     def _not_ready(self) -> Unavailable:
         attachment = self._attached()
@@ -260,7 +260,7 @@ class SharedTransport(RpcTransport):
                 return Unavailable(
                     f"the node process of {self._data_dir} has not stopped after {CLOSE_S:g} s"
                 )
-            await asyncio.sleep(_POLL_S)
+            await pause(_POLL_S)
         self._leaving = None
         return attachment.final_error
 

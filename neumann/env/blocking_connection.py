@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
-import time
 import traceback
 import weakref
 from collections.abc import Sequence
@@ -15,8 +14,10 @@ import msgpack
 
 from neumann.config import split_address
 from neumann.env import local
+from neumann.env.clock import RealClock
 from neumann.errors import OutcomeUnknown
 from neumann.format import rpc
+from neumann.format.times import NS_PER_S
 
 _RECEIVE_BYTES = 64 * 1024
 _NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
@@ -67,7 +68,7 @@ class BlockingConnection:
             self._socket.sendall(request, self._flags)
             while (response := next(self._unpacker, None)) is None:
                 try:
-                    if time.monotonic() > deadline_s:
+                    if RealClock.monotonic_ns() > deadline_s * NS_PER_S:
                         raise TimeoutError("timed out")
                     data = self._socket.recv(_RECEIVE_BYTES)
                 except TimeoutError as timeout:  # a signal handler may have used up the time

@@ -31,6 +31,9 @@ class SyncQueue(Generic[V]):
         self._codec = job_codec(self.name, model)
         self._transport = transport  # A store that is opened again has a new one.
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
     @property
     def _queue(self) -> Queue[V]:
         return Queue(self._transport(), self.name, self._model)

@@ -42,7 +42,7 @@ def install(section, directory):
 
 
 def test_every_section_has_a_test():
-    assert set(BLOCKS) == {*SERVERS, JOB, MOVE, "pytest"}
+    assert set(BLOCKS) == {*SERVERS, JOB, MOVE, "Testing with pytest"}
 
 
 @pytest.mark.parametrize("section", SERVERS)
@@ -100,6 +100,6 @@ def test_a_fresh_repository_fails_its_check_until_it_has_a_backup(tmp_path):
 
 
 def test_the_fixture(tmp_path):
-    command = install("pytest", tmp_path)
+    command = install("Testing with pytest", tmp_path)
     environ = ["PYTEST_DISABLE_PLUGIN_AUTOLOAD=1", f"PYTEST_ADDOPTS=--basetemp={tmp_path}/temp"]
     must(["env", "-C", tmp_path, *environ, sys.executable, "-m", command])

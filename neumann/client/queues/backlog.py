@@ -18,7 +18,7 @@ from neumann.format.tuple_keys import key, split_key
 async def counts(transport: Transport, queue: str) -> JobCounts:
     """Let the node count. This client's clock decides which jobs are due, as it does in `take`."""
     try:
-        return JobCounts(*await transport.request("job_counts", (queue, transport.context.now_ns())))
+        return JobCounts(*await transport.request("job_counts", (queue, transport.context.due_by_ns())))
     except NeumannError as error:
         if not is_from_old_node(error):
             raise
@@ -39,7 +39,7 @@ class JobPages:
         self._transport = transport
         self._queue = queue
         self._state = state
-        first_delayed = key(queue, transport.context.now_ns() + 1)
+        first_delayed = key(queue, transport.context.due_by_ns() + 1)
         match state:
             case "waiting":
                 self._scans = [self._scan(TAKEN), self._scan(DUE, stop=first_delayed)]

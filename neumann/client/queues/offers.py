@@ -97,7 +97,7 @@ class DueRows:
 
     async def _request(self, wait_s: float) -> Row | None:
         self._may_have_offer = True
-        params = (self._queue, self._ticket, wait_s, self._context.now_ns())
+        params = (self._queue, self._ticket, wait_s, self._context.due_by_ns())
         offer = await self._transport.request("offer", params, wait_s)
         self._may_have_offer = offer is not None
         return None if offer is None else row_of(DUE, *offer)

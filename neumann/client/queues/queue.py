@@ -31,6 +31,9 @@ class Queue(Generic[V]):
         self.name = queue_name(name)
         self._codec = job_codec(self.name, model)
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
     async def put(
         self, value: V, delay_s: float = 0, *, unique: str | None = None, unique_s: float = 3600
     ) -> str:

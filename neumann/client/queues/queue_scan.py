@@ -24,7 +24,7 @@ class QueueScan:
     def __init__(self, transport: Transport, queue: str) -> None:
         self.busy: set[str] = set()
         self._transport = transport
-        self._now_ns = transport.context.now_ns
+        self._due_by_ns = transport.context.due_by_ns
         self._prefix = key(queue)
         self._turn = Turn()
         self._rows: deque[Row] = deque()
@@ -55,7 +55,7 @@ class QueueScan:
                 while self._scans == scans_before or not (self._rows or self._has_all):
                     await self._scan()
                 due_ns = DueKey.parse(self._rows[0].key).time_ns if self._rows else math.inf
-                now_ns = self._now_ns()
+                now_ns = self._due_by_ns()
                 if due_ns > now_ns:
                     # A busy row stays due if its claim is cancelled, and no change would show that.
                     return None, min(due_ns, now_ns + NS_PER_S) if self._has_skipped else due_ns
@@ -71,7 +71,7 @@ class QueueScan:
         The deadline is in the event loop's time, which does not jump."""
         loop = asyncio.get_running_loop()
         with suppress(Compacted):
-            while (left_s := min((until_ns - self._now_ns()) / NS_PER_S, deadline_s - loop.time())) > 0:
+            while (left_s := min((until_ns - self._due_by_ns()) / NS_PER_S, deadline_s - loop.time())) > 0:
                 changes, since = await read_changes(self._transport, DUE, self._prefix, since, left_s)
                 for change in changes:
                     if change.packed is not None:

@@ -155,6 +155,9 @@ class TransactionQueue(Generic[V]):
         self.name = queue_name(name)
         self._codec = job_codec(self.name, model)
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
     def put(self, value: V, delay_s: float = 0) -> str:
         """Add a job at the commit.
 
@@ -188,6 +191,9 @@ class BaseTransactionTable(Generic[M]):
         if keep_unknown is None:
             self._codec.keep_unknown = attempt.opened.keep_unknown(self.name, model)
         attempt.seen.models(self.name).add(model)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r} of {self._codec.model.__name__}>"
 
     def put(self, key: str, value: M, *, expires_in: float | None = None) -> None:
         """Write a row at the commit.

@@ -23,6 +23,9 @@ class Table(Generic[M]):
         self._codec = TableCodec(name, model, keep_unknown, store.transport.context.warnings)
         self.name = self._codec.table
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r} of {self._codec.model.__name__}>"
+
     async def get(self, key: str, *, stale: bool = False) -> TypedRow[M] | None:
         """Read one row.
 
