@@ -79,7 +79,7 @@ class DirectWrites:
         if self._timer is None:
             self._timer = self._loop.call_later(self._timeout_s, self._expire)
         if is_alone:
-            replica.write_now(self, call_id, raw)
+            replica.submit_lone(self, call_id, raw)
         else:
             replica.proposer.submit_one(self, call_id, raw)
 

@@ -9,7 +9,7 @@ Writes go through `Replica._handle_ready`, which keeps the order of durability:
     4. Only then send the replies that promise durability, in order, and tell the core.
     5. Apply committed frames and reply to clients.
 
-Steps 3 and 4 are in durability.py. `Replica.write_now` does the same for one command when there are no other
+Steps 3 and 4 are in durability.py. `Replica.submit_lone` does the same for one command when there are no other
 members. A failed write is final (R9): `fail` ends the replica, and it acknowledges nothing after that.
 """
 
@@ -182,7 +182,7 @@ class Replica(Context):
         if self._held_timer is None and self.raft.holds_frames:
             self._held_timer = asyncio.get_running_loop().call_later(_HOLD_S, self._send_held)
 
-    def write_now(self, sink: Sink, call_id: int, command: bytes) -> None:
+    def submit_lone(self, sink: Sink, call_id: int, command: bytes) -> None:
         """Submit a command that is unlikely to share its sync with another one.
 
         In a cluster it queues like any other. An idle node with no other member and a fast disk syncs,

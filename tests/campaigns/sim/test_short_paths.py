@@ -28,14 +28,14 @@ def test_a_store_takes_every_short_path_and_grows_into_a_cluster():
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_a_lone_write_that_is_not_synced(monkeypatch):
-    write_now = Replica.write_now
+    submit_lone = Replica.submit_lone
 
     def without_sync(*arguments):
         with monkeypatch.context() as patch:
             patch.setattr(SimFile, "sync", lambda self: None)
-            write_now(*arguments)
+            submit_lone(*arguments)
 
-    monkeypatch.setattr(Replica, "write_now", without_sync)
+    monkeypatch.setattr(Replica, "submit_lone", without_sync)
     with pytest.raises((Violation, Corrupt)):  # the node itself may notice the loss when it starts
         run_all("crash")
 
