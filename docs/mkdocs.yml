@@ -51,6 +51,7 @@ nav:
       - reference/errors.md
       - reference/edge-cases.md
   - Internals:
+      - internals/tour.md
       - internals/architecture.md
       - internals/raft.md
       - internals/decisions.md

@@ -17,6 +17,7 @@ EXECUTED = {
     "guides/repositories.md": {"sh", "toml"},  # test_repositories_page.py
     "guides/undo.md": {"console", "python"},  # test_undo_page.py
     "runbook.md": {"console", "python"},  # test_runbook_page.py
+    "internals/tour.md": {"python", "sh"},  # test_tour.py
     "internals/performance.md": {"sh"},  # tests/bench/test_page.py
     "guides/python.md": {"python"},  # test_python.py
     "guides/rows.md": {"python"},  # test_python.py
