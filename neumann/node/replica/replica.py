@@ -9,8 +9,8 @@ Writes go through `Replica._handle_ready`, which keeps the order of durability:
     4. Only then send the replies that promise durability, in order, and tell the core.
     5. Apply committed frames and reply to clients.
 
-Steps 3 and 4 are in durability.py. `Replica.submit_lone` does the same for one command when there are no other
-members. A failed write is final (R9): `fail` ends the replica, and it acknowledges nothing after that.
+Steps 3 and 4 are in durability.py. `Replica.submit_lone` takes all steps for one command if there are no
+other members. A failed write is final (R9): `fail` ends the replica, and it acknowledges nothing after that.
 """
 
 from __future__ import annotations
