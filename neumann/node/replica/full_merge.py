@@ -44,13 +44,13 @@ UPGRADE_REMEDY = (
     f"run {admin_command('compact', '--upgrade')}, or call compact(upgrade=True); after that, release 0.7.0 "
     "and earlier can neither open this store nor restore its new backups"
 )
-_MERGED_BYTES_PER_S = 50_000_000
-_MERGED_ROWS_PER_S = 400_000
+_MERGED_BYTES_PER_S = 100_000_000
+_MERGED_ROWS_PER_S = 250_000
 """About half the speed of a merge on an idle core."""
 _RESAMPLE_NS = 3_000_000_000
-_RESAMPLE_SHARE = 0.125
-"""A busy store takes many snapshots a second. So the next sample waits for this time, or until this share of
-the bytes is in new files."""
+_RESAMPLE_SHARE = 0.1
+"""A busy store takes many snapshots a second. So the next sample waits for that time, unless at least this
+share of the store has changed and may have made a merge due."""
 _QUIET_NS = 3_000_000_000
 """After this long without a snapshot, the leader no longer counts on regular ones to release files."""
 
@@ -144,11 +144,10 @@ class FullMerges:
     # --- the policy ------------------------------------------------------------------------------
 
     def _is_due(self) -> bool:
-        estimate = self._estimate
-        if estimate.dead_bytes < DEAD_BYTES_MIN:
-            return False
-        enough_bytes = max(DEAD_BYTES_MIN, DEAD_SHARE_MIN * estimate.total_bytes)
-        return estimate.dead_bytes - self._merged_since(estimate) >= enough_bytes
+        return _pays(self._known_dead_bytes(), self._estimate.total_bytes)
+
+    def _known_dead_bytes(self) -> int:
+        return max(0, self._estimate.dead_bytes - self._merged_since(self._estimate))
 
     def _merged_since(self, estimate: Estimate) -> int:
         """The size of the sampled files that a merge has replaced since. It has freed at most that much."""
@@ -252,11 +251,22 @@ class FullMerges:
             return
         if self._store.disk_bytes < DEAD_BYTES_MIN or _is_compact(tables):
             return
-        estimate = self._estimate
-        new_bytes = sum(table.file_bytes for table in self._store.tables if table.ref not in estimate.tables)
-        if new_bytes >= _RESAMPLE_SHARE * estimate.total_bytes or now_ns - self._sampled_ns >= _RESAMPLE_NS:
+        if self._may_have_become_due() or now_ns - self._sampled_ns >= _RESAMPLE_NS:
             self._sampled, self._sampled_ns, self._is_sampling = tables, now_ns, True
             self._repair.submit(self._context.io_threads.sample, self._sampling(), self._sample_ended)
+
+    def _may_have_become_due(self) -> bool:
+        """Assume that each new row replaces one of its own size, and each tombstone one of the mean size."""
+        tables, total_bytes = self._store.tables, self._store.disk_bytes
+        row_bytes = total_bytes // max(1, sum(table.ref.rows - table.ref.tombstones for table in tables))
+        changed_bytes = sum(
+            table.file_bytes + table.ref.tombstones * row_bytes
+            for table in tables
+            if table.ref not in self._estimate.tables
+        )
+        if changed_bytes < _RESAMPLE_SHARE * total_bytes or self._is_due():
+            return False
+        return _pays(self._known_dead_bytes() + changed_bytes, total_bytes)
 
     def _sample_ended(self, estimate: Estimate, error: BaseException | None) -> None:
         self._is_sampling = False
@@ -271,6 +281,10 @@ class FullMerges:
             self._estimate = Estimate()
         else:
             self._context.fail(error)
+
+
+def _pays(freed_bytes: int, total_bytes: int) -> bool:
+    return freed_bytes >= max(DEAD_BYTES_MIN, DEAD_SHARE_MIN * total_bytes)
 
 
 def _is_compact(tables: Sequence[TableRef]) -> bool:
