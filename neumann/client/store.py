@@ -306,10 +306,15 @@ class Store:
         params = arguments.sql_params(params)
         rows_max = arguments.count("rows_max", rows_max)
         models = self._opened.fields_for(sql)
-        extended = extensions.as_params({extensions.TABLE_MODELS: models} if models else {})
-        columns, rows, index, *_ = await self.transport.request(
+        defaults = {table: self._opened.fields_with_default(table) for table in models}
+        extended = extensions.as_params(
+            {extensions.TABLE_MODELS: models, extensions.QUERY_WARNINGS: defaults}
+        )
+        columns, rows, index, *more = await self.transport.request(
             "query", (sql, params, bool(stale), rows_max, *extended)
         )
+        for warning in more[0] if more else ():  # A node of 0.7.0 or earlier sends none.
+            self.transport.context.warnings.once("%s", warning)
         return QueryResult(list(columns), list(rows), index)
 
     async def index(self) -> int:

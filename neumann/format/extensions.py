@@ -17,7 +17,9 @@ ORDER_TYPES = "order_types"
 """For `find` and `view.find`: where the `order_by` field begins in a position. The node reports its types."""
 TABLE_MODELS = "table_models"
 """For `query`: the fields of the tables that exist even without a row."""
-SUPPORTED = (ONE_OF, ORDER_TYPES, TABLE_MODELS)
+QUERY_WARNINGS = "query_warnings"
+"""For `query`: the fields of each table that have a default. The result gets a fourth item, the warnings."""
+SUPPORTED = (ONE_OF, ORDER_TYPES, TABLE_MODELS, QUERY_WARNINGS)
 
 
 class _Extensions(dict[str, Any]):

@@ -4,8 +4,8 @@
     -> {"columns": ["name"], "rows": [["Berlin"]], "index": 17}
 
 `params` is a list for `?` or an object for `:name`. `stale`, `rows_max` and `timeout_s` are optional keys.
-The response has "warnings", a list of texts, if the statement uses key, revision or time and a row has a
-field of that name; that field is the column _key, _revision or _time.
+The response has "warnings", a list of texts, if a field has mixed types, or is hidden by the column key,
+revision or time (query/warnings.py).
 format/values.py describes cells that JSON does not have.
 """
 

@@ -80,6 +80,17 @@ def test_a_hidden_field_is_pointed_out(online, admin, cities):
     assert (ended.out.split(), ended.err) == (["key", "berlin"], "")
 
 
+def test_mixed_types_are_pointed_out_once(admin, tmp_path, monkeypatch):
+    server, sql = Server(tmp_path), "SELECT key FROM posts WHERE author = 2"
+    with server.running("--bootstrap"):
+        environ = {"NEUMANN_ADMIN": server.url}
+        for key, author in (("a", 2), ("b", "2")):
+            run_admin(("put", "posts", key, json.dumps({"author": author})), environ, monkeypatch)
+        online = run_admin(("query", sql), environ, monkeypatch)
+    for ended in (online, admin("query", sql, "--data-dir", server.data_dir)):
+        assert (ended.code, ended.out.split(), ended.err.count("CAST")) == (0, ["key", "a"], 1)
+
+
 def test_files_beside_a_running_server_hold_its_newest_snapshot(admin: Admin, cities: Server) -> None:
     ended = admin("query", "SELECT COUNT(*) FROM cities", "--data-dir", cities.data_dir)
     assert (ended.code, ended.out) == (0, "COUNT(*)\n       2\n")

@@ -186,6 +186,23 @@ def test_an_order_in_a_transaction_reports_them_too(db, name, caplog):
     assert (row.key, warned_fields(caplog, "team")) == ("a", ["team"])
 
 
+@dataclass
+class Post:
+    author: int
+    hidden: bool = False
+    editor: str | None = None
+
+
+def test_sql_warns_once_of_an_added_default_and_of_mixed_types(db, name, caplog):
+    db.batch([Put(name, "a", {"author": 1}), Put(name, "b", {"author": "1", "hidden": False})])
+    posts = db.table(name, Post, keep_unknown=True)
+    assert posts.count({"hidden": False}) == 2
+    for _ in range(2):
+        assert db.query(f'SELECT key, editor FROM "{name}" WHERE hidden = 0').rows == [("b", None)]
+        assert db.query(f'SELECT key FROM "{name}" WHERE author = 1').rows == [("a",)]
+    assert [caplog.text.count(f"field {field}") for field in ("author", "hidden", "editor")] == [1, 1, 0]
+
+
 def test_an_opened_table_exists_for_sql(db, name):
     with pytest.raises(BadInput):
         db.query(f'SELECT * FROM "{name}"')

@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from neumann.env.disk import RealDisk
-from neumann.format.command import pack_value, row_key
+from neumann.format.command import pack_value, row_key, split_row_key, table_end
+from neumann.format.find import Field, plain_field
 from neumann.format.ids import LogPoint
 from neumann.format.table import Version
 from neumann.storage.query.statement import Params, QueryResult, run
+from neumann.storage.store.field_index import FieldIndex
 from neumann.storage.store.store import LsmTree
 from neumann.storage.store.view import View
 from tests.support.rows import Rows, in_order, manifest_of
@@ -61,6 +63,20 @@ def nothing() -> None:
 def run_query(view: View, sql: str, params: Params = (), rows_max: int = 10_000) -> QueryResult:
     """Run one statement without a time limit."""
     return run(view, INDEX, sql, params, rows_max=rows_max, check=nothing)
+
+
+def index_of(view: View, table: str, *fields: Field | str) -> FieldIndex:
+    """The index that `find` builds for these fields."""
+    entries = FieldIndex([plain_field(field) if isinstance(field, str) else field for field in fields])
+    for rows in view.runs(row_key(table, ""), table_end(table)):
+        entries.load([split_row_key(row)[1] for row in rows.keys], list(filter(None, rows.values)))
+    list(entries.finish_load())
+    return entries
+
+
+def run_with(view: View, sql: str, params: Params = (), **options: Any) -> QueryResult:
+    """Run one statement with indexes, models or defaults."""
+    return run(view, INDEX, sql, params, rows_max=100_000, check=nothing, **options)
 
 
 def rows_of(view: View, sql: str, params: Params = ()) -> list[Any]:

@@ -16,6 +16,7 @@ from neumann.cli.row_keys import key_cell
 from neumann.cli.rows.node_rows import count
 from neumann.errors import TooLarge
 from neumann.format import values
+from neumann.offline.past import query_without_logging
 from neumann.storage.query.statement import warnings_of
 
 _Body = dict[str, Any]
@@ -52,7 +53,7 @@ def query(
         body = call.node.post("/query", request).body
     else:
         state = open_state(call, archive, target, data_dir=data_dir, snapshot=snapshot, stale=stale)
-        result = state.query(sql, rows_max=rows_max, interrupt=_deadline(call.timeout_s))
+        result = query_without_logging(state, sql, (), rows_max, _deadline(call.timeout_s))
         rows = [values.plain(list(row)) for row in result.rows]
         body = {"columns": result.columns, "rows": rows, "index": result.index}
         if warnings := warnings_of(result):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 from neumann.client.typed import schema
@@ -43,6 +44,22 @@ class OpenedTables:
             table: list(dict.fromkeys(name for model in self.models(table) for name in _stored_fields(model)))
             for table in sorted(tables)
         }
+
+    def fields_with_default(self, table: str) -> list[str]:
+        """Return the fields that a model fills with something other than None if a row lacks them."""
+        models = [model for model in self.models(table) if not schema.is_root_model(model)]
+        return sorted(
+            {name for model in models for name in _stored_fields(model) if _has_default(model, name)}
+        )
+
+
+def _has_default(model: Any, name: str) -> bool:
+    """A factory counts without being called, because it may have side effects, or need the other fields."""
+    field = schema.fields(model)[name]
+    declared = getattr(model, "__pydantic_fields__", {}).get(name)
+    if field.factory or getattr(declared, "default_factory", None):
+        return True
+    return field.default is not dataclasses.MISSING and field.default is not None
 
 
 def _identity(table: str, model: type) -> tuple[str, ...]:

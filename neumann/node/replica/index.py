@@ -23,6 +23,7 @@ from neumann.format.find import Equality, Field
 from neumann.format.table import Version
 from neumann.node.replica.cold_lookups import ColdLookups, read_table_page
 from neumann.node.replica.context import Context
+from neumann.storage.query.lookup import IndexCopy, candidates_max
 from neumann.storage.store.field_index import FieldIndex
 from neumann.storage.store.view import View
 
@@ -79,6 +80,7 @@ class Index:
         self._prefix = row_key(table, "")
         self._empty_bytes = _EMPTY_BYTES + len(repr((table, fields)))
         self._changed: dict[str, None] = {}
+        self._changed_in_round: dict[str, None] = {}
         self._calls: dict[asyncio.Future[Any], _Call] = {}
         self._task: asyncio.Task[None] | None = None
         self._error: NeumannError | None = None
@@ -125,6 +127,18 @@ class Index:
         if self._error is not None:
             raise self._error
         return True
+
+    def copy(self) -> IndexCopy | None:
+        """Return a copy for a statement on the applied state, unless a scan is cheaper. It never waits."""
+        if not self.is_built or self._error is not None:
+            return None
+        try:
+            self.catch_up()
+        except NeumannError:
+            return None  # It has outgrown the limit, which `find` and the metrics report.
+        if len(self._changed_in_round) + len(self._changed) > candidates_max(self.entries.rows):
+            return None
+        return IndexCopy(self.table, self.entries.copy(), [*self._changed_in_round, *self._changed])
 
     async def wait(
         self, select: Callable[[FieldIndex], T], since: int, wait_s: float, equality: Equality | None = None
@@ -181,12 +195,14 @@ class Index:
         view = self._context.store.view()
         applied = self._context.state.applied.index
         changed = iter(self._changed)
+        self._changed_in_round = self._changed
         self._changed = {}
         if self.is_built:
             while rows := sorted(islice(changed, _SORTED_ROWS)):
                 await self._update(view, rows)
         else:
             await self._build(view)
+        self._changed_in_round = {}
         for future, call in list(self._calls.items()):
             if call.since <= applied:
                 self._serve(future, self.entries, view)

@@ -19,6 +19,7 @@ from neumann.node.replica.index import Index
 from neumann.node.replica.repair import Repair
 from neumann.remedy import restart_safely
 from neumann.storage.machine.apply import Rows, derive_rows
+from neumann.storage.query.lookup import IndexCopy
 
 T = TypeVar("T")
 
@@ -62,6 +63,18 @@ class Indexes:
         index = self._indexes[identity]
         index.mark_used()
         return index
+
+    def copies_for(self, sql: str) -> dict[Index, IndexCopy]:
+        """Return copies of the built indexes that a statement may use. Take its view before the next await.
+
+        A search of the text is enough, because a needless copy costs less than to parse the statement."""
+        text = sql.lower()
+        named = [
+            index
+            for index in self._indexes.values()
+            if index.table.lower() in text and any(one.names[0].lower() in text for one in index.fields[:1])
+        ]
+        return {index: copy for index in named if (copy := index.copy())}
 
     def applied(self, frame: Frame, commands: Sequence[Any] | None, skipped: Sequence[int]) -> None:
         """Note the rows that a frame has written."""

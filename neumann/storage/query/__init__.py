@@ -7,7 +7,10 @@ spelling.py   names that differ only in case
 syntax.py     what SQLite does not report about a statement
 virtual.py    a table for SQLite: lookups, ranges and order by the key
 prefilter.py  rules out rows before they are decoded
+lookup.py     equalities from the indexes of `find`
 join_index.py a temporary index for an equality join
+warnings.py   fields that probably give an unexpected result
+comparisons.py which columns a statement compares with text
 
 It works on any store.View, in the caller's thread; reads/queries.py and the command line call it.
 """

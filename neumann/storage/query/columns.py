@@ -18,14 +18,16 @@ from __future__ import annotations
 import json
 import string
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
-from itertools import compress, islice, repeat
+from itertools import chain, compress, islice, repeat
 from typing import Any
 
 from neumann.errors import BadInput
 from neumann.format.command import pack_value, row_key, table_end, unpack_value
 from neumann.format.table import Columns
 from neumann.format.values import plain
+from neumann.storage.store.stored_types import WHOLE_VALUE
 from neumann.storage.store.view import View
 
 FIXED = ("key", "revision", "time")
@@ -36,7 +38,7 @@ SqlValue = None | int | float | str | bytes
 Interrupt = Callable[[], None]
 """Called often while rows are read; an exception in it ends the reading."""
 
-_PLAIN = "value"
+_FIRST_ROWS = 200
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _ONLY_TEXT = frozenset({str})
 _SQL_TYPES = frozenset({str, float, bytes, type(None)})
@@ -62,7 +64,7 @@ def fields_of(packed: bytes | None) -> dict[str, Any]:
     value = unpack_value(packed)
     if type(value) is dict and _ONLY_TEXT.issuperset(map(type, value)):
         return value
-    return {_PLAIN: value}
+    return {WHOLE_VALUE: value}
 
 
 def cell(value: Any) -> SqlValue:
@@ -91,19 +93,59 @@ def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> s
     return hidden
 
 
-def find_fields(view: View, table: str, folds: Collection[str], check: Interrupt) -> list[str] | None:
-    """The field of each of these columns; None if no row has one of them."""
+def lacking_fields(values: Sequence[Any], fields: frozenset[str]) -> set[str]:
+    """Those of these fields that one of the values lacks.
+
+    HOT PATH: msgspec confirms that all values have them all without decoding any. A search for the names
+    would be misled by nested values."""
+    import msgspec  # Only typed tables need it.
+
+    with suppress(msgspec.MsgspecError, ValueError, RecursionError):  # The loop below decides.
+        _decoder_requiring(fields).decode(b"".join([b"\xdd", len(values).to_bytes(4, "big"), *values]))
+        return set()
+    lacking: set[str] = set()
+    for value in values:
+        present = {*map(fold_of, fields_of(value))}
+        lacking.update(field for field in fields if fold_of(field) not in present)
+    return lacking
+
+
+@lru_cache(maxsize=64)
+def _decoder_requiring(fields: frozenset[str]) -> Any:
+    import msgspec
+
+    names = {f"field{number}": field for number, field in enumerate(fields)}
+    row = msgspec.defstruct("Row", [(name, msgspec.Raw) for name in names], rename=names)
+    return msgspec.msgpack.Decoder(list[row])  # type: ignore[valid-type]  # the class is made at run time
+
+
+def first_row(view: View, table: str, reverse: bool = False) -> list[bytes | None]:
+    """The value of the table's first row, or in `reverse` its last, in a list that is empty without rows."""
+    return [version[0] for _, version in view.scan(row_key(table, ""), table_end(table), 1, reverse)]
+
+
+def find_fields(
+    view: View, table: str, folds: Collection[str], spelled: Collection[str], check: Interrupt
+) -> list[str] | None:
+    """The field of each of these columns; None if no row has one of them.
+
+    A field that the first rows lack was probably added later. So the last row is tried before all others,
+    for the names that the statement has `spelled`."""
     missing, matches = set(folds), []
     if not missing:
         return []
-    for rows in _runs(view, table, check, 1):
-        for packed in rows.values:
-            for field in fields_of(packed):
-                if fold_of(field) in missing:
-                    missing.remove(fold_of(field))
-                    matches.append(field)
-            if not missing:
-                return matches
+    values = chain.from_iterable(rows.values for rows in _runs(view, table, check, 1))
+    for number, packed in enumerate(values):
+        fields = list(fields_of(packed))
+        if number == _FIRST_ROWS:
+            (last,) = first_row(view, table, reverse=True)
+            fields += [field for field in fields_of(last) if field in spelled]
+        for field in fields:
+            if fold_of(field) in missing:
+                missing.remove(fold_of(field))
+                matches.append(field)
+        if not missing:
+            return matches
     return None
 
 

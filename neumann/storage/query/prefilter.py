@@ -16,7 +16,11 @@ from neumann.storage.query.columns import SqlValue
 _TEXTS_MAX = 8
 """To search a value for more texts costs about as much as to decode it."""
 _CONVERTED = re.compile(r"[\[{]|\s*+[-+]?(?:Inf|\d*+\.?\d*+(?:[eE][-+]?\d*+)?)\s*+\Z")
-"""Texts that can equal a cell with other bytes: JSON of a nested value, and numbers under an affinity."""
+
+
+def may_be_converted(text: str) -> bool:
+    """Whether it can equal a cell with other bytes: JSON of a nested value, or a number under an affinity."""
+    return bool(_CONVERTED.match(text.partition("\0")[0]))
 
 
 class Prefilter(NamedTuple):
@@ -35,7 +39,7 @@ class Prefilter(NamedTuple):
             if not isinstance(constant, str):
                 return None
             text = constant.partition("\0")[0].rstrip(" ")  # NOCASE stops at a NUL; RTRIM ignores spaces
-            if _CONVERTED.match(text):
+            if may_be_converted(text):
                 return None
             needles.add(text.encode().lower() if is_folded else text.encode())
         return cls(needles, is_folded)

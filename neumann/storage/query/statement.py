@@ -25,23 +25,24 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from neumann.errors import BadInput, NeumannError, TooLarge
-from neumann.format.command import prefix_end, row_key, table_end
+from neumann.format.command import prefix_end
 from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
 from neumann.remedy import install_extra
-from neumann.storage.query import spelling, syntax
-from neumann.storage.query.affinity import Affinity, Redeclare
+from neumann.storage.query import spelling, syntax, warnings
+from neumann.storage.query.affinity import Affinity, Restart
 from neumann.storage.query.columns import (
     COLUMNS_MAX,
     FIXED,
     Interrupt,
     SqlValue,
     all_fields,
-    fields_of,
     find_fields,
+    first_row,
     fold,
     fold_of,
 )
-from neumann.storage.query.virtual import COMPARISONS, EQUALITIES, VirtualTable
+from neumann.storage.query.lookup import IndexCopy
+from neumann.storage.query.virtual import COMPARISONS, EQUALITIES, NotUnique, VirtualTable
 from neumann.storage.store.view import View
 
 if TYPE_CHECKING:
@@ -78,6 +79,7 @@ class _WarnedResult(QueryResult):
     """Programs unpack a QueryResult, so it cannot get a fourth item."""
 
     warnings: list[str]
+    field_warnings: Sequence[str] = ()
 
     def __repr__(self) -> str:
         return repr(QueryResult(*self))
@@ -86,6 +88,11 @@ class _WarnedResult(QueryResult):
 def warnings_of(result: QueryResult) -> list[str]:
     """What to tell the author of the statement, for a result of `run` in this process."""
     return result.warnings if isinstance(result, _WarnedResult) else []
+
+
+def field_warnings_of(result: QueryResult) -> Sequence[str]:
+    """The warnings about types and defaults. Python logs these, because they appear only as data ages."""
+    return result.field_warnings if isinstance(result, _WarnedResult) else ()
 
 
 def run(
@@ -97,9 +104,12 @@ def run(
     rows_max: int,
     check: Interrupt,
     models: Models | None = None,
+    defaults: Models | None = None,
+    indexes: Sequence[IndexCopy] = (),
 ) -> QueryResult:
     """Run one statement over `view`, the state at `index`.
 
+    `defaults` are the fields of each table that deserve a warning if a row lacks them.
     Raises BadInput if the statement is not a query of these tables, TooLarge for a result above a limit, and
     anything that `check` raises.
     """
@@ -107,7 +117,9 @@ def run(
     bindings = _bindings(sql, params)
     engine = _engine()
     try:
-        return _run(engine, view, index, sql, bindings, rows_max, check, models or {})
+        return _run(
+            engine, view, index, sql, bindings, rows_max, check, models or {}, defaults or {}, indexes
+        )
     except MemoryError as error:  # apsw raises it, or NoMemError, at the heap limit
         raise TooLarge(_OUT_OF_MEMORY) from error
 
@@ -121,9 +133,12 @@ def _run(
     rows_max: int,
     check: Interrupt,
     models: Models,
+    defaults: Models,
+    indexes: Sequence[IndexCopy],
 ) -> QueryResult:
     tables = _tables_spelled(view, sql, check, models)
-    schema = _Schema({table: fields for table, fields in models.items() if not _first_row(view, table)}, {})
+    empty = {table: fields for table, fields in models.items() if not first_row(view, table)}
+    schema = _Schema(empty, {}, indexes, set())
     marked: set[str] = set()
     is_collected, operators, may_index = False, COMPARISONS, True
     shielded = syntax.shield(sql)
@@ -142,22 +157,23 @@ def _run(
         try:
             with database.connect(engine) as connection:
                 _prepare(engine, connection, text, bindings)  # see VirtualTable.BestIndexObject
-                database.watch_fixed_columns()
+                database.watch_columns(defaults)
                 columns, rows = _execute(connection, text, bindings, rows_max)
-                warnings = database.warnings()
-            result = QueryResult([_as_written(column) for column in columns], rows, index)
-            if warnings:
-                result = _WarnedResult(*result)
-                result.warnings = warnings
-            return result
+                database.confirm_guesses()
+                result = QueryResult([_as_written(column) for column in columns], rows, index)
+                return database.with_warnings(result, sql, bindings)
         except UnicodeDecodeError as error:
             # apsw cannot pass such text to Python. If it was in a constraint, leave that to SQLite.
             if not operators:
                 what = f"the statement produces text that is not UTF-8: {error.object!r:.40}"
                 raise BadInput(what, remedy="select it with CAST(... AS BLOB)") from error
             operators = EQUALITIES if operators is COMPARISONS else {}
-        except Redeclare:
+        except Restart:
             known = database.fields  # Finding them may have taken a scan.
+        except NotUnique as refuted:
+            known = database.fields
+            schema.not_unique.add(refuted.table)
+            schema.affinities.clear()  # Another plan reads other cells.
         except spelling.SameName as clash:
             is_collected = True
             marked.update(clash.columns)
@@ -241,16 +257,11 @@ def _words(sql: str) -> list[str]:
     return list(by_fold.values())
 
 
-def _first_row(view: View, table: str) -> list[bytes | None]:
-    """The value of the table's first row, in a list that is empty if it has none."""
-    return [version[0] for _, version in view.scan(row_key(table, ""), table_end(table), limit=1)]
-
-
 def _tables_spelled(view: View, sql: str, check: Interrupt, models: Models) -> list[str]:
     tables: list[str] = []
     for word in dict.fromkeys(spelling.names_in(sql)):
         check()
-        if word in models or _first_row(view, word):
+        if word in models or first_row(view, word):
             tables.append(word)
     return tables
 
@@ -265,7 +276,7 @@ def _in_another_case(view: View, error: str, models: Models) -> str:
         letters = {letter, letter.upper() if letter.isascii() else letter}
         longer = [start + one for start in tables for one in sorted(letters)]
         tables = [start for start in longer if view.scan(start, prefix_end(start), limit=1)]
-    tables = [table for table in tables if _first_row(view, table)]
+    tables = [table for table in tables if first_row(view, table)]
     tables = tables or [table for table in models if fold(table) == name]
     if len(tables) > 1:
         raise BadInput(f"the tables {_listed(tables)} differ only in case", remedy="write it as it is there")
@@ -294,7 +305,7 @@ def _fields_named(
         read = database.reads.get(table, set())
         if _STAR not in read:
             folds = {*map(fold, read), *joined} - {*FIXED, "", *map(fold_of, models.get(table, ()))}
-            fields = find_fields(view, table, folds, check)
+            fields = find_fields(view, table, folds, read, check)
             if fields is None:
                 return {}
             known[table] = fields
@@ -305,10 +316,14 @@ def _fields_named(
 
 
 class _Schema(NamedTuple):
-    """What declares a table besides its stored fields. `affinities` is by table and field, and grows."""
+    """What declares a table besides its stored fields. `affinities` is by table and field, and grows.
+
+    `not_unique` are the tables that have raised NotUnique."""
 
     models: Models
     affinities: dict[tuple[str, str], Affinity]
+    indexes: Sequence[IndexCopy]
+    not_unique: set[str]
 
 
 class _Database:
@@ -379,24 +394,49 @@ class _Database:
                 while self._virtual:
                     self._virtual.pop().drop_indexes()
 
-    def watch_fixed_columns(self) -> None:
+    def watch_columns(self, defaults: Models) -> None:
         """Begin to look for fields that the prepared statement may have meant by key, revision or time: in
-        the first row of each table, and in the rows that it reads."""
+        the first row of each table, and in the rows that it reads. Also look for lacking `defaults`."""
         spelled = {*map(fold, self._spelled)}
         joined = syntax.join_columns(self.sql) or set()
         for table in self._virtual:
-            used = spelled & {*FIXED} & {*self.reads.get(table.name, ()), *joined}
+            read = {*self.reads.get(table.name, ()), *joined}
+            used = spelled & {*FIXED} & read
             table.watched = {column for column in used if f"_{column}" not in spelled}
             if table.watched:
-                table.watch(_first_row(self.view, table.name))
+                table.watch(first_row(self.view, table.name))
+            table.watch_fields(read, defaults.get(table.name, ()))
 
-    def warnings(self) -> list[str]:
-        """One line for each field that was found."""
-        return [
-            f"{column} is the built-in column; the field {column} of {table.name} is the column _{column}"
+    def confirm_guesses(self) -> None:
+        """After a run, raise Restart or NotUnique if a guess may have changed its result."""
+        # A field without a value keeps its guessed type, which matters if other values get its affinity.
+        guessed = [
+            affinity
             for table in self._virtual
-            for column in sorted(table.hidden)
+            for affinity in table.affinities
+            if table.mixes_affinities and affinity.declares_integer and not affinity.is_known
         ]
+        for affinity in guessed:
+            affinity.integer_guess = False
+        if guessed:
+            raise Restart
+        # The type of a mixed field depends on the cells that were read, and so on the order of the join.
+        for table in self._virtual:
+            if table.was_unique and any(one.compares_mixed_types() for one in self._virtual):
+                raise NotUnique(table.name)
+
+    def with_warnings(self, result: QueryResult, sql: str, bindings: Any) -> QueryResult:
+        hidden = list(warnings.of_hidden_fields(self._virtual))
+        of_fields = [
+            *warnings.of_mixed_types(self._virtual, sql, bindings, self._check),
+            *warnings.of_defaults(self._virtual, sql, self._check),
+        ]
+        if not hidden and not of_fields:
+            return result
+        warned = _WarnedResult(*result)
+        warned.warnings = hidden + of_fields
+        warned.field_warnings = of_fields
+        return warned
 
     def tables_here(self) -> str:
         """The remedy after a wrong table name."""
@@ -425,14 +465,23 @@ class _Database:
         scratch = self._scratch_database if self._may_index else None
         version = _engine().SQLITE_VERSION_NUMBER
         affinities = self._affinities(name, fields)
+        indexes = [one for one in self._schema.indexes if one.table == name] if self._schema else []
+        may_be_unique = self._schema is not None and name not in self._schema.not_unique
         table = VirtualTable(
-            self.view, name, fields, affinities, self.sql, self._check, self._operators, scratch, version
+            self.view,
+            name,
+            fields,
+            affinities,
+            self.sql,
+            self._check,
+            self._operators,
+            scratch,
+            version,
+            indexes,
+            may_be_unique,
         )
-        if not all(affinity.is_untyped for affinity in affinities):
-            for packed in _first_row(self.view, name):
-                table.learn_types(fields_of(packed))
         self._virtual.append(table)
-        return table.declaration, table
+        return table.declare(), table
 
     def _affinities(self, table: str, fields: Sequence[str]) -> list[Affinity]:
         """A field that only a `*` reads is not compared, so its types are not worth another run."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from array import array
-from itertools import pairwise, takewhile
+from collections.abc import Collection, Sequence
+from itertools import dropwhile, pairwise, takewhile
 
 from neumann.storage.query.columns import fold
 from neumann.storage.query.spelling import names_in, words_of
@@ -23,6 +24,19 @@ def join_columns(sql: str) -> set[str] | None:
         if word == "using":
             columns.update(map(fold, names_in(" ".join(takewhile(")".__ne__, words)))))
     return columns
+
+
+def mixes_affinities(words: Collection[str]) -> bool:
+    """Whether a value may get the affinity of another column: in a compound SELECT, or an outer USING."""
+    return any(word in words for word in ("union", "intersect", "except", "values", "full", "right"))
+
+
+def joins_two_tables(words: Sequence[str]) -> bool:
+    """Whether the statement is certainly just two nested loops. With OR, SQLite may run one for each side."""
+    if words.count("select") != 1 or "or" in words or mixes_affinities(words):
+        return False
+    tables = takewhile(lambda word: word not in ("where", "group", "order"), dropwhile("from".__ne__, words))
+    return sum(word in ("join", ",") for word in tables) == 1
 
 
 def shield(sql: str) -> str:

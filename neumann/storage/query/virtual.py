@@ -1,35 +1,41 @@
 """One table for SQLite: a virtual table without rowids, with the key as its primary key.
 
 A comparison of the key by = < <= > >= IN becomes a lookup or a range, and ORDER BY key needs no sort. Any
-other equality uses a JoinIndex if it is repeated, and a Prefilter in a scan. A value is decoded when SQLite
-reads one of its cells. The capitalized methods are those of SQLite's virtual table interface, in the order in
-which apsw calls them.
+other equality uses an index of `find` if one is selective. Otherwise it uses a JoinIndex if it is repeated,
+and a Prefilter in a scan. A value is decoded when SQLite reads one of its cells. The capitalized methods are
+those of SQLite's virtual table interface, in the order in which apsw calls them.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from neumann.format.command import row_key, split_row_key, table_end
 from neumann.format.table import NO_ROWS, Columns
 from neumann.format.times import time_text
-from neumann.storage.query.affinity import Affinity, Redeclare
+from neumann.storage.query import syntax
+from neumann.storage.query.affinity import Affinity, Restart
 from neumann.storage.query.columns import (
     FIXED,
     Interrupt,
     SqlValue,
     cell,
     fields_of,
+    first_row,
     fold,
     fold_of,
     hidden_fields,
+    lacking_fields,
 )
 from neumann.storage.query.join_index import JoinIndex
+from neumann.storage.query.lookup import IndexCopy, Lookups
 from neumann.storage.query.prefilter import Prefilter
 from neumann.storage.query.spelling import SameName, columns_of, names_in, words_of
+from neumann.storage.store.stored_types import ABSENT, NULL
 from neumann.storage.store.view import View
 
 if TYPE_CHECKING:
@@ -57,6 +63,20 @@ _SELECTIVITY = {
 }
 """The share of rows that is guessed to pass a filter, by SQLite's code for its operator."""
 
+_LOOKAHEAD = 8
+"""Before a restart, types are guessed from so many rows for each row that the run has read. So all restarts
+together cost little more than one run, and a short statement stays short."""
+
+_RENAMED = frozenset(map(fold_of, ("", *FIXED)))
+"""Each of these columns can show two fields, such as `key` and `_key`, so an index on one is not enough."""
+
+
+class NotUnique(Exception):
+    """The plan relied on an index that selects at most one row of this table, and has to be given up."""
+
+    def __init__(self, table: str) -> None:
+        self.table = table
+
 
 class _Constraint(NamedTuple):
     column: int
@@ -79,7 +99,12 @@ class VirtualTable:
 
     It takes constraints with these `operators`. `scratch` returns the database for indexes, if any.
     `watched` are the fixed columns that the statement uses. One moves to `hidden` when a row has a field of
-    its name. `affinities` has one item for each field.
+    its name. `affinities` has one item for each field, and `used` those that the statement reads.
+    `defaulted` are the used fields with a default in a model. One moves to `lacking` when a row lacks it.
+
+    Indexes must not change the order of a result, so plans ignore them, with one exception. If a table has
+    one matching row, a join with one other table has the same order whichever comes first. So an equality
+    with an index `may_be_unique`, and is planned like a key. If it is not, the run ends with NotUnique.
     """
 
     def __init__(
@@ -93,12 +118,22 @@ class VirtualTable:
         operators: Mapping[int, str],
         scratch: Callable[[], apsw.Connection] | None,
         sqlite_version: int,
+        indexes: Sequence[IndexCopy],
+        may_be_unique: bool,
     ) -> None:
         self.view = view
         self.name = name
         self.plans: list[tuple[_Constraint, ...]] = []
         self.watched: set[str] = set()
         self.hidden: set[str] = set()
+        self.used: dict[str, Affinity] = {}
+        self.defaulted: frozenset[str] = frozenset()
+        self.lacking: set[str] = set()
+        self.unique_plans: set[int] = set()
+        self.was_unique = False
+        self.rows_read = 0
+        self._has_used_index = False
+        self._declared_integers: list[bool] = []
         self.check = check
         self._operators = operators
         self._scratch = scratch
@@ -116,26 +151,83 @@ class VirtualTable:
         """How the statement spells each field that SQL can't take for another one."""
         self.may_skip = all(len(words) < 2 for words in self.spellings)
         """Whether a Prefilter may skip rows. Otherwise any row may raise SameName, which changes columns."""
-        words = Counter(word for word, _ in words_of(sql) if word in ("select", "collate", "or"))
+        words = Counter(word for word, _ in words_of(sql))
         self._takes_in = not (words["collate"] and words["or"]) or sqlite_version >= 3_053_002
         """Earlier versions offer `a = 'x' COLLATE NOCASE OR a = 'y'` as an IN without that collation."""
         self._takes_lists = words["select"] == 1
         """Python copies the values of IN for each scan: too costly in a subquery, or for the rows of one."""
+        self.mixes_affinities = syntax.mixes_affinities(words)
+        indexable = {
+            field: affinity
+            for field, affinity, spellings in zip(fields, affinities, self.spellings, strict=True)
+            if self.may_skip and spellings in ([], [field]) and fold_of(field) not in _RENAMED
+        }
+        self._lookups = Lookups(view, check, indexes, indexable, self.mixes_affinities) if indexes else None
+        self._may_be_unique = (
+            may_be_unique and bool(indexes) and syntax.joins_two_tables([word for word, _ in words_of(sql)])
+        )
 
-    @property
-    def declaration(self) -> str:
-        """The statement that would create this table."""
+    def declare(self) -> str:
+        """Choose the types of the columns, and return the statement that would create this table."""
+        if not all(affinity.is_untyped for affinity in self.affinities):
+            for packed in first_row(self.view, self.name):
+                self.learn_types(fields_of(packed))
+        if any(affinity.needs_guess for affinity in self.affinities):
+            self._guess_types(first_row(self.view, self.name, reverse=True))
+        self._declared_integers = [affinity.declares_integer for affinity in self.affinities]
         columns = ["key TEXT PRIMARY KEY NOT NULL", "revision INTEGER NOT NULL", "time TEXT NOT NULL"]
         for column, affinity in zip(columns_of(self.fields), self.affinities, strict=True):
             quoted = '"' + column.replace('"', '""') + '"'
-            columns.append(f"{quoted} INTEGER" if affinity.is_integer else quoted)
+            columns.append(f"{quoted} INTEGER" if affinity.declares_integer else quoted)
         return f"CREATE TABLE rows({', '.join(columns)}) WITHOUT ROWID"
 
     def learn_types(self, row: Mapping[str, Any]) -> None:
         """Take note of the fields of a row that have had no value yet."""
         for field, affinity in zip(self.fields, self.affinities, strict=True):
-            if not affinity.is_integer:
+            if not affinity.is_known:
                 affinity.learn(row.get(field))
+
+    def is_as_declared(self) -> bool:
+        return self._declared_integers == [affinity.declares_integer for affinity in self.affinities]
+
+    def look_ahead(self, address: str, reverse: bool) -> None:
+        """Guess the types of the fields without a value from the rows that follow this one."""
+        low, high = (row_key(self.name, ""), address) if reverse else (address, table_end(self.name))
+        runs = self.view.runs(low, high, reverse=reverse, blocks_per_read=1)
+        values = chain.from_iterable(rows.values for rows in runs)
+        self._guess_types(islice(values, _LOOKAHEAD * self.rows_read))
+
+    def _guess_types(self, values: Iterable[bytes | None]) -> None:
+        pairs = zip(self.fields, self.affinities, strict=True)
+        unknown = {field: affinity for field, affinity in pairs if affinity.needs_guess}
+        for packed in values if unknown else ():
+            self.check()
+            row = fields_of(packed)
+            for field in unknown.keys() & row.keys():
+                if row[field] is not None:
+                    unknown.pop(field).guess(row[field])
+            if not unknown:
+                break
+
+    def _constrained_fields(self) -> set[int]:
+        """The numbers of the fields that SQLite has offered in an equality."""
+        return {
+            one.column - _FIRST_FIELD for plan in self.plans for one in plan if one.column >= _FIRST_FIELD
+        }
+
+    def compares_mixed_types(self) -> bool:
+        types = (
+            self.affinities[number].stored_types - {ABSENT, NULL} for number in self._constrained_fields()
+        )
+        return any(len(some) > 1 for some in types)
+
+    def watch_fields(self, read: Collection[str], defaults: Collection[str]) -> None:
+        """Take note of the columns that the prepared statement reads, and of the fields with a default."""
+        folds = {*map(fold, read), *(self.folds[number] for number in self._constrained_fields())}
+        columns = zip(columns_of(self.fields), self.fields, self.affinities, strict=True)
+        self.used = {field: affinity for column, field, affinity in columns if fold(column) in folds}
+        used = {*map(fold_of, self.used)}
+        self.defaulted = frozenset(field for field in defaults if fold_of(field) in used)
 
     def BestIndexObject(self, info: apsw.IndexInfo) -> bool:
         """Take constraints on the key, and equalities. SQLite checks every row again, so extra rows do no
@@ -165,6 +257,9 @@ class VirtualTable:
         on_key = [one.operator for one in taken.values() if one.is_on_key]
         if {"eq", "is", "in"} & {*on_key}:
             rows = read = 1
+        elif self._may_be_unique and not joins and any(map(self._has_index, taken.values())):
+            rows = read = 2  # A key is still better.
+            self.unique_plans.add(len(self.plans))
         elif joins:
             rows = read = 4 + 96 // joins
         else:
@@ -184,6 +279,37 @@ class VirtualTable:
             info.idxNum = int(info.get_aOrderBy_desc(0))
         return True
 
+    def _has_index(self, constraint: _Constraint) -> bool:
+        if self._lookups is None or constraint.column < _FIRST_FIELD or constraint.collation != "BINARY":
+            return False
+        return self._lookups.has_index(self.fields[constraint.column - _FIRST_FIELD])
+
+    def look_up(self, plan: int, arguments: Sequence[SqlValue | set[SqlValue]]) -> set[str] | None:
+        """The addresses of the candidates from an index of `find`, or None if the plan has to scan."""
+        if self._lookups is None:
+            return None
+        operands = {
+            self.fields[one.column - _FIRST_FIELD]: argument if isinstance(argument, set) else {argument}
+            for one, argument in zip(self.plans[plan], arguments, strict=True)
+            if one.column >= _FIRST_FIELD and one.collation == "BINARY" and argument is not None
+        }
+        addresses = self._lookups.find(operands)
+        if plan in self.unique_plans:
+            if addresses is None or len(addresses) > 1:
+                raise NotUnique(self.name)
+            self.was_unique = True
+        if addresses is not None and self.defaulted:
+            self._watch_skipped_rows()
+        return addresses
+
+    def _watch_skipped_rows(self) -> None:
+        """An index knows whether a row lacks its own fields. For other fields, try the first row."""
+        absent = {field for field, affinity in self.used.items() if ABSENT in affinity.indexed_types}
+        self.lacking |= absent & self.defaulted
+        if not self._has_used_index:
+            self._has_used_index = True
+            self.watch(first_row(self.view, self.name))
+
     def index(self, constraints: tuple[_Constraint, ...]) -> JoinIndex | None:
         """The index for these equalities. It outlives cursors, because each run of a subquery opens one."""
         if constraints and self._scratch and constraints not in self._indexes:
@@ -191,6 +317,7 @@ class VirtualTable:
 
             def cells(rows: Columns) -> Iterator[list[SqlValue]]:
                 self.check()
+                self._watch_defaults(rows.values)
                 return Cursor(self).cells(rows, columns)
 
             runs = self.view.runs(row_key(self.name, ""), table_end(self.name), blocks_per_read=1)
@@ -204,10 +331,16 @@ class VirtualTable:
         self._indexes.clear()
 
     def watch(self, values: Sequence[bytes | None]) -> None:
-        """Look for fields in these values that a watched column hides."""
+        """Look for fields in these values that a watched column hides, and for lacking ones."""
         if self.watched:
             self.hidden |= hidden_fields(values, self.watched)
             self.watched -= self.hidden
+        self._watch_defaults(values)
+
+    def _watch_defaults(self, values: Sequence[bytes | None]) -> None:
+        if self.defaulted:
+            self.lacking |= lacking_fields(values, self.defaulted)
+            self.defaulted -= self.lacking
 
     def Open(self) -> Cursor:
         return Cursor(self)
@@ -272,15 +405,32 @@ class Cursor:
         if points is not None:
             self._runs = _lookups(view, sorted(points, reverse=self._reverse))
         elif low < high:
-            index = self._table.index(tuple(equal))
-            if index and index.grow():
-                self._runs = index.find(view, list(equal.values()), low, high, self._reverse)
-            else:
-                self._prefilters = [one for search in searched if (one := Prefilter.of(*search))]
-                blocks_per_read = 4 if (low, high) == (row_key(name, ""), table_end(name)) else 1
-                runs = view.runs(low, high, reverse=self._reverse, blocks_per_read=blocks_per_read)
-                self._runs = index.counted(runs) if index else runs
+            self._search(self._table.look_up(int(plan), arguments), equal, searched, low, high)
         self.Next()
+
+    def _search(
+        self,
+        candidates: set[str] | None,
+        equal: Mapping[_Constraint, Any],
+        searched: Sequence[tuple[set[SqlValue], str]],
+        low: str,
+        high: str,
+    ) -> None:
+        """Read [low, high): only the candidates if they are known, else by a JoinIndex, else by a scan."""
+        name, view = self._table.name, self._table.view
+        index = self._table.index(tuple(equal)) if candidates is None else None
+        if index and index.grow():
+            self._runs = index.find(view, list(equal.values()), low, high, self._reverse)
+            return
+        # Candidates pass the prefilters too, so that the statement meets no type that a scan would skip.
+        self._prefilters = [one for search in searched if (one := Prefilter.of(*search))]
+        if candidates is not None:
+            addresses = [address for address in candidates if low <= address < high]
+            self._runs = _lookups(view, sorted(addresses, reverse=self._reverse))
+            return
+        blocks_per_read = 4 if (low, high) == (row_key(name, ""), table_end(name)) else 1
+        runs = view.runs(low, high, reverse=self._reverse, blocks_per_read=blocks_per_read)
+        self._runs = index.counted(runs) if index else runs
 
     def Next(self) -> None:
         self._fields = self._by_fold = None
@@ -292,6 +442,7 @@ class Cursor:
             for prefilter in self._prefilters:
                 self._table.check()  # SQLite does not see skipped rows, so its progress handler does not run
                 positions = prefilter.keep(rows.values, positions)
+            self._table.rows_read += len(positions)
             self._positions = reversed(positions) if self._reverse else iter(positions)
             self._position = next(self._positions, -1)
 
@@ -302,16 +453,26 @@ class Cursor:
         if number >= _FIRST_FIELD:
             value = self._field(number - _FIRST_FIELD)
             affinity = self._table.affinities[number - _FIRST_FIELD]
-            is_as_declared = affinity.is_untyped or (affinity.is_integer and type(value) is int)
-            if not is_as_declared and affinity.learn(value):  # HOT PATH: most cells need no call
-                self._table.learn_types(self._fields or {})
-                raise Redeclare
+            if type(value) not in affinity.classes:  # HOT PATH: most cells need no call
+                self._learn(affinity, value)
             return cell(value)
         if number == _KEY:
             return split_row_key(self._rows.keys[self._position])[1]
         if number == _REVISION:
             return self._rows.revisions[self._position]
         return time_text(self._rows.times[self._position])
+
+    def _learn(self, affinity: Affinity, value: Any) -> None:
+        """Take note of a field's first value of some class. Restart if it contradicts the declaration."""
+        was_known = affinity.is_known
+        was_untyped = affinity.is_untyped
+        if affinity.learn(value):
+            self._table.learn_types(self._fields or {})
+        if was_untyped or self._table.is_as_declared():
+            return
+        if not was_known:
+            self._table.look_ahead(self._rows.keys[self._position], self._reverse)
+        raise Restart
 
     def cells(self, rows: Columns, columns: Sequence[int]) -> Iterator[list[SqlValue]]:
         """These cells of each of the rows."""

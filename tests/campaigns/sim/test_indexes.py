@@ -5,6 +5,7 @@ import itertools
 import math
 from dataclasses import replace
 from functools import partial
+from random import Random
 
 import pytest
 
@@ -209,6 +210,53 @@ def test_cold_lookups_of_a_text_share_a_scan_and_do_not_wait_for_the_build(monke
         assert await asyncio.gather(count(node, a="u0"), count(node, a="common")) == [2, ROWS - 100]
 
     on_one_node(scenario)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_statement_sees_one_state_in_an_index_and_in_its_view(seed):
+    random = Random(seed)
+    by_index = "SELECT group_concat(key) FROM t WHERE a = ?1"
+    sql = f"SELECT ({by_index}), ({by_index.replace('a = ', '+a = ')})"
+
+    async def write(node):
+        for _ in range(25):
+            keys = [f"{n:04}" for n in random.sample(range(40), 8)]
+            puts = [(PUT, "t", key, None, pack_value({"a": random.randrange(3)})) for key in keys[1:]]
+            await node.write(encode_batch([(DELETE, "t", keys[0], None, None), *puts]))
+            if random.random() < 0.3:
+                await node.snapshot()  # The index now has to read the changed rows in a round.
+                await asyncio.gather(read(node), count(node, a=1), read(node))
+
+    async def read(node):
+        [(looked_up, scanned)] = (await node.query(sql, [random.choice([1, 2])], stale=True)).rows
+        assert looked_up == scanned
+
+    async def scenario(node):
+        await asyncio.gather(count(node, a=0), read(node))
+        writer = asyncio.create_task(write(node))
+        while not writer.done():
+            await read(node)
+            await asyncio.sleep(random.random() / 20)
+        await writer
+
+    on_one_node(scenario)
+
+
+def test_statements_build_no_index_and_keep_only_one_that_they_use():
+    async def scenario(node):
+        sql = "SELECT count(*) FROM t WHERE a = 1 AND b = 0"
+        await node.query(sql, [])
+        assert node.gauges()["index_builds_total"] == 0
+        assert [await count(node, a=1), await count(node, b=0)] == [0, ROWS]
+        for _ in range(2):
+            await asyncio.sleep(indexes.IN_USE_S)
+            assert (await node.query(sql, [])).rows == [(0,)]
+        await count(node, c=0)  # This evicts the index that was used least recently.
+        await count(node, a=1)
+        assert node.gauges()["index_builds_total"] == 3
+        assert node.gauges()["indexes"] == {"ready": 2, "building": 0}
+
+    on_one_node(scenario, index_bytes_max=110_000)
 
 
 def test_a_snapshot_install_drops_the_indexes():

@@ -12,10 +12,14 @@ import apsw
 import msgpack
 import pytest
 
+from neumann.format.find import Field
+from neumann.format.sort_keys import KINDS
 from neumann.format.times import time_text
 from neumann.format.values import plain
+from neumann.storage.query.lookup import IndexCopy
+from neumann.storage.query.statement import warnings_of
 from neumann.storage.store.view import View
-from tests.support.query_state import SECOND_NS, State, rows_of, run_query
+from tests.support.query_state import SECOND_NS, State, index_of, rows_of, run_query, run_with
 
 FIELDS = ("a", "b", "c", "Long name")
 TABLES = ("cities", "other")
@@ -378,3 +382,140 @@ def test_collations_in_the_sides_of_or(tmp_path, column):
     ):
         sql = f"SELECT y.key, x.key FROM other y LEFT JOIN cities x ON {where.format(column)} ORDER BY 1, 2"
         assert rows_of(view, sql) == list(peer.execute(sql)), sql
+
+
+ODD_VALUES = ["2", "02", 2.0, 2.5, 2, "x", b"2", True]
+
+
+def aged_tables(rng, directory, odd=None):
+    """Older rows lack some fields. With `odd`, one row of `cities` has that value in `a`.
+
+    In SQLite, a column is INTEGER if it holds only integers."""
+    state, peer = State(), apsw.Connection(":memory:")
+    for table in TABLES:
+        rows = {key: {} for key in sorted(map(str, range(20)))}
+        for field in FIELDS:
+            kind = int if field == "a" else rng.choice([int, int, str, "x{}".format])
+            for row in list(rows.values())[rng.choice([0, 3, 12]) : rng.choice([20, 20, 17])]:
+                row[field] = kind(rng.randrange(12)) if rng.random() < 0.9 else None
+        if odd is not None and table == "cities":
+            rows[rng.choice(["0", "9", *rng.sample(list(rows), 2)])]["a"] = odd
+        columns = [
+            quoted(field) + " INTEGER" * all(isinstance(row.get(field), int | None) for row in rows.values())
+            for field in FIELDS
+        ]
+        peer.execute(f"CREATE TABLE {table}(key TEXT NOT NULL, {', '.join(columns)})")
+        for key, row in rows.items():
+            state.put(table, key, row)
+            peer.execute(f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)", (key, *map(row.get, FIELDS)))
+    return state.view(directory, rng), peer
+
+
+def constant(rng):
+    return rng.choice(["{}", "{}", "'{}'", "'{}'", "'0{}'", "{}.0", "'x{}'"]).format(rng.randrange(12))
+
+
+def report(rng):
+    """A statement that reads `x.a` in every row that could match, if it names that field."""
+    x, y = rng.choice(["x.a", "x.a", "x.b", "x.c"]), rng.choice(["y.key", "y.key", "y.a", "y.b"])
+    return rng.choice(
+        [
+            f"SELECT x.key FROM cities x WHERE {x} {rng.choice(['=', '=', '>', '<>'])} {constant(rng)}",
+            f"SELECT x.key FROM cities x WHERE {x} IN ({constant(rng)}, {constant(rng)})",
+            f"SELECT x.key, y.key FROM cities x {rng.choice(['', 'LEFT'])} JOIN other y ON {x} = {y}",
+            f"SELECT x.key FROM cities x WHERE {x} {rng.choice(['', 'NOT'])} IN (SELECT {y} FROM other y)",
+            f"SELECT sum(x.a), count(b), max(c), sum({x} = {constant(rng)}) FROM cities x",
+        ]
+    )
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_aged_tables(tmp_path, seed):
+    """If an odd text or float changes how the integers of its field compare, there is a warning."""
+    rng, odd = random.Random(seed), [None, "2", 2.5, "x"][seed % 4]
+    view, peer = aged_tables(rng, tmp_path, odd)
+    numeric = apsw.Connection(":memory:")
+    for table, declaration in list(peer.execute("SELECT name, sql FROM sqlite_schema")):
+        numeric.execute(declaration.replace('"a",', '"a" INTEGER,'))
+        numeric.executemany(
+            f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)", peer.execute(f"SELECT * FROM {table}")
+        )
+    for _ in range(50):
+        sql = report(rng)
+        result = run_query(view, sql)
+        assert Counter(result.rows) == Counter(peer.execute(sql)), sql
+        if odd is None or "x.a" not in sql:
+            assert not warnings_of(result), sql
+        elif Counter(result.rows) != Counter(numeric.execute(sql)):
+            assert warnings_of(result), sql
+
+
+def filtered(rng):
+    """Equalities among other conditions, mostly in no defined order."""
+
+    def equality(alias):
+        return f"{alias}.{rng.choice('aabc')} = {constant(rng)}"
+
+    on = f"x.{rng.choice(['a', 'a', 'b', 'key'])} = y.{rng.choice(['key', 'key', 'a', 'c'])}"
+    more = rng.choice(["1", "1", "x.revision % 2", "x.key > '15'", "x.c IS NOT NULL"])
+    end = rng.choice(["", "", "LIMIT 1", "ORDER BY x.key DESC", "ORDER BY x.c LIMIT 2"])
+    chosen = rng.choice([f"y.c = {constant(rng)}", equality("y"), "y.key = '2'", "y.key IN ('2', '3')"])
+    kind = rng.choice(["", "", "", "LEFT", "CROSS"])
+    return rng.choice(
+        [
+            f"SELECT x.key FROM cities x WHERE {more} AND {equality('x')} {end}",
+            f"SELECT x.key FROM cities x WHERE {equality('x')} OR {equality('x')} {end}",
+            f"SELECT x.key, y.key FROM other y {kind} JOIN cities x ON {on} WHERE {chosen} AND {more} {end}",
+            f"SELECT x.key, y.key FROM cities x, other y WHERE {on} AND {chosen} AND {more} {end}",
+            f"SELECT y.key FROM other y WHERE EXISTS (SELECT 1 FROM cities x WHERE {more} AND {on})",
+        ]
+    )
+
+
+def compare_with_scans(rng, view, tables, names, statements):
+    """Indexes of any kind change neither the rows nor their order."""
+
+    def field(name):
+        plain = Field((name,), rng.choice(["plain"] * 6 + list(KINDS)))
+        return rng.choice([plain, plain.with_default(2), plain._replace(names=(name, "c"))])
+
+    indexed = [*([name] for name in names), rng.sample(names, 2)]
+    built = [(table, index_of(view, table, *map(field, some))) for table in tables for some in indexed]
+    used = 0
+    for sql, params in statements:
+        indexes = [IndexCopy(table, entries, []) for table, entries in built if rng.random() < 0.8]
+        for index in indexes:
+            index.candidates_max, index.budget = rng.choice([(3, 10), (1000, 30), (1000, 10_000)])
+        assert repr(run_with(view, sql, params, indexes=indexes)) == repr(run_with(view, sql, params)), (
+            sql,
+            params,
+        )
+        used += any(index.is_used for index in indexes)
+    assert used > len(statements) / 10
+
+
+@pytest.mark.parametrize("seed", range(len(ODD_VALUES)))
+def test_indexes_on_aged_tables(tmp_path, seed):
+    rng = random.Random(seed)
+    view, _ = aged_tables(rng, tmp_path, ODD_VALUES[seed % len(ODD_VALUES)])
+    statements = [(rng.choice([report, filtered, filtered])(rng), ()) for _ in range(60)]
+    compare_with_scans(rng, view, TABLES, "abc", statements)
+
+
+@pytest.mark.parametrize("seed", range(1))
+def test_indexes_in_joins_and_subqueries(tmp_path, seed):
+    rng = random.Random(seed)
+    view, _ = both(rng, tmp_path, rows=18)
+    compare_with_scans(rng, view, TABLES, "abc", [(join(rng), ()) for _ in range(100)])
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_indexes_on_every_kind_of_value(tmp_path, seed):
+    rng = random.Random(seed)
+    view, _ = searched_tables(rng, tmp_path)
+    statements = []
+    for _ in range(150):
+        params = []
+        where = " AND ".join(search(rng, params) for _ in range(rng.choice([1, 1, 2])))
+        statements.append((f"SELECT x.key FROM t x WHERE {where}", params))
+    compare_with_scans(rng, view, ["t"], ["a", "b", "value"], statements)
