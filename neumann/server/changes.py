@@ -46,11 +46,12 @@ class ChangeRoutes:
         "GET",
         "/admin/changes",
         "backup",
-        query=[Text(name, filled=True) for name in ("table", "writer", "since", "until")],
+        query=[Text(name, filled=True) for name in ("table", "writer", "field", "since", "until")],
     )
     async def get_changes(self, request: Request, inputs: Inputs) -> Response:
-        """The list of writers, or the summary of a `table` or a `writer`, as history shows it. `since`
-        and `until` are like --from and --to. It reads only the repository, for one request at a time."""
+        """The list of writers, or the summary of a `table` or a `writer`, as history shows it. `field`,
+        `since` and `until` are like --field, --from and --to. It reads only the repository, for one request
+        at a time."""
         if not self._node.config.backup.repo:
             raise RefusedByState(
                 "this store has no repository, which is where its history is kept",

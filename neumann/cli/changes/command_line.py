@@ -7,6 +7,10 @@ from click.core import ParameterSource
 
 from neumann.remedy import shell_word
 
+NODE_OPTIONS = ("--data-dir", "--admin", "--config", "--token-file", "--ca-file")
+STORE_OPTIONS = (*NODE_OPTIONS, "--repo", "--encryption-key-file")
+"""With these, another command finds the same node and repository."""
+
 
 def command_text(words: Iterable[str]) -> str:
     """Return a call of neumann-admin whose words may come from rows."""

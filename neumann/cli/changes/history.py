@@ -21,7 +21,7 @@ from neumann.format.naming import exact_selector
 from neumann.format.times import time_text
 from neumann.offline.changes.history import history as read_changes
 from neumann.offline.changes.selection import Selection
-from neumann.offline.changes.summary import GROUPS_LISTED, summarize
+from neumann.offline.changes.summary import GROUPS_LISTED, VALUES_LISTED, summarize
 from neumann.offline.changes.writer_list import LINES_LISTED, list_writers, run_json
 
 
@@ -32,14 +32,28 @@ from neumann.offline.changes.writer_list import LINES_LISTED, list_writers, run_
 @window_options
 @filter_options
 @click.option(
+    "--field",
+    "fields",
+    multiple=True,
+    metavar="NAME",
+    help="Only updates that changed this top-level field, summarized by program and new value.",
+)
+@click.option(
     "--limit",
     type=click.IntRange(1),
     metavar="N",
     help=f"Fold the writers into N lines (default: {LINES_LISTED}), or list the N largest groups "
-    f"(default: {GROUPS_LISTED}).",
+    f"(default: {GROUPS_LISTED}), or with --field N values of each program (default: {VALUES_LISTED}).",
 )
 def history(
-    call: Call, *, table: str | None, key: str | None, key_json: str | None, limit: int | None, **given: Any
+    call: Call,
+    *,
+    table: str | None,
+    key: str | None,
+    key_json: str | None,
+    fields: tuple[str, ...],
+    limit: int | None,
+    **given: Any,
 ) -> None:
     """Show who wrote to which tables, what they changed, or each change of one row.
 
@@ -51,19 +65,24 @@ def history(
     where its rate changes sharply. Each line has the command that previews its undo, and bounds that you can
     give to history for more detail. A field is shown as total=0 if most sampled rows got that value.
 
+    With --field, each program has a line for each value that it often gave to that field, and a last one with
+    all its changes of the field, if any remain. Their commands put back only that field.
+
     With KEY, it lists each change from the oldest restorable state on. To undo a change at index N, revert
     from N-1 to N.
 
     A running store uploads its log first. --format json prints a line for each run of the list, and otherwise
     for each change, oldest first, as diff does. Its kind may also be expired or restored.
     """
-    window = Window(**given)
+    if len(fields) > 1:
+        raise BadInput("history takes one --field", remedy="run the command once for each field")
+    window = Window(**given, field=fields[0] if fields else None)
     key = None if key is None and key_json is None else key_of(key, key_json)
     selection = Selection(None if table is None else [table], key=key)
     if table is None and not window.writers:
         _print_writers(call, window, limit or LINES_LISTED)
     elif key is None and not call.as_json:
-        summary = window.read(call, selection, partial(summarize, limit=limit or GROUPS_LISTED))
+        summary = window.read(call, selection, partial(summarize, limit=limit))
         _warn(summary.warnings)
         names_timeline = bool(window.timeline) or window.until == str(summary.until)
         output.write(summary_text(summary, names_timeline=names_timeline))
@@ -72,9 +91,10 @@ def history(
 
 
 def _print_writers(call: Call, window: Window, limit: int) -> None:
-    if window.is_filtered:
+    if window.is_filtered or window.field is not None:
         raise BadInput(
-            "the list of writers has no --where, --only or --changed", remedy="add a table or --writer"
+            "the list of writers has no --field, --where, --only or --changed",
+            remedy="add a table or --writer",
         )
     listing = window.read(call, Selection(None), list_writers)
     _warn(listing.warnings)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from neumann.cli import output
-from neumann.cli.changes.command_line import command_text, given_options
-from neumann.cli.changes.text import bounds_text, describe, typical
+from neumann.cli.changes.command_line import STORE_OPTIONS, command_text, given_options
+from neumann.cli.changes.text import bounds_text, describe, field_changes, typical
 from neumann.cli.row_keys import key_text
 from neumann.client.undo.conditions import condition_text
-from neumann.client.undo.fields import shortened
+from neumann.client.undo.fields import shortened, value_text
+from neumann.client.undo.row_change import RowChange
+from neumann.format.naming import UNNAMED
 from neumann.format.times import time_text
 from neumann.offline.changes.summary import Group, Summary, revert_options, writer_options
 from neumann.offline.changes.writer_list import WriterList, folded
@@ -18,15 +20,6 @@ from neumann.remedy import shell_word
 _FIELDS_LISTED = 4
 _BATCH_ROWS_MIN = 5
 _DETAIL_CHARACTERS = 60
-_STORE_OPTIONS = (
-    "--data-dir",
-    "--admin",
-    "--config",
-    "--token-file",
-    "--ca-file",
-    "--repo",
-    "--encryption-key-file",
-)
 
 
 def list_text(listing: WriterList, limit: int) -> str:
@@ -54,22 +47,18 @@ def summary_text(summary: Summary, *, names_timeline: bool) -> str:
     """Return a line for each group, with the command that reverts it below."""
     if not summary.changes:
         return f"{bounds_text(summary)}\n\nno change was found"
-    shared = given_options(("--where", *_STORE_OPTIONS))
+    shared = given_options(("--where", *STORE_OPTIONS))
     if names_timeline:
         shared += ["--timeline", summary.until.timeline]
-    heading, *rows = _group_table(summary).split("\n")
+    field = summary.filter.field
+    changed = [] if field is None else given_options(("--changed",))
+    heading, *rows = (_group_table(summary) if field is None else _field_table(summary, field)).split("\n")
     lines = [bounds_text(summary), "", heading]
     for row, group in zip(rows, summary.groups, strict=True):
         lines.append(row)
-        if options := revert_options(group):
-            lines.append(f"    {command_text(['revert', *options, *shared])}")
-    if summary.omitted_groups:
-        changes = summary.changes - sum(group.changes for group in summary.groups)
-        lines.append(
-            f"... and smaller groups ({summary.omitted_groups:,}) with {changes:,} of the changes; "
-            "--limit N lists more"
-        )
-    lines.append("")
+        if options := revert_options(summary, group):
+            lines.append(f"    {command_text(['revert', *options, *changed, *shared])}")
+    lines += [*_omitted_lines(summary), "", *_hints(summary)]
     if any(group.may_be_older for group in summary.groups):
         lines.append(
             "A line with < begins at the start of this window, and may be older; try an earlier --from."
@@ -84,22 +73,47 @@ def summary_text(summary: Summary, *, names_timeline: bool) -> str:
     return "\n".join(lines)
 
 
+def _omitted_lines(summary: Summary) -> Iterator[str]:
+    if groups := sum(one.groups for one in summary.omitted):
+        changes = sum(one.changes for one in summary.omitted)
+        yield f"... and smaller groups ({groups:,}) with {changes:,} of the changes; --limit N lists more:"
+    for one in summary.omitted:
+        fields = ", ".join(map(shell_word, one.fields)) + (", ..." if one.has_more_fields else "")
+        yield f"    {output.one_line(one.table)}: {one.changes:,} {one.kind} {fields}".rstrip()
+
+
+def _hints(summary: Summary) -> Iterator[str]:
+    fields = {name for group in summary.groups for name in group.likeness.fields}
+    if len(fields.union(*(one.fields for one in summary.omitted))) > 1:
+        yield "A command puts back every field of its line. If only one is wrong, run history with --field NAME."
+    if any(":" not in name and name != UNNAMED for name in summary.filter.writers):
+        yield "The runs of a program share its lines. --writer NAME:N shows one run; history alone lists them."
+
+
+def _field_table(summary: Summary, field: str) -> str:
+    rows = []
+    for group in summary.groups:
+        text = "" if summary.tables else f"{group.likeness.table}: "
+        text += f"became {value_text(group.usual[field])}" if group.usual else "all its changes"
+        text += f", such as {_example(typical(group.samples, [field]), [field]).removeprefix(f'{field}: ')}"
+        if not group.usual:
+            text += f"; includes {'the lines above and ' if group.includes_others else ''}any good changes"
+        rows.append((*_first_cells(group), text))
+    return output.table(("writer", "first", "last", "rows", field), rows)
+
+
 def _group_table(summary: Summary) -> str:
     rows = []
     for group in summary.groups:
-        first, last = _times(group.first_ns, group.last_ns)
         table = "" if summary.tables else f"{group.likeness.table}: "
-        rows.append(
-            (
-                group.likeness.writer or "-",
-                f"<{first}" if group.may_be_older else first,
-                last,
-                group.changes,
-                f"--from {group.since} --to {group.until}",
-                table + _change_text(group),
-            )
-        )
+        bounds = f"--from {group.since} --to {group.until}"
+        rows.append((*_first_cells(group), bounds, table + _change_text(group)))
     return output.table(("writer", "first", "last", "rows", "bounds", "change"), rows)
+
+
+def _first_cells(group: Group) -> tuple[str, str, str, int]:
+    first, last = _times(group.first_ns, group.last_ns)
+    return group.likeness.writer or "-", f"<{first}" if group.may_be_older else first, last, group.changes
 
 
 def _times(first_ns: int, last_ns: int) -> tuple[str, str]:
@@ -113,11 +127,9 @@ def _change_text(group: Group) -> str:
     _, _, kind, fields = group.likeness
     sample = typical(group.samples) if group.samples else None
     if sample and group.changes == 1:
-        text = f"{kind} {key_text(sample.key)}: {shortened(describe(sample), _DETAIL_CHARACTERS)}"
+        text = f"{kind} {key_text(sample.key)}: {_example(sample, fields)}"
     elif sample and kind == "updated" and not fields:
-        text = (
-            f"updated, such as row {key_text(sample.key)}: {shortened(describe(sample), _DETAIL_CHARACTERS)}"
-        )
+        text = f"updated, such as row {key_text(sample.key)}: {_example(sample, fields)}"
     else:
         names = [
             shell_word(condition_text(one, group.usual[one]) if one in group.usual else one) for one in fields
@@ -125,14 +137,22 @@ def _change_text(group: Group) -> str:
         text = f"{kind} {_listed(names)}".rstrip()
         if group.changes >= _BATCH_ROWS_MIN * group.entries and kind != "restored":
             text += f" (in {group.entries:,} batches)" if group.entries > 1 else " (in one batch)"
-        if sample and fields and not group.usual:
-            example = describe(sample)
+        if sample and (varying := [one for one in fields if one not in group.usual]):
+            example = _example(sample, varying)
             if len(fields) == 1:
                 example = example.removeprefix(f"{fields[0]}: ")
-            text += f", such as {shortened(example, _DETAIL_CHARACTERS)}"
+            text += f", such as {example}"
     if group.other_tables and kind != "expired":
         text += f"; also wrote {_listed(group.other_tables)}"
     return text
+
+
+def _example(sample: RowChange, fields: Sequence[str]) -> str:
+    """Each field is shortened on its own, so that a long one, such as a timestamp, hides no other."""
+    parts = field_changes(sample, fields) if fields else []
+    return _listed(
+        [shortened(part, _DETAIL_CHARACTERS) for part in sorted(parts, key=len) or [describe(sample)]]
+    )
 
 
 def _listed(names: Sequence[str]) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from neumann.cli import output
 from neumann.cli.row_keys import key_text
@@ -56,10 +56,7 @@ def describe(change: RowChange) -> str:
         return _whole(change.after, change.after_expires_ns)
     if change.after is None:
         return _whole(change.before, change.before_expires_ns)
-    parts = [
-        f"{path_text(path)}{': ' if path else ''}{value_text(old)} -> {value_text(new)}"
-        for path, old, new in differences(change.before.value, change.after.value)
-    ]
+    parts = field_changes(change)
     if change.before_expires_ns != change.after_expires_ns:
         parts.append(
             f"expires {expiry_text(change.before_expires_ns)} -> {expiry_text(change.after_expires_ns)}"
@@ -67,11 +64,21 @@ def describe(change: RowChange) -> str:
     return ", ".join(parts) or "the same value"
 
 
-def typical(changes: Sequence[RowChange]) -> RowChange:
-    """Return the first change that has the most common pattern."""
+def field_changes(update: RowChange, names: Collection[str] = ()) -> list[str]:
+    """Describe each nested field that an update changed. `names` limits the top-level fields."""
+    assert update.before is not None
+    assert update.after is not None
+    return [
+        f"{path_text(path)}{': ' if path else ''}{value_text(old)} -> {value_text(new)}"
+        for path, old, new in differences(update.before.value, update.after.value, names)
+    ]
+
+
+def typical(changes: Sequence[RowChange], names: Collection[str] = ()) -> RowChange:
+    """Return the first change that has the most common pattern, in all fields or in those of `names`."""
     patterns = [
         pattern_of(
-            differences(change.before.value, change.after.value),
+            differences(change.before.value, change.after.value, names),
             change.before_expires_ns != change.after_expires_ns,
         )
         if change.before and change.after

@@ -109,7 +109,7 @@ def filter_options(function: Any) -> Any:
 
 
 class Window(NamedTuple):
-    """The options of `window_options` and `filter_options`, and --prefix-json, as they were given.
+    """The options of `window_options` and `filter_options`, --prefix-json, and the --field of history.
 
     With `is_stopped`, the command itself has opened the store, which therefore cannot upload its log."""
 
@@ -122,6 +122,7 @@ class Window(NamedTuple):
     only: str | None = None
     writers: tuple[str, ...] = ()
     changed: tuple[str, ...] = ()
+    field: str | None = None
     is_stopped: bool = False
 
     @property
@@ -179,7 +180,7 @@ class Window(NamedTuple):
                 "--changed '' means that no field changed", remedy="give it or the fields, not both"
             )
         changed = fields if self.changed else None
-        return Filter(parse_conditions(self.where), self.only, changed, self.writers or None)
+        return Filter(parse_conditions(self.where), self.only, changed, self.writers or None, self.field)
 
     def _bounds(self) -> tuple[BoundLike | None, BoundLike]:
         """Call this before the upload, so that the log covers every relative time."""

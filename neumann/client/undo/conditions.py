@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
@@ -14,6 +16,10 @@ from neumann.format.command import pack_value
 from neumann.remedy import shell_word
 
 _DECIMAL_TEXT = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,6})?")
+_NAMED_BYTES_MAX = 1000
+"""A larger value is not offered in a command."""
+_INTEGER_DIGITS_MAX = 309
+"""Those of the largest float."""
 
 
 def parse_conditions(conditions: Sequence[str]) -> dict[str, Any] | None:
@@ -37,8 +43,8 @@ def is_field_name(field: str) -> bool:
     return bool(field) and "=" not in field and field[-1] not in "<>! "
 
 
-def condition_text(field: str, value: str | float | None) -> str:
-    """Return the text that `parse_conditions` reads as this field and value."""
+def condition_text(field: str, value: object) -> str:
+    """Return the text that `parse_conditions` reads as this field and value, which is in its JSON form."""
     is_word = isinstance(value, str) and value.isalnum() and _parse_value(value) == value
     return f"{field}={value if is_word else json.dumps(value, ensure_ascii=False)}"
 
@@ -81,3 +87,52 @@ def matches(value: object, wanted: Decimal | bytes) -> bool:
     if isinstance(value, str):
         return _DECIMAL_TEXT.fullmatch(value) is not None and Decimal(value) == wanted
     return _number(value) == wanted
+
+
+def number_of(value: object) -> int | float | None:
+    """Return the number of --where that matches this number or decimal text, if JSON can express it."""
+    is_decimal_text = isinstance(value, str) and _DECIMAL_TEXT.fullmatch(value)
+    number = Decimal(str(value)) if is_decimal_text else _number(value)
+    if number is None:
+        return None
+    if not number or (number.adjusted() < _INTEGER_DIGITS_MAX and number == number.to_integral_value()):
+        return int(number)
+    return float(number) if _number(float(number)) == number else None
+
+
+def match_key(value: object) -> str | bytes | None:
+    """Return a key that is equal for all values that one condition matches, or None for a large value."""
+    if type(value) is int:
+        return repr(value)
+    if isinstance(value, str | float) and (number := number_of(value)) is not None:
+        return repr(number)
+    packed = pack_value(value)
+    if len(packed) > 9 * _NAMED_BYTES_MAX:  # 5.0 equals 5, and takes nine times its bytes.
+        return None
+    if isinstance(value, dict | list):
+        with suppress(ValueError, RecursionError):  # Such a value matches only the same bytes.
+            packed = pack_value(_normalized(value))
+    return packed if len(packed) <= _NAMED_BYTES_MAX else None
+
+
+def _normalized(value: Any) -> Any:
+    """Remove the differences that `values.are_equal` ignores."""
+    kind = type(value)
+    if kind is dict:
+        return {key: _normalized(value[key]) for key in sorted(value, key=repr)}
+    if kind is list:
+        return list(map(_normalized, value))
+    if kind is float:
+        if math.isnan(value):
+            raise ValueError("NaN does not equal itself")
+        if value.is_integer() and -(2**63) <= value < 2**64:
+            return int(value)
+    return value
+
+
+def can_name(field: str, value: object) -> bool:
+    """Whether --where has a text that selects this value of this field."""
+    if not is_field_name(field):
+        return False
+    parsed = parse_conditions([condition_text(field, values.plain(value))])
+    return parsed is not None and matches(value, wanted_value(parsed[field]))

@@ -18,6 +18,7 @@ result.py         the iterator that both return
 transactions.py   finds the transactions that a revert would split
 summary.py        a history as a few groups with their revert options, and as counts over time
 tally.py          counts the changes of each entry for it
+field_tally.py    counts the new values of one field too
 rates.py          splits a group where its rate changes
 lines.py          writes and reads them as JSON Lines
 exact_numbers.py  protects their numbers from tools that round

@@ -1,4 +1,4 @@
-"""`where`, `only` and `changed`, which select changes by their content, and the names of `writer`."""
+"""`where`, `only`, `changed` and `field`, which select changes by their content, and the names of `writer`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from neumann.client.arguments import text
 from neumann.client.undo.change import Change
 from neumann.client.undo.conditions import matches, wanted_value
-from neumann.client.undo.fields import changed_fields
+from neumann.client.undo.fields import changed_fields, is_same, value_at
 from neumann.errors import BadInput
 
 KINDS = ("inserted", "updated", "deleted", "expired", "restored")
@@ -17,6 +17,7 @@ KINDS = ("inserted", "updated", "deleted", "expired", "restored")
 class Filter:
     """See `Repository.history`. Raises BadInput if an argument is invalid.
 
+    `field` selects the updates that changed this top-level field, whatever else they changed.
     `accepts` ignores `writers`, which select whole log entries (runs.py)."""
 
     def __init__(
@@ -25,6 +26,7 @@ class Filter:
         only: str | None = None,
         changed: Iterable[str] | None = None,
         writer: str | Iterable[str] | None = None,
+        field: str | None = None,
     ) -> None:
         if only is not None and only not in KINDS:
             raise BadInput(f"invalid kind of change {only!r}", remedy=f"use one of {', '.join(KINDS)}")
@@ -35,11 +37,15 @@ class Filter:
             )
         if where and only in ("expired", "restored"):
             raise BadInput(f"where does not apply to {only} rows", remedy="leave out one of the two")
-        if changed is not None and only not in (None, "updated"):
+        names_fields = changed is not None or field is not None
+        if names_fields and only not in (None, "updated"):
             raise BadInput(
-                f"changed selects updates, so no change can also be {only}", remedy="leave out one of the two"
+                f"{'field' if changed is None else 'changed'} selects updates, so no change can also be {only}",
+                remedy="leave out one of the two",
             )
-        self._kind = only or ("updated" if where or changed is not None else None)
+        self.field = None if field is None else text("field", field)
+        self.has_fields = names_fields or bool(where)
+        self._kind = only or ("updated" if self.has_fields else None)
         self._changed = None if changed is None else set(_names("changed", changed))
         self._wanted = {text("a field", name): wanted_value(value) for name, value in (where or {}).items()}
         self.accepts_all = self._kind is None
@@ -49,9 +55,13 @@ class Filter:
     def accepts(self, change: Change) -> bool:
         if self._kind not in (None, change.kind):
             return False
-        if not self._wanted and self._changed is None:
+        if not self.has_fields:
             return True
         old, new = change.before.value, change.after.value
+        if self.field is not None and is_same(value_at(old, (self.field,)), value_at(new, (self.field,))):
+            return False
+        if not self._wanted and self._changed is None:
+            return True
         if self._wanted and not self._has_wanted_values(old if change.kind == "deleted" else new):
             return False
         if change.kind != "updated":

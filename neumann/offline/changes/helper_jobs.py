@@ -7,17 +7,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from dataclasses import asdict
 from functools import partial
 from typing import Any, TypeVar
 
 from neumann.backup.archive.targets import Target
 from neumann.backup.files.access import opened
-from neumann.client.undo.fields import changed_fields
+from neumann.client.undo.fields import MISSING, changed_fields, differences, path_text
 from neumann.client.undo.row_change import RowChange
 from neumann.env.files import write_durable
 from neumann.env.interfaces import Disk
 from neumann.env.scratch import use_for_scratch
-from neumann.errors import BeyondArchive
+from neumann.errors import BadInput, BeyondArchive
 from neumann.format import values
 from neumann.format.naming import UNNAMED, WITHOUT_SESSION
 from neumann.format.times import time_text
@@ -40,10 +41,12 @@ _FIELDS_MAX = 8
 
 def summarize_changes(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     """params: location, key_file, running (a timeline), scratch (a directory), table, since and until ("" for
-    the default), and optionally writer and progress (a file to keep current). Result: summary, as JSON in
-    UTF-8. Without a table and a writer, that is the list of writers."""
+    the default), and optionally writer, field and progress (a file to keep current). Result: summary, as
+    JSON in UTF-8. Without a table and a writer, that is the list of writers."""
     use_for_scratch(params["scratch"])
-    table, writer = params["table"], params.get("writer")
+    table, writer, field = params["table"], params.get("writer"), params.get("field")
+    if field and not (table or writer):
+        raise BadInput("the list of writers has no fields", remedy="add a table or a writer")
     steps = NO_STEPS
     if "progress" in params:
         steps = timed_steps(partial(save_progress, disk, params["progress"]), _PROGRESS_S)
@@ -51,7 +54,7 @@ def summarize_changes(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
         now_ns = env.clock.wall_ns()
         query = Query(
             Selection([table] if table else None),
-            Filter(writer=writer or None),
+            Filter(writer=writer or None, field=field or None),
             since=parse_bound(params["since"], now_ns) if params["since"] else None,
             until=parse_bound(params["until"] or "latest", now_ns),
             running=params["running"],
@@ -98,14 +101,16 @@ def _list_json(listing: WriterList) -> dict[str, Any]:
 def _summary_json(summary: Summary) -> dict[str, Any]:
     return {
         "table": next(iter(summary.tables), ""),
-        "writer": next(iter(summary.writers), ""),
+        "writer": next(iter(summary.filter.writers), ""),
+        "field": summary.filter.field or "",
         **_window_json(summary),
         "changes": summary.changes,
         "revert_options": writer_options(summary),
-        "groups": [_group_json(group) for group in summary.groups],
-        "omitted_groups": summary.omitted_groups,
+        "groups": [_group_json(summary, group) for group in summary.groups],
+        "omitted_groups": sum(one.groups for one in summary.omitted),
+        "omitted": [asdict(one) for one in summary.omitted],
         "buckets": [_bucket_json(bucket) for bucket in summary.buckets],
-        "samples": [_sample_json(change) for change in summary.samples],
+        "samples": [_sample_json(change, summary.filter.field) for change in summary.samples],
     }
 
 
@@ -115,7 +120,7 @@ def _bound_json(bound: Bound) -> dict[str, Any]:
     return {"index": bound.index, "time": time, "timeline": bound.timeline}
 
 
-def _group_json(group: Group) -> dict[str, Any]:
+def _group_json(summary: Summary, group: Group) -> dict[str, Any]:
     return {
         **group.likeness._asdict(),
         "writer": UNNAMED if group.likeness.writer == WITHOUT_SESSION else group.likeness.writer,
@@ -128,8 +133,9 @@ def _group_json(group: Group) -> dict[str, Any]:
         "last_time": time_text(group.last_ns),
         "may_be_older": group.may_be_older,
         "other_tables": group.other_tables,
-        "revert_options": revert_options(group),
-        "samples": [_sample_json(change) for change in group.samples],
+        "includes_others": group.includes_others,
+        "revert_options": revert_options(summary, group),
+        "samples": [_sample_json(change, summary.filter.field) for change in group.samples],
     }
 
 
@@ -143,16 +149,16 @@ def _bucket_json(bucket: Bucket) -> dict[str, Any]:
     }
 
 
-def _sample_json(change: RowChange) -> dict[str, Any]:
-    differences = _differences(change)
+def _sample_json(change: RowChange, field: str | None) -> dict[str, Any]:
+    changed = _differences(change) if field is None else _differences_inside(change, field)
     return {
         "table": change.table,
         "key": change.key,
         "kind": change.kind,
         "index": change.index,
         "time": time_text(change.time_ns),
-        "differences": [_difference_json(*each) for each in differences[:_FIELDS_MAX]],
-        "omitted_differences": max(0, len(differences) - _FIELDS_MAX),
+        "differences": [_difference_json(*each) for each in changed[:_FIELDS_MAX]],
+        "omitted_differences": max(0, len(changed) - _FIELDS_MAX),
         "is_expiry_changed": change.before_expires_ns != change.after_expires_ns,
     }
 
@@ -165,15 +171,28 @@ def _differences(change: RowChange) -> list[tuple[str | None, str | None, str | 
         before, after = (None if row is None else _json_text(row.value) for row in rows)
         return [] if before == after else [(None, before, after)]
     old, new = maps
-    return [(name, _field_text(old, name), _field_text(new, name)) for name in changed_fields(old, new)]
+    return [
+        (name, _text_if_present(old.get(name, MISSING)), _text_if_present(new.get(name, MISSING)))
+        for name in changed_fields(old, new)
+    ]
+
+
+def _differences_inside(change: RowChange, field: str) -> list[tuple[str | None, str | None, str | None]]:
+    """The same for one field of an update, with the paths inside a map."""
+    assert change.before is not None
+    assert change.after is not None
+    return [
+        (path_text(path), _text_if_present(old), _text_if_present(new))
+        for path, old, new in differences(change.before.value, change.after.value, [field])
+    ]
 
 
 def _has_named_fields(value: object) -> bool:
     return isinstance(value, dict) and all(isinstance(name, str) for name in value)
 
 
-def _field_text(value: Mapping[str, Any], name: str) -> str | None:
-    return _json_text(value[name]) if name in value else None
+def _text_if_present(value: object) -> str | None:
+    return None if value is MISSING else _json_text(value)
 
 
 def _difference_json(field: str | None, before: str | None, after: str | None) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from neumann.backup.restore.plan import Plan
 from neumann.backup.restore.trace import AppliedEntry, Observer
 from neumann.client.arguments import text
 from neumann.client.undo.change import Change, RowState, kind_between
+from neumann.client.undo.fields import changed_fields
 from neumann.client.undo.spool import SpooledList
 from neumann.env.interfaces import Env
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
@@ -33,6 +34,9 @@ from neumann.storage.store.view import View
 Consumer = Callable[[list[Change], list[str]], None]
 """Gets the selected changes of one entry, and the table of each other row that it wrote. A restore has no
 limit on its size, so each of its changes comes alone."""
+
+FIELDS_NAMED = 100
+"""The keys of a map can be data, so a list of fields needs a limit."""
 
 _RECORDS = row_key(EXPIRY_TABLE, "")
 _ROWS_WORTH_A_SCAN = 1000
@@ -140,7 +144,7 @@ class _Reading:
         replays = replay_spans(self._reader, spans, observer, self._steps.replaying, selection)
         [(_, last_rows)] = islice(replays, len(spans) - 1, None)
         if tracer.rejected and not tracer.accepted:
-            self.notes.append(f"the filter matches none of the changes in this window ({tracer.rejected:,})")
+            self.notes.append(tracer.explain_rejections())
         return last_rows
 
 
@@ -155,6 +159,7 @@ class _Tracer:
         self._names = names
         self._consume = consume
         self._records = _ExpiryRecords()
+        self._rejected_fields: set[str] = set()
 
     def observe(self, entry: AppliedEntry) -> None:
         # The history of one row skips parts of the log, so it does not see every record.
@@ -197,10 +202,28 @@ class _Tracer:
                 selected.append(change)
             else:
                 others.append(change.table)
-                self.rejected += 1
+                self._reject(change)
         if selected:
             self.accepted += len(selected)
             self._consume(selected, others)
+
+    def _reject(self, change: Change) -> None:
+        self.rejected += 1
+        if self._filter.field is not None and not self.accepted and change.kind == "updated":
+            for name in changed_fields(change.before.value, change.after.value):
+                if len(self._rejected_fields) <= FIELDS_NAMED or name == self._filter.field:
+                    self._rejected_fields.add(name)
+
+    def explain_rejections(self) -> str:
+        """Return the note for a filter that has accepted nothing."""
+        field, others = self._filter.field, sorted(self._rejected_fields)
+        if field is None or field in others:
+            return f"the filter matches none of the changes in this window ({self.rejected:,})"
+        names = ", ".join(map(repr, others[:FIELDS_NAMED])) + (", ..." if len(others) > FIELDS_NAMED else "")
+        return (
+            f"no update changed the top-level field {field!r} in this window; "
+            f"the fields that changed are: {names or 'none'}"
+        )
 
 
 class _ExpiryRecords:

@@ -27,6 +27,10 @@ class Query(NamedTuple):
     timeline: str = ""
     running: str = ""
 
+    @property
+    def has_both_bounds(self) -> bool:
+        return self.since is not None and self.until != "latest"
+
 
 class LogWindow(NamedTuple):
     """The log leads from `first` to `last`. `first` is `start`, unless a `restore` has undone that state.

@@ -6,16 +6,21 @@ import heapq
 import json
 import math
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import chain, islice, pairwise
 from typing import Any, NamedTuple
 
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.client.undo.conditions import is_field_name
+from neumann.client.undo.conditions import condition_text, is_field_name, match_key
+from neumann.client.undo.fields import MISSING, value_at
 from neumann.client.undo.row_change import RowChange
 from neumann.env.interfaces import Env
+from neumann.format import values
 from neumann.offline.changes.bounds import Bound
-from neumann.offline.changes.history import read_history
+from neumann.offline.changes.field_tally import FieldTally, FrequentValue
+from neumann.offline.changes.filters import Filter
+from neumann.offline.changes.history import FIELDS_NAMED, read_history
 from neumann.offline.changes.log_window import Query
 from neumann.offline.changes.rates import steady_parts
 from neumann.offline.changes.result import Extent
@@ -23,6 +28,7 @@ from neumann.offline.changes.steps import NO_STEPS, Steps
 from neumann.offline.changes.tally import Likeness, Series, Tally, spread
 
 GROUPS_LISTED = 15
+VALUES_LISTED = 8
 
 _BUCKETS = 120
 _BUCKET_MIN_NS = 1_000_000
@@ -47,10 +53,32 @@ class Group(NamedTuple):
     may_be_older: bool
     """Whether it was under way at the start of the window."""
     usual: dict[str, Any]
-    """The new value of each field that has the same one in most samples."""
+    """The new value of each field that has the same one in most samples. In the summary of a field, all
+    changes of the group have that value, and a group without one has all of its program's changes."""
     other_tables: tuple[str, ...]
     """The other tables that the same entries wrote."""
     samples: list[RowChange]
+    includes_others: bool = False
+    """Whether it includes the groups of its program's frequent values."""
+
+
+@dataclass(slots=True)
+class Omitted:
+    """The groups of one table and kind that a summary leaves out."""
+
+    table: str
+    kind: str
+    fields: list[str]
+    has_more_fields: bool = False
+    groups: int = 0
+    changes: int = 0
+
+    def add(self, fields: Sequence[str], changes: int) -> None:
+        named = sorted({*self.fields, *fields})
+        self.fields = named[:FIELDS_NAMED]
+        self.has_more_fields |= len(named) > FIELDS_NAMED
+        self.groups += 1
+        self.changes += changes
 
 
 class Bucket(NamedTuple):
@@ -67,16 +95,16 @@ class Summary(NamedTuple):
     """The result of `summarize`."""
 
     tables: Sequence[str]
-    writers: Sequence[str]
-    """The tables and the writers that the query named."""
+    filter: Filter
+    """The tables and the filter of the query."""
     since: Bound
     until: Bound
     notes: tuple[str, ...]
     warnings: tuple[str, ...]
     changes: int
     groups: list[Group]
-    """The largest groups, oldest first."""
-    omitted_groups: int
+    """The largest groups, oldest first. For a field, the groups of each program, the busiest one first."""
+    omitted: list[Omitted]
     buckets: list[Bucket]
     """Equal spans of time, from the first change to the last."""
     samples: list[RowChange]
@@ -84,52 +112,48 @@ class Summary(NamedTuple):
 
 
 def summarize(
-    env: Env, files: RepositoryFiles, query: Query, steps: Steps = NO_STEPS, limit: int = GROUPS_LISTED
+    env: Env, files: RepositoryFiles, query: Query, steps: Steps = NO_STEPS, limit: int | None = None
 ) -> Summary:
     """Summarize what `Repository.history` yields, in up to `limit` groups.
 
     The changes are grouped by table, program, kind and changed fields, and by run if the query names runs.
     A group is split where its rate changes sharply. With the bounds of a group as `since` and `until`, that
     group is split further, down to single entries.
+
+    If the query has a field, each program instead has a group for up to `limit` frequent new values, and, if
+    changes remain, one with all its changes.
     """
-    tally = Tally(query.filter.writers)
+    writers, field = query.filter.writers, query.filter.field
+    tally = Tally(writers) if field is None else FieldTally(writers, field)
     extent = read_history(env, files, query, tally.add, steps)
     tally.finish()
-    is_chosen = query.since is not None and query.until != "latest"
-    found = 0
-
-    def parts() -> Iterator[_Part]:
-        nonlocal found
-        for series in tally.series():
-            for positions in _divide(series, extent, is_chosen):
-                found += 1
-                yield _part_of(series, positions, extent.since)
-
-    largest = heapq.nlargest(max(limit, 1), parts(), key=lambda part: part.changes)[:limit]
-    largest.sort(key=lambda part: part.sampled[0])
-    groups = [_group_of(part, tally, extent) for part in largest]
+    omitted: list[Omitted] = []
+    if isinstance(tally, FieldTally):
+        groups = _groups_of_field(tally, extent, limit or VALUES_LISTED)
+    else:
+        groups, omitted = _largest_groups(tally, extent, limit or GROUPS_LISTED, query.has_both_bounds)
     buckets = _buckets(tally, extent)
     share = max(2, math.ceil(_SAMPLES / max(1, len(groups))))
     samples = [one for group in groups for one in spread(group.samples, share)]
     samples.sort(key=lambda change: change.index)
     return Summary(
         query.selection.tables or (),
-        query.filter.writers,
+        query.filter,
         extent.since,
         extent.until,
         extent.notes,
         extent.warnings,
         sum(sum(bucket.counts.values()) for bucket in buckets),
         groups,
-        found - len(groups),
+        omitted,
         buckets,
         list(spread(samples, _SAMPLES)),
     )
 
 
-def revert_options(group: Group) -> list[str]:
+def revert_options(summary: Summary, group: Group) -> list[str]:
     """Return the options of `neumann-admin revert` that select exactly the changes of a group. If the summary
-    had a `where`, add that.
+    had a `where`, add that. For the summary of a field, add its `changed` too.
 
     There are none for expiries, whose rows would expire again, for a restore, which is undone by reverting a
     diff, or for a field that --changed cannot name."""
@@ -137,6 +161,10 @@ def revert_options(group: Group) -> list[str]:
     if writer is None or kind == "expired" or any(not field or "\0" in field for field in fields):
         return []
     words = _scope(group.since, group.until, [table], [writer])
+    if (field := summary.filter.field) is not None:
+        if group.usual and field not in summary.filter.where_fields:
+            words += ["--where", condition_text(field, values.plain(group.usual[field]))]
+        return [*words, "--field", field]
     if kind != "updated":
         return [*words, "--only", kind]
     return [*words, *_repeated("--changed", fields or [""])]
@@ -144,9 +172,11 @@ def revert_options(group: Group) -> list[str]:
 
 def writer_options(summary: Summary) -> list[str]:
     """Return the options that select all that the summary's writers did, or none if it has no writers."""
-    if not summary.writers or not summary.changes:
+    writers, field = summary.filter.writers, summary.filter.field
+    if not writers or not summary.changes:
         return []
-    return _scope(summary.since.index, summary.until.index, summary.tables, summary.writers)
+    words = _scope(summary.since.index, summary.until.index, summary.tables, writers)
+    return words if field is None else [*words, "--field", field]
 
 
 def _scope(since: int, until: int, tables: Sequence[str], writers: Sequence[str]) -> list[str]:
@@ -168,6 +198,66 @@ class _Part(NamedTuple):
     last_ns: int
     may_be_older: bool
     sampled: Sequence[int]
+
+
+def _largest_groups(
+    tally: Tally, extent: Extent, limit: int, is_chosen: bool
+) -> tuple[list[Group], list[Omitted]]:
+    parts = (
+        _part_of(series, positions, extent.since)
+        for series in tally.series()
+        for positions in _divide(series, extent, is_chosen)
+    )
+    largest: list[tuple[int, int, _Part]] = []
+    omitted: dict[tuple[str, str], Omitted] = {}
+    for number, part in enumerate(parts):
+        heapq.heappush(largest, (part.changes, -number, part))
+        if len(largest) > limit:
+            changes, _, smallest = heapq.heappop(largest)
+            table, _, kind, fields = smallest.likeness
+            omitted.setdefault((table, kind), Omitted(table, kind, [])).add(fields, changes)
+    listed = sorted((part for _, _, part in sorted(largest, reverse=True)), key=lambda part: part.sampled[0])
+    return [_group_of(part, tally, extent) for part in listed], [omitted[key] for key in sorted(omitted)]
+
+
+def _groups_of_field(tally: FieldTally, extent: Extent, limit: int) -> list[Group]:
+    programs = [_part_of(series, range(len(series.indexes)), extent.since) for series in tally.series()]
+    groups: list[Group] = []
+    for part in sorted(programs, key=lambda part: -part.changes):
+        whole = _group_of(part, tally, extent)._replace(usual={})
+        samples: dict[object, list[RowChange]] = {}
+        for sample in tally.samples(part.likeness, part.sampled, extent.cluster_id):
+            value = value_at(sample.after and sample.after.value, (tally.field,))
+            samples.setdefault(None if value is MISSING else match_key(value), []).append(sample)
+        frequent = list(islice(tally.frequent_values(part.likeness), limit))
+        for one in frequent:
+            own = samples.pop(match_key(one.value), None) or [one.sample.public(extent.cluster_id)]
+            groups.append(_group_of_value(whole, one, own))
+        if sum(one.changes for one in frequent) < whole.changes:
+            # The changes that no other group shows are the most useful samples.
+            remaining = sorted(chain(*samples.values()), key=lambda change: change.index) or whole.samples
+            groups.append(
+                whole._replace(samples=list(spread(remaining, _SAMPLES)), includes_others=bool(frequent))
+            )
+    return groups
+
+
+def _group_of_value(whole: Group, frequent: FrequentValue, samples: list[RowChange]) -> Group:
+    """The tally knows the other tables only for a whole series. The preview of a revert finds them all."""
+    since = frequent.first_index - 1
+    return Group(
+        whole.likeness,
+        frequent.changes,
+        frequent.entries,
+        since,
+        frequent.last_index,
+        frequent.first_ns,
+        frequent.last_ns,
+        whole.may_be_older and since == whole.since,
+        dict.fromkeys(whole.likeness.fields, frequent.value),
+        whole.other_tables if frequent.entries == whole.entries else (),
+        list(spread(samples, _SAMPLES)),
+    )
 
 
 def _divide(series: Series, extent: Extent, is_chosen: bool) -> list[range]:

@@ -74,7 +74,17 @@ class Tally(Spool):
     def add(self, changes: list[Change], others: list[str]) -> None:
         """A `history.Consumer`."""
         tables = self._id_of(tuple(sorted({*others, *(change.table for change in changes)})))
-        writer = self._folded(changes[0].writer)
+        for likeness, mark, group in self._group(changes, self._folded(changes[0].writer)):
+            series, kind = self._id_of(likeness), self._id_of(likeness.kind)
+            self._sample(series, group)
+            self._pending.append((series, group[0].index, kind, group[0].time_ns, len(group), mark, tables))
+        if len(self._pending) >= _ENTRIES_AT_ONCE:
+            self.finish()
+
+    def _group(
+        self, changes: list[Change], writer: str | None
+    ) -> Iterator[tuple[Likeness, int, list[Change]]]:
+        """Yield the changes of an entry that are alike, with their mark (see `Series`)."""
         alike: dict[Likeness, tuple[object, list[Change]]] = {}
         for change in changes:
             old, new = (change.before.value, change.after.value) if change.kind == "updated" else (None, None)
@@ -82,14 +92,9 @@ class Tally(Spool):
             _, group = alike.setdefault(likeness, (new, []))
             group.append(change)
         for likeness, (new, group) in alike.items():
-            _, _, kind, fields = likeness
-            series = self._id_of(likeness)
-            self._sample(series, group)
+            fields = likeness.fields
             mark = crc32(repr([new.get(field) for field in fields]).encode()) if isinstance(new, dict) else 0
-            index, time_ns = group[0].index, group[0].time_ns
-            self._pending.append((series, index, self._id_of(kind), time_ns, len(group), mark, tables))
-        if len(self._pending) >= _ENTRIES_AT_ONCE:
-            self.finish()
+            yield likeness, mark, group
 
     def _folded(self, run: str | None) -> str | None:
         if run is None:

@@ -1,4 +1,4 @@
-// The changes to a table or by a writer, and the revert command that undoes them. This view never writes.
+// The changes to a table or a field, or by a writer, and the revert command that undoes them. This view never writes.
 
 const KINDS = ["updated", "inserted", "expired", "restored", "deleted"]; // stacked from the bottom
 const NOT_REVERTED = {
@@ -79,17 +79,18 @@ async function requestSummary(query, note) {
 }
 
 // Without a table and a writer, it opens the list of writers.
-async function openChanges(table, writer) {
+async function openChanges(table, writer, field = "") {
   const isCustom = !at("changes-range").value;
   const since = (isCustom ? at("changes-since") : at("changes-range")).value.trim();
   const until = isCustom ? at("changes-until").value.trim() : "";
   at("changes-table").value = table;
   at("changes-writer").value = writer;
+  at("changes-field").value = field;
   at("all-writers").hidden = !table && !writer;
   put(at("changes-title"), table || writer ? "Changes" : "Writers");
   showWriters(null);
   showZooms([]);
-  const requested = requestSummary({ table, writer, since, until }, at("changes-note")), own = summaryRequest;
+  const requested = requestSummary({ table, writer, field, since, until }, at("changes-note")), own = summaryRequest;
   const summary = await requested;
   if (own !== summaryRequest || !summary) return;
   const { lag_entries: lag, recoverable_age_s: age } = status.archive ?? {};
@@ -120,21 +121,37 @@ function showZooms(summaries) {
   put(at("changes-total"), summary ? totalText(summary) : "");
   showNotes(summary?.notes ?? []);
   if (!summary?.changes) return;
-  const { buckets, groups, omitted_groups: omitted } = summary;
+  const { buckets, groups, field } = summary;
   at("kinds").replaceChildren(...KINDS.filter((kind) => changesIn(buckets, [kind])).map((kind) => (
     element("span", {}, swatch(kind), `${count(changesIn(buckets, [kind]))} ${kind}`))));
   at("groups").replaceChildren(...groups.map(groupRow));
-  put(at("groups-note"), omitted ? `${plural(omitted, "smaller group")} not shown. Zoom into a range to see more.` : "");
-  if (summary.writer) selectWriter();
+  put(at("groups-title"), field ? `New values of ${visible(field)}` : "Largest groups");
+  at("groups-note").replaceChildren(...groupNotes(summary).map((content) => element("p", {}, ...content)));
+  if (summary.writer && !field) selectWriter();
   else drawChart();
 }
+
+function* groupNotes({ writer, omitted, omitted_groups: groups }) {
+  if (groups) yield [`${plural(groups, "smaller group")} not shown. Zoom into a range to see more.`];
+  for (const { table, kind, changes, fields, has_more_fields: hasMore } of omitted) {
+    yield [`${visible(table)}: ${count(changes)} ${kind} `, ...fieldButtons(table, fields), hasMore ? ", …" : ""];
+  }
+  if (writer && !writer.includes(":")) yield ["The runs of a program share its groups. Enter NAME:N as the writer to see one run."];
+}
+
+function fieldButton(table, field, text = cellText(field)) {
+  const open = () => openChanges(table, shownSummary().writer, field);
+  return Object.assign(button(text, open), { className: "field", title: "Show the changes of this field" });
+}
+
+const fieldButtons = (table, fields) => fields.flatMap((field) => [", ", fieldButton(table, field)]).slice(1);
 
 function showNotes(notes) {
   update(at("changes-notes"), notes.map((note) => element("li", {}, `Note: ${visible(withoutFractions(note))}`)));
 }
 
 const readUpTo = ({ time }) => (time ? `The log was read up to ${period(time, time)}.` : "");
-const scopeText = ({ table, writer }) => visible(`${table && ` to ${table}`}${writer && ` by ${writer}`}`);
+const scopeText = ({ table, writer, field = "" }) => visible(`${field && ` to the field ${field}`}${table && ` ${field ? "of" : "to"} ${table}`}${writer && ` by ${writer}`}`);
 
 function totalText(summary) {
   const { changes, buckets, until } = summary;
@@ -146,6 +163,8 @@ function totalText(summary) {
 
 // Such as "updated total → 0, status".
 function groupTitle({ kind, fields, usual }) {
+  const { field } = shownSummary();
+  if (field) return Object.hasOwn(usual, field) ? visible(`became ${usual[field]}`) : "all changes";
   const named = fields.slice(0, GROUP_FIELDS_SHOWN).map((name) => (
     Object.hasOwn(usual, name) ? `${name} → ${usual[name]}` : name));
   if (fields.length > named.length) named.push(`${count(fields.length - named.length)} more`);
@@ -174,6 +193,7 @@ function select(selected) {
   at("selection-hint").hidden = Boolean(selected);
   at("zoom-in").hidden = true;
   put(at("selection-title"), "Selection");
+  put(at("selection-fields"), "");
   put(at("samples-note"), "");
   showSamples([]);
   drawChart();
@@ -181,14 +201,20 @@ function select(selected) {
 
 function selectGroup(group) {
   const overlaps = (bucket) => bucket.until > group.since && bucket.since < group.until;
-  const { buckets } = shownSummary(), { kind, changes, entries, other_tables: others } = group;
+  const { buckets, field } = shownSummary(), { kind, changes, entries, other_tables: others } = group;
   select({ first: buckets.findIndex(overlaps), last: buckets.findLastIndex(overlaps), group });
   put(at("selection-title"), groupTitle(group));
   put(at("selection-facts"), `${plural(changes, "change")} in ${plural(entries, "log entry", "log entries")}, `
     + `${period(group.first_time, group.last_time)}.`);
   const isRevertible = group.revert_options.length > 0;
   const older = group.may_be_older ? "These changes begin at the start of the range, so there may be older ones." : "";
-  put(at("selection-warning"), isRevertible ? `${older} ${splitWarning(others)}`.trim() : NOT_REVERTED[kind] ?? NO_COMMAND);
+  const isWhole = field && !Object.hasOwn(group.usual, field);
+  const good = isWhole ? `This includes ${group.includes_others ? "the program's groups above, and " : ""}any good changes.` : "";
+  put(at("selection-warning"), isRevertible ? `${good} ${older} ${splitWarning(others)}`.trim() : NOT_REVERTED[kind] ?? NO_COMMAND);
+  if (group.fields.length > 1) {
+    at("selection-fields").append("This command puts back all these fields. If only one is wrong, select it: ",
+      ...fieldButtons(group.table, group.fields));
+  }
   showRevert(group.revert_options);
   showSamples(group.samples, changes);
 }
@@ -197,7 +223,7 @@ function selectWriter() {
   const { writer, buckets, changes, samples, revert_options: options } = shownSummary();
   select({ first: 0, last: buckets.length - 1 });
   put(at("selection-title"), `All changes by ${visible(writer)}`);
-  put(at("selection-facts"), `${plural(changes, "change")}. To revert only some, select a group.`);
+  put(at("selection-facts"), `${plural(changes, "change")}. To revert only some, select a group or a field.`);
   put(at("selection-warning"), "");
   showRevert(options);
   showSamples(samples, changes);
@@ -209,20 +235,21 @@ function splitWarning(tables) {
 }
 
 async function selectRange(first, last) {
-  const { table, writer, buckets: all } = shownSummary(), buckets = all.slice(first, last + 1);
+  const { table, writer, field, buckets: all } = shownSummary(), buckets = all.slice(first, last + 1);
   const filled = buckets.filter((bucket) => changesIn([bucket]));
   select({ first, last });
   put(at("selection-title"), period(buckets[0].start_time, buckets.at(-1).end_time));
   const kinds = KINDS.filter((kind) => changesIn(buckets, [kind]));
   const counts = kinds.map((kind) => `${count(changesIn(buckets, [kind]))} ${kind}`).join(", ");
   put(at("selection-facts"), filled.length ? `${counts}.` : "No changes in this range.");
-  const warning = `This command reverts every change${scopeText({ table, writer })} in this range, including good ones. `
+  const warning = `This command reverts every change${scopeText({ table, writer, field })} in this range, including good ones. `
     + "To revert less, zoom in and select a group.";
   put(at("selection-warning"), filled.length ? warning : "");
   if (!filled.length) return showRevert([]);
   const since = Math.min(...filled.map((each) => each.since)), until = Math.max(...filled.map((each) => each.until));
-  showRevert(["--from", `${since}`, "--to", `${until}`, ...(table ? ["--table", table] : []), ...(writer ? ["--writer", writer] : [])]);
-  const summary = await requestSummary({ table, writer, since, until }, at("samples-note"));
+  const scope = [["--table", table], ["--writer", writer], ["--field", field]].filter(([, value]) => value).flat();
+  showRevert(["--from", `${since}`, "--to", `${until}`, ...scope]);
+  const summary = await requestSummary({ table, writer, field, since, until }, at("samples-note"));
   if (!summary) return;
   const others = table ? [...new Set(summary.groups.flatMap((group) => group.other_tables))] : [];
   put(at("selection-warning"), `${warning} ${splitWarning(others)}`.trim());
@@ -240,10 +267,10 @@ function showRevert(options) {
   at("revert-command").replaceChildren(...(at("revert").hidden ? [] : parts.slice(1)));
 }
 
-function differenceLine(kind, { field, before, after }) {
+function differenceLine(table, kind, { field, before, after }) {
   const label = field !== null ? `${cellText(field)}:` : !selection.group && kind;
   const parts = [
-    label && element("span", { className: "quiet" }, label),
+    field && !shownSummary().field ? fieldButton(table, field, label) : label && element("span", { className: "quiet" }, label),
     before !== null && element("del", {}, visible(before)),
     before !== null && after !== null && "→",
     after !== null && element("ins", {}, visible(after)),
@@ -251,12 +278,12 @@ function differenceLine(kind, { field, before, after }) {
   return element("div", {}, ...parts.filter(Boolean).flatMap((part) => [part, " "]));
 }
 
-function sampleChange({ kind, differences, omitted_differences: omitted, is_expiry_changed: isExpiryChanged }) {
+function sampleChange({ table, kind, differences, omitted_differences: omitted, is_expiry_changed: isExpiryChanged }) {
   const remarks = [
     omitted && plural(omitted, "more field"),
     kind === "updated" && isExpiryChanged ? "expiry changed" : !differences.length && "same value",
   ].filter(Boolean).map((remark) => element("div", { className: "quiet" }, remark));
-  return element("div", {}, ...differences.map((each) => differenceLine(kind, each)), ...remarks);
+  return element("div", {}, ...differences.map((each) => differenceLine(table, kind, each)), ...remarks);
 }
 
 function showSamples(samples, total) {
@@ -349,7 +376,7 @@ at("chart").onpointercancel = () => {
 };
 at("changes-form").onsubmit = (event) => {
   event.preventDefault();
-  openChanges(at("changes-table").value, at("changes-writer").value);
+  openChanges(at("changes-table").value, at("changes-writer").value, at("changes-field").value);
 };
 at("changes-range").onchange = ({ target }) => {
   at("changes-bounds").hidden = Boolean(target.value);
