@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import islice
+from collections.abc import Iterator, Mapping, Sequence
 
 from neumann.cli import output
 from neumann.cli.call import Call
@@ -61,7 +60,8 @@ class RevertRun:
         rows = rows_text(
             listed, report.actions.total(), report.tables, list(dict.fromkeys(OUTCOMES.values()))
         )
-        lines = ["", rows, "", *self._conflict_lines(), *self._warnings()]
+        fields = self._work.planned_by_field()
+        lines = ["", rows, "", *self._field_lines(fields), *self._conflict_lines(), *self._warnings()]
         if self.source is None and report.planned:
             lines.append("A file does not show whether its changes are only a part of their transactions.")
         lines.append("This is a preview; nothing was written.")
@@ -72,7 +72,7 @@ class RevertRun:
             lines.append("A revert undoes every selected change, including good ones.")
             action = "add --skip-conflicts to this command" if is_blocked else "run"
             lines.append(f"To revert {count(report.planned)}, {action}:\n  {command}")
-        self._show({"confirmed": False, "command": command}, lines)
+        self._show({"confirmed": False, "command": command, "planned_by_field": fields}, lines)
 
     def write(self, undo_path: str) -> None:
         work = self._work
@@ -135,6 +135,12 @@ class RevertRun:
             remark += f"; conflict in {_later_values(decision.fields)}"
         return listed_row(shown, OUTCOMES[action], remark)
 
+    def _field_lines(self, planned: Mapping[str, Mapping[str, int]]) -> Iterator[str]:
+        for table, fields in planned.items():
+            yield f"Fields to put back in {output.one_line(table)}: {counts_text(fields)}"
+        if any(map(self._report.updates.needs_choice_of_field, planned)):
+            yield "If some of these changes are good, add --field NAME for each field that is wrong."
+
     def _conflict_lines(self) -> list[str]:
         report = self._report
         total = report.conflicts.count
@@ -142,12 +148,13 @@ class RevertRun:
             return []
         lines = [
             f"  {row_name(conflict.change)}  {_later_values(conflict.fields)}".rstrip()
-            for conflict in islice(report.conflicts, self._limit)
+            for conflict in report.rarest_conflicts(self._limit)
         ]
         if total > len(lines):
             lines.append(f"  ... and {total - len(lines):,} more; --format json lists all")
         for table, fields in report.conflicts_by_field().items():
-            lines.append(f"Conflicts by field in {output.one_line(table)}: {counts_text(fields)}")
+            counts = counts_text(fields, rarest_first=True)
+            lines.append(f"Conflicts by field in {output.one_line(table)}: {counts}")
         if report.deleted_later:
             lines.append(f"Of the conflicts, {count(report.deleted_later)} had been deleted or had expired.")
         if hint := self._by_value_hint():

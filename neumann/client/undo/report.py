@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import heapq
 from collections import Counter, defaultdict
+from collections.abc import Iterable
 from itertools import chain
 
 from neumann.client.undo.change import Change
 from neumann.client.undo.conflicts import Conflict, Conflicts
 from neumann.client.undo.decision import WRITES, Action, Decision, field_conflict
-from neumann.client.undo.fields import differences, is_same, value_at
+from neumann.client.undo.fields import changed_fields, differences, is_same, value_at
 from neumann.client.undo.revert_batch import Step
 from neumann.client.undo.revert_rules import Rules, altered_fields
 from neumann.client.undo.source import Kept, Source, SplitTransactions
 from neumann.client.undo.spool import SpooledList
 from neumann.client.undo.updates import Updates
+from neumann.format.command import unpack_value
 
 OUTCOMES = {
     Action.PUT: "restore",
@@ -128,6 +131,23 @@ class Report:
                 _count(tables[conflict.change.table], field.name)
         return tables
 
+    def rarest_conflicts(self, limit: int) -> list[Conflict]:
+        """Return the conflicts of the rarest fields, with those fields first.
+
+        Every later write conflicts in a field such as `updated_at`, which would bury the real conflicts."""
+        counts = self.conflicts_by_field()
+        whole_rows = Counter(one.change.table for one in self.conflicts if not one.fields)
+
+        def with_rarest_first(conflict: Conflict) -> Conflict:
+            fields = sorted(conflict.fields, key=lambda field: counts[conflict.change.table][field.name])
+            return Conflict(conflict.change, conflict.action, tuple(fields))
+
+        def frequency(conflict: Conflict) -> int:
+            table = conflict.change.table
+            return counts[table][conflict.fields[0].name] if conflict.fields else whole_rows[table]
+
+        return heapq.nsmallest(limit, map(with_rarest_first, self.conflicts), key=frequency)
+
     def close(self) -> None:
         for spool in (self.updates, self.conflicts, self._left_out):
             spool.close()
@@ -152,6 +172,16 @@ class Report:
             if not is_same(new, later := value_at(value, path))
         )
         return [field.name for field in changed if field.is_number]
+
+
+def count_fields(steps: Iterable[Step]) -> dict[str, Counter[str]]:
+    """Count the rows that these steps update, by table and top-level field."""
+    tables: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for step in steps:
+        if step.current is not None and step.value is not None:
+            for name in changed_fields(step.current.value, unpack_value(step.value)):
+                _count(tables[step.change.table], name)
+    return tables
 
 
 def _count(fields: Counter[str], name: str) -> None:

@@ -5,7 +5,6 @@ They name the options of the command. The arguments of `history` and `revert` in
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Literal, NamedTuple
 
@@ -61,9 +60,10 @@ def warnings_of(report: Report) -> Iterator[RevertWarning]:
         )
 
 
-def counts_text(counts: Mapping[str, int]) -> str:
-    """Return the most frequent names, as in "total (12), status (1)"."""
-    listed = [f"{_name(name)} ({count:,})" for name, count in Counter(counts).most_common(_NAMES_LISTED)]
+def counts_text(counts: Mapping[str, int], *, rarest_first: bool = False) -> str:
+    """Return the most frequent names, as in "total (12), status (1)", or the rarest."""
+    names = sorted(counts, key=lambda name: counts[name], reverse=not rarest_first)
+    listed = [f"{_name(name)} ({counts[name]:,})" for name in names[:_NAMES_LISTED]]
     return ", ".join(listed) + (", ..." if len(counts) > len(listed) else "")
 
 
@@ -85,6 +85,8 @@ def _good_updates(report: Report, table: str) -> Iterator[RevertWarning]:
     if len(groups) > 1:
         lines = [f"the updates of {_name(table)} are not all alike, so some may be good ones. {heading}:"]
         lines += [f"{updates:>9,}  {_name(label)}" for label, updates in groups]
+        if report.updates.needs_choice_of_field(table):
+            lines.append("If only one field is wrong, select it with --field.")
         yield RevertWarning("\n".join(lines), "mixed", table)
 
 

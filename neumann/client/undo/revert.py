@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import reprlib
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
@@ -20,7 +21,7 @@ from neumann.client.transport import Transport
 from neumann.client.undo.change import Change, change_of
 from neumann.client.undo.decision import WRITES, Decision
 from neumann.client.undo.extras import keeps_extras
-from neumann.client.undo.report import Report
+from neumann.client.undo.report import Report, count_fields
 from neumann.client.undo.report_warnings import warnings_of
 from neumann.client.undo.revert_batch import OPERATIONS_BYTES_MAX, Step, batch_of_steps
 from neumann.client.undo.revert_check import read_current
@@ -175,6 +176,10 @@ class Revert:
             progress(self.report.actions.total(), self.report.selected)
         self.report.find_splits()
         return self.report
+
+    def planned_by_field(self) -> dict[str, Counter[str]]:
+        """Count what `check` has decided to put back. It decodes the rows again, so only a preview asks."""
+        return count_fields(self._steps)
 
     def write(self, progress: Progress, journal: Journal | None = None) -> None:
         """Carry out what `check` has decided. An error reports how far it came."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
@@ -59,6 +59,7 @@ class Updates(Spool):
         )
         self.totals: Counter[str] = Counter()
         self._names = names
+        self._first_fields: defaultdict[str, set[object]] = defaultdict(set)
         self._counts: Counter[tuple[str, str, str, bytes]] = Counter()
 
     def add(self, change: Change) -> None:
@@ -72,9 +73,15 @@ class Updates(Spool):
             self._counts[table, "fields", shortened(changed, _PATTERN_CHARACTERS), b""] += 1
         for path in {path[:1] for path, _, _ in undone}:
             if path and isinstance(path[0], str):
+                if len(self._first_fields[table]) < 2:
+                    self._first_fields[table].add(path[0])
                 self._add_value(table, path[0], value_at(old, path), value_at(new, path))
         if len(self._counts) >= _COUNTS_IN_MEMORY:
             self._flush()
+
+    def needs_choice_of_field(self, table: str) -> bool:
+        """Whether the updates changed several top-level fields, and the revert names none."""
+        return not self._names and len(self._first_fields[table]) > 1
 
     def patterns(self, table: str) -> list[tuple[str, int]]:
         """Count the updates by the `pattern_of` their revert."""
