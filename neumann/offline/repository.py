@@ -25,6 +25,7 @@ from neumann.env.owner import PathLike, absolute_path, check_links, give_to_owne
 from neumann.errors import BadInput, BeyondArchive
 from neumann.offline.changes.bounds import Bound, BoundLike, target_of
 from neumann.progress import Progress
+from neumann.remedy import repository_options
 
 if TYPE_CHECKING:
     from neumann.offline.changes.result import RowChanges
@@ -328,7 +329,9 @@ class Repository:
         if table is None and writer is None:  # Its revert would undo a whole day of the store.
             raise BadInput("history needs a table or a writer", remedy="neumann-admin history lists both")
         selection = Selection([table] if isinstance(table, str) else table, key=key)
-        query = Query(selection, Filter(where, only, changed, writer), since, until, timeline)
+        wanted = Filter(where, only, changed, writer)
+        options = repository_options(self.location, self._key_file)
+        query = Query(selection, wanted, since, until, timeline, command_options=options)
         with opened(self.location, self._key_file) as (env, files):
             return _noted(history(env, files, query, Steps(replaying=progress)))
 
@@ -441,8 +444,10 @@ def _reached(plan: Plan) -> tuple[int, int, str, tuple[str, ...]]:
 
 def _noted(changes: RowChanges) -> RowChanges:
     """A mistyped name must not look like a window in which nothing changed."""
+    from neumann.offline.changes.bounds import SHORT_HISTORY
+
     for note in changes.notes:
-        _log.warning("%s", note)
+        _log.log(logging.INFO if note == SHORT_HISTORY else logging.WARNING, "%s", note)
     return changes
 
 

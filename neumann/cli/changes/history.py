@@ -85,7 +85,8 @@ def history(
         summary = window.read(call, selection, partial(summarize, limit=limit))
         _warn(summary.warnings)
         names_timeline = bool(window.timeline) or window.until == str(summary.until)
-        output.write(summary_text(summary, names_timeline=names_timeline))
+        has_both_bounds = window.since is not None and window.until is not None
+        output.write(summary_text(summary, names_timeline=names_timeline, has_both_bounds=has_both_bounds))
     else:
         _print_changes(call, window, selection)
 

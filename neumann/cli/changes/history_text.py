@@ -43,7 +43,7 @@ def list_text(listing: WriterList, limit: int) -> str:
     return f"{bounds_text(listing)}\n\n{table}\n\n{advice}"
 
 
-def summary_text(summary: Summary, *, names_timeline: bool) -> str:
+def summary_text(summary: Summary, *, names_timeline: bool, has_both_bounds: bool) -> str:
     """Return a line for each group, with the command that reverts it below."""
     if not summary.changes:
         return f"{bounds_text(summary)}\n\nno change was found"
@@ -60,9 +60,8 @@ def summary_text(summary: Summary, *, names_timeline: bool) -> str:
             lines.append(f"    {command_text(['revert', *options, *changed, *shared])}")
     lines += [*_omitted_lines(summary), "", *_hints(summary)]
     if any(group.may_be_older for group in summary.groups):
-        lines.append(
-            "A line with < begins at the start of this window, and may be older; try an earlier --from."
-        )
+        advice = "" if has_both_bounds else "; run history with an earlier --from"
+        lines.append(f"A line with < begins at the start of this window, and may be older{advice}.")
     used = [bucket for bucket in summary.buckets if bucket.counts]
     since, until = min(bucket.since for bucket in used), max(bucket.until for bucket in used)
     lines.append(f"Changes in all: {summary.changes:,}, after index {since} and up to index {until}.")

@@ -10,10 +10,11 @@ from typing import Any, NamedTuple, TypeVar
 
 import click
 
+from neumann.backup.archive.targets import parse_target
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.cli import output
 from neumann.cli.call import Call
-from neumann.cli.changes.command_line import this_command
+from neumann.cli.changes.command_line import STORE_OPTIONS, given_options, this_command
 from neumann.cli.connecting import connect
 from neumann.cli.http_client import is_unanswered
 from neumann.cli.options import open_repository, query_cluster, repo_option
@@ -148,7 +149,9 @@ class Window(NamedTuple):
         if not self.is_filtered and not fields:
             return self.diff(call, tables, prefix)
         selection = Selection(tables or None, self.key_prefix(prefix))
-        return self.read(call, selection, history)
+        # The revert applies its own --field, because it counts what that leaves out.
+        is_one_field = len(fields) == 1 and self.only in (None, "updated")
+        return self.read(call, selection, history, ["--field", *fields] if is_one_field else [])
 
     def diff(self, call: Call, tables: Sequence[str], prefix: str) -> RowChanges:
         prefix = self.key_prefix(prefix)
@@ -165,10 +168,20 @@ class Window(NamedTuple):
         return _noted(changes)
 
     def read(
-        self, call: Call, selection: Selection, read: Callable[[Env, RepositoryFiles, Query, Steps], _Result]
+        self,
+        call: Call,
+        selection: Selection,
+        read: Callable[[Env, RepositoryFiles, Query, Steps], _Result],
+        advised: Sequence[str] = (),
     ) -> _Result:
-        """Read a history, a summary or the list of writers. The caller prints its warnings."""
-        query = Query(selection, self._filter(), *self._bounds(), self.timeline)
+        """Read a history, a summary or the list of writers. The caller prints its warnings.
+
+        A history command in a warning also gets the `advised` options."""
+        options = [*advised, *given_options(STORE_OPTIONS)]
+        since, until = self._bounds()
+        if self.until == "latest":  # The plain text would count as a bound that was left out.
+            until = parse_target(self.until)
+        query = Query(selection, self._filter(), since, until, self.timeline, command_options=options)
         with self._reading(call) as (files, running, steps):
             result = read(file_env(files.files), files, query._replace(running=running), steps)
         return _noted(result)

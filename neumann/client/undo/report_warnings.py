@@ -30,6 +30,8 @@ class RevertWarning(NamedTuple):
 def warnings_of(report: Report) -> Iterator[RevertWarning]:
     if report.source is not None:
         yield from map(RevertWarning, report.source.warnings)
+        if report.rules.fields and (warning := report.source._field_warning):  # noqa: SLF001
+            yield RevertWarning(warning)
         for table, transient in report.source.transient.items():
             yield RevertWarning(_transient_text(table, transient), "transient", table)
     if report.splits is not None and report.splits.entries:

@@ -52,6 +52,7 @@ class Source(Protocol):
 
     cluster_id: str
     warnings: tuple[str, ...]
+    _field_warning: str
     _where_fields: Collection[str]
     transient: dict[str, TransientRows]
 

@@ -2,6 +2,7 @@
 
 bounds.py         finds the state that a bound means
 log_window.py     finds and checks the log that a history reads
+earlier.py        warns of the log before it
 steps.py          the progress of its passes over that log
 names.py          finds the writer of a session
 runs.py           counts what each run tried to write, and selects runs

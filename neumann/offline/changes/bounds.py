@@ -20,6 +20,9 @@ from neumann.format.history import History
 from neumann.format.manifest import Manifest
 from neumann.format.times import NS_PER_S, time_text
 
+SHORT_HISTORY = "the history starts at the oldest restorable state"
+"""The note for a store that is younger than the window. That is normal, so it is no cause for a warning."""
+
 _DAY_NS = 86_400 * NS_PER_S
 _INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3})+")
 """After a restore an index has ten digits, so seconds since 1970 need a leading @."""
@@ -86,6 +89,7 @@ class Planner(ExitStack):
         A relative time before the oldest restorable state means that state. None means a day ago, or the day
         before an end that is older than that."""
         end = last.path
+        is_default = since is None
         if since is None:
             is_old = end.cut.time_ns < self._now_ns - _DAY_NS
             if is_old and end.target.kind is TargetKind.LATEST:
@@ -98,7 +102,9 @@ class Planner(ExitStack):
             if "oldest" not in refusal.detail or not target.is_relative:
                 raise
             first = self.oldest(last)
-            return first, [f"the history starts at the oldest restorable state, because {refusal.message}"]
+            if is_default or not first.path.cut.index:
+                return first, [SHORT_HISTORY]
+            return first, [f"{SHORT_HISTORY}, because {refusal.message}"]
         _check_order(first, last)
         return first, []
 
@@ -122,14 +128,15 @@ class Planner(ExitStack):
 
     def oldest(self, last: Plan) -> Plan:
         """Plan the oldest state before `last` that is followed by log. Older backups have outlived theirs."""
-        if oldest := self._oldest_state(last):
+        if oldest := self.oldest_state(last):
             return self.at(last.path.cut.history, oldest.point.index)
         raise BeyondArchive(
             f"{self._files.location} has no log that leads to {last.path.target.text}",
             remedy="neumann-admin backup-list shows the restorable windows",
         )
 
-    def _oldest_state(self, last: Plan) -> Manifest | None:
+    def oldest_state(self, last: Plan) -> Manifest | None:
+        """Return the state that `oldest` plans, if there is one."""
         cut = last.path.cut
         snapshots = self.backups + empty_snapshots(last.catalog, self.backups, last.request.block_bytes)
         oldest = oldest_with_log(last.catalog, snapshots, cut.history)
@@ -143,7 +150,7 @@ class Planner(ExitStack):
             target, _ = target_of(since, self._now_ns)
             if target.kind is not TargetKind.TIME:
                 raise
-            oldest = self._oldest_state(last)
+            oldest = self.oldest_state(last)
             created_ns = last.path.cut.history.records[0].time_ns
             if oldest is None or target.time_ns >= (oldest.time_ns or created_ns):
                 raise

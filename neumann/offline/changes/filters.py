@@ -7,9 +7,11 @@ from typing import Any
 
 from neumann.client.arguments import text
 from neumann.client.undo.change import Change
-from neumann.client.undo.conditions import matches, wanted_value
+from neumann.client.undo.conditions import condition_text, matches, wanted_value
 from neumann.client.undo.fields import changed_fields, is_same, value_at
 from neumann.errors import BadInput
+from neumann.format import values
+from neumann.format.command import unpack_value
 
 KINDS = ("inserted", "updated", "deleted", "expired", "restored")
 
@@ -45,12 +47,29 @@ class Filter:
             )
         self.field = None if field is None else text("field", field)
         self.has_fields = names_fields or bool(where)
+        self._only = only
         self._kind = only or ("updated" if self.has_fields else None)
         self._changed = None if changed is None else set(_names("changed", changed))
         self._wanted = {text("a field", name): wanted_value(value) for name, value in (where or {}).items()}
         self.accepts_all = self._kind is None
         self.where_fields = tuple(self._wanted)
         self.writers = () if writer is None else _writers(writer)
+
+    def options(self) -> list[str]:
+        """Return the options of `neumann-admin history` for this filter."""
+        options = [("--writer", name) for name in self.writers]
+        if self._only is not None:
+            options.append(("--only", self._only))
+        for name, wanted in self._wanted.items():
+            if isinstance(wanted, bytes):
+                options.append(("--where", condition_text(name, values.plain(unpack_value(wanted)))))
+            else:
+                options.append(("--where", f"{name}={wanted}"))
+        if self._changed is not None:
+            options += [("--changed", name) for name in sorted(self._changed) or [""]]
+        if self.field is not None:
+            options.append(("--field", self.field))
+        return [word for option in options for word in option]
 
     def accepts(self, change: Change) -> bool:
         if self._kind not in (None, change.kind):

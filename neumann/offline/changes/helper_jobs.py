@@ -29,6 +29,7 @@ from neumann.offline.changes.selection import Selection
 from neumann.offline.changes.steps import NO_STEPS, timed_steps
 from neumann.offline.changes.summary import Bucket, Group, Summary, revert_options, summarize, writer_options
 from neumann.offline.changes.writer_list import WriterList, folded, list_writers, run_json
+from neumann.remedy import repository_options
 
 _Result = TypeVar("_Result", Summary, WriterList)
 
@@ -58,6 +59,7 @@ def summarize_changes(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
             since=parse_bound(params["since"], now_ns) if params["since"] else None,
             until=parse_bound(params["until"] or "latest", now_ns),
             running=params["running"],
+            command_options=repository_options(params["location"], params["key_file"]),
         )
         if table or writer:
             document = _summary_json(_read(partial(summarize, env, files, steps=steps), query))

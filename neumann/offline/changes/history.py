@@ -16,13 +16,20 @@ from neumann.client.undo.fields import changed_fields
 from neumann.client.undo.spool import SpooledList
 from neumann.env.interfaces import Env
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
+from neumann.format.naming import WITHOUT_SESSION
 from neumann.offline.changes.bounds import Planner, bound_of
 from neumann.offline.changes.compare import Comparison
+from neumann.offline.changes.earlier import EarlierLog
 from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.log_window import LogWindow, Query, find_window
 from neumann.offline.changes.names import Names
 from neumann.offline.changes.result import Extent, RowChanges
-from neumann.offline.changes.runs import count_runs, select_runs, warn_of_unreadable_names
+from neumann.offline.changes.runs import (
+    count_runs,
+    select_runs,
+    warn_of_earlier_runs,
+    warn_of_unreadable_names,
+)
 from neumann.offline.changes.selection import RowName, Selection, Write, written_rows
 from neumann.offline.changes.skipping import spans_of_row
 from neumann.offline.changes.spans import Span, replay_spans
@@ -73,7 +80,12 @@ def read_history(env: Env, files: RepositoryFiles, query: Query, consume: Consum
     start, end = window.start.path.cut, window.last.path.cut
     notes = *reading.notes, *reading.warnings
     return Extent(
-        bound_of(start), bound_of(end), end.history.cluster_id.hex(), notes, tuple(reading.warnings)
+        bound_of(start),
+        bound_of(end),
+        end.history.cluster_id.hex(),
+        notes,
+        tuple(reading.warnings),
+        reading.field_warning,
     )
 
 
@@ -91,6 +103,8 @@ class _Reading:
     ) -> None:
         self.notes = list(window.notes)
         self.warnings: list[str] = []
+        self.field_warning = ""
+        self._earlier = EarlierLog(planner, window, query)
         self._planner = planner
         self._reader = reader
         self._window = window
@@ -100,7 +114,7 @@ class _Reading:
         self._names = Names(window.last.catalog)
 
     def read_all(self) -> None:
-        start, restore, first, last, span, _ = self._window
+        start, restore, first, last, span, *_ = self._window
         selection = self._query.selection
         tracer = _Tracer(selection, self._query.filter, self._consume, self._names)
         if restore is not None:
@@ -113,6 +127,11 @@ class _Reading:
         )
         last_rows = self._replay(spans, selection, tracer)
         self.notes += selection.notes(last_rows)
+        if warning := self._earlier.warning():
+            if self._query.filter.has_fields:
+                self.warnings.append(warning)
+            else:
+                self.field_warning = warning
 
     def read_writers(self) -> None:
         """The log alone shows when the writers wrote, so only that part is replayed."""
@@ -121,8 +140,15 @@ class _Reading:
             count_runs(window, self._names, self._steps.counting),
             query.filter.writers,
             query.selection.tables,
-            window.start.path.cut.index,
+            self._names,
+            self._earlier,
         )
+        # The number of a run tells when it began, but a program may have had any number of earlier runs.
+        has_program = any(":" not in name or name == WITHOUT_SESSION for name in query.filter.writers)
+        if has_program and (warning := self._earlier.warning()):
+            self.warnings.append(warning)
+        else:
+            self.warnings += warn_of_earlier_runs(runs, self._earlier)
         self.warnings += warn_of_unreadable_names(self._names)
         for table in query.selection.tables or ():
             if not any(attempts.may_change(table) for attempts in runs.values()):

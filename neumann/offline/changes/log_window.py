@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from neumann.backup.archive import timelines
@@ -13,7 +14,7 @@ from neumann.format.history import HistoryRecord
 from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
 from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.selection import Selection
-from neumann.offline.changes.spans import Span, index_after_gaps
+from neumann.offline.changes.spans import Span, index_after_gaps, index_before_gaps
 from neumann.progress import Progress
 
 
@@ -26,6 +27,8 @@ class Query(NamedTuple):
     until: BoundLike = "latest"
     timeline: str = ""
     running: str = ""
+    command_options: Sequence[str] = ()
+    """What a history command in a warning needs besides the query, such as the repository."""
 
     @property
     def has_both_bounds(self) -> bool:
@@ -43,6 +46,8 @@ class LogWindow(NamedTuple):
     last: Plan
     span: Span | None
     notes: list[str]
+    index_before_gap: int | None = None
+    """Where the log breaks off, if the default start was moved past a gap."""
 
     def parts(self) -> list[LogPart]:
         """The entries of `span`, without those between its backup and `first`."""
@@ -82,9 +87,10 @@ def find_window(planner: Planner, query: Query, progress: Progress | None) -> Lo
         if query.since is not None or restore is not None:
             gap.remedy = f"restore the missing files, or start after them, at index {resumed}"
             raise
+        reached = index_before_gaps(first, last)
         first = planner.at(end.history, resumed)
         notes = [f"the history starts at index {resumed}, after a gap in the log: {gap.message}"]
-        return LogWindow(first, None, first, last, Span.between(first, last), notes)
+        return LogWindow(first, None, first, last, Span.between(first, last), notes, reached)
 
 
 def _scan_segments(first: Plan, last: Plan, progress: Progress) -> None:

@@ -27,6 +27,8 @@ class Extent(NamedTuple):
     cluster_id: str
     notes: tuple[str, ...]
     warnings: tuple[str, ...] = ()
+    field_warning: str = ""
+    """A warning that applies only if a revert selects fields, which the history cannot know."""
 
 
 class RowChanges:
@@ -51,7 +53,7 @@ class RowChanges:
         transient: Mapping[str, TransientRows],
         where_fields: Collection[str] = (),
     ) -> None:
-        self.since, self.until, self.cluster_id, self.notes, self.warnings = extent
+        self.since, self.until, self.cluster_id, self.notes, self.warnings, self._field_warning = extent
         self._where_fields = where_fields
         self.transient = dict(transient)
         self._count = changes.count

@@ -27,6 +27,7 @@ from neumann.format.command import (
 )
 from neumann.format.ids import Timeline
 from neumann.format.naming import UNNAMED, Writer, program_of, read_naming, selects_program
+from neumann.offline.changes.earlier import EarlierLog
 from neumann.offline.changes.log_window import LogWindow
 from neumann.offline.changes.names import Names, commands_in
 from neumann.progress import Progress
@@ -144,7 +145,7 @@ def _writes_of_records(rows: Sequence[Operation]) -> list[tuple[int, str]]:
 
 
 def select_runs(
-    runs: Runs, wanted: Iterable[str], tables: Collection[str] | None, start_index: int
+    runs: Runs, wanted: Iterable[str], tables: Collection[str] | None, names: Names, earlier: EarlierLog
 ) -> tuple[Runs, list[str]]:
     """Return the runs with these names that wrote any of `tables`, and warnings about that selection.
 
@@ -154,7 +155,7 @@ def select_runs(
     for name in wanted:
         matches = [one for one in runs if name == str(one) or selects_program(name, program_of(str(one)))]
         if not matches:
-            raise _unknown(name, runs, start_index)
+            raise _unknown(name, runs, names, earlier)
         matches = [one for one in matches if tables is None or any(map(runs[one].may_change, tables))]
         if name == UNNAMED and any(one.run for one in matches):
             programs = sorted({program_of(str(one)) for one in matches})
@@ -164,16 +165,16 @@ def select_runs(
         elif len(matches) > 1:
             warnings.append(f"{name} matches {len(matches):,} runs, and all are selected: {_listed(matches)}")
         selected |= {writer: runs[writer] for writer in matches}
-    return selected, warnings + warn_of_earlier_runs(selected, start_index)
+    return selected, warnings
 
 
-def warn_of_earlier_runs(writers: Iterable[Writer], start_index: int) -> list[str]:
+def warn_of_earlier_runs(writers: Iterable[Writer], earlier: EarlierLog) -> list[str]:
     """Return a warning if any run may have written before the window."""
-    earlier = [writer for writer in writers if writer.run and _first_possible_write(writer) <= start_index]
-    if not earlier:
+    begun = [one for one in writers if one.run and _first_possible_write(one) <= earlier.start_index]
+    if not begun or earlier.is_excluded:
         return []
-    since = min(writer.run for writer in earlier)
-    return [f"{_listed(earlier)} began before this window; --from {since} includes any earlier writes"]
+    advice = earlier.advice(min(writer.run for writer in begun)) or "the repository has no older log"
+    return [f"{_listed(begun)} began before this window; {advice}"]
 
 
 def _first_possible_write(writer: Writer) -> int:
@@ -192,18 +193,26 @@ def warn_of_unreadable_names(names: Names) -> list[str]:
     ]
 
 
-def _unknown(name: str, runs: Runs, start_index: int) -> BadInput:
+def _unknown(name: str, runs: Runs, names: Names, earlier: EarlierLog) -> BadInput:
     program, _, run = name.partition(":")
     known = [str(writer) for writer in runs]
     if len(known) > _NAMES_LISTED:
         known = list({program_of(str(writer)): None for writer in runs})
     known = difflib.get_close_matches(program, known, n=len(known) or 1, cutoff=0)
-    since = run if run.isdecimal() and len(run) <= 20 and int(run) < start_index else "BOUND"
-    return BadInput(
-        f"{name!r:.140} wrote nothing in this window, whose writers are: {_listed(known) or 'none'}",
-        remedy=f"choose one that neumann-admin history lists, or start earlier with --from {since}",
-        detail={"writers": known},
-    )
+    number = int(run) if run.isdecimal() and len(run) <= 20 else 0
+    problem = f"{name!r:.140} wrote nothing in this window, whose writers are: {_listed(known) or 'none'}"
+    remedy = "choose one that neumann-admin history lists"
+    # No session of a run is older than the run.
+    lost = [Writer(UNNAMED, session) for session in sorted(names.unreadable) if session >= number]
+    if lost:
+        problem = (
+            f"{name!r:.140} is not among the known names in this window, but it may be one of the sessions "
+            f"whose names are in log that has expired, is corrupt or is in cold storage: {_listed(lost)}"
+        )
+        remedy = f"see what they changed, as with history --writer {lost[0]}"
+    if advice := earlier.advice(number):
+        remedy += f"; {advice}"
+    return BadInput(problem, remedy=remedy, detail={"writers": known})
 
 
 def _listed(names: Sequence[object]) -> str:

@@ -81,6 +81,13 @@ def position_of(plan: Plan) -> Position:
     return len(cut.history.records) - 1, cut.index
 
 
+def index_before_gaps(first: Plan, last: Plan) -> int:
+    """The last index that the log from `first` reaches on its way to `last`."""
+    stretches = timelines.stretches(last.path.cut.history)
+    stop = Stop(position=position_of(last))
+    return follow_log(last.catalog, stretches, first.path.snapshot, stop, bodies=False).cursor.index
+
+
 def index_after_gaps(backups: Sequence[Snapshot], first: Plan, last: Plan) -> int | None:
     """The index of the oldest backup after `first` whose log leads to `last`. None if there is none."""
     stretches = timelines.stretches(last.path.cut.history)

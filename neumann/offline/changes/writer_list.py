@@ -13,6 +13,7 @@ from neumann.env.interfaces import Env
 from neumann.format.naming import UNNAMED, Writer, exact_selector
 from neumann.format.times import time_text
 from neumann.offline.changes.bounds import Bound, Planner, bound_of
+from neumann.offline.changes.earlier import EarlierLog
 from neumann.offline.changes.log_window import Query, find_window
 from neumann.offline.changes.names import Names
 from neumann.offline.changes.runs import (
@@ -78,9 +79,10 @@ def list_writers(env: Env, files: RepositoryFiles, query: Query, steps: Steps = 
         window = find_window(planner, query, steps.checking)
         names = Names(window.last.catalog)
         runs = count_runs(window, names, steps.counting)
+        begun = warn_of_earlier_runs(runs, EarlierLog(planner, window, query))
     since, until = bound_of(window.start.path.cut), bound_of(window.last.path.cut)
     warnings = tuple(warn_of_unreadable_names(names))
-    notes = *window.notes, *warn_of_earlier_runs(runs, since.index), *warnings
+    notes = *window.notes, *begun, *warnings
     return WriterList(since, until, notes, warnings, runs)
 
 

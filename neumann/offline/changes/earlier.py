@@ -1,0 +1,65 @@
+"""Warns that the start of a history may leave out a part of an incident.
+
+The advice is always a history. A revert with an earlier start would also undo good changes, unseen.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+
+from neumann.offline.changes.bounds import Planner, bound_of
+from neumann.offline.changes.log_window import LogWindow, Query
+from neumann.remedy import shell_word
+
+
+class EarlierLog:
+    """The log before a window. Use it while the planner is open."""
+
+    def __init__(self, planner: Planner, window: LogWindow, query: Query) -> None:
+        self.start_index = window.start.path.cut.index
+        self.is_excluded = query.has_both_bounds
+        """Two bounds are meant exactly as they are, as in the commands that a summary prints."""
+        self._planner = planner
+        self._window = window
+        self._query = query
+
+    def warning(self) -> str:
+        """Return a warning if the default start has left out older log, or else ""."""
+        if self._query.since is None and (advice := self.advice()):
+            return f"earlier changes were not read, because the default window is at most one day; {advice}"
+        return ""
+
+    def advice(self, since: int = 0) -> str:
+        """Name the command that starts at this index, or as near as the log allows. "" if there is none."""
+        if self.is_excluded or not self.start_index or self._oldest_index is None:
+            return ""
+        since = max(since, self._oldest_index)
+        if since >= self.start_index:
+            return ""
+        query = self._query
+        options = [*query.filter.options(), "--from", str(since), *self._end(since), *query.command_options]
+        if query.timeline:
+            options += ["--timeline", query.timeline]
+        tables = query.selection.tables or [""]
+        return "to look further back, run " + " && ".join(_command(table, options) for table in tables)
+
+    @cached_property
+    def _oldest_index(self) -> int | None:
+        oldest = self._planner.oldest_state(self._window.last)
+        return None if oldest is None else oldest.point.index
+
+    def _end(self, since: int) -> list[str]:
+        """A history cannot cross a gap."""
+        window = self._window
+        if window.index_before_gap is not None and since < window.index_before_gap:
+            return ["--to", str(window.index_before_gap)]
+        return [] if self._query.until == "latest" else ["--to", str(bound_of(window.last.path.cut))]
+
+
+def _command(table: str, options: Sequence[str]) -> str:
+    if table.startswith("-"):
+        options = [*options, "--", table]
+    elif table:
+        options = [table, *options]
+    return " ".join(map(shell_word, ["neumann-admin", "history", *options]))
