@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from neumann.cli import output
 from neumann.cli.call import Call
-from neumann.cli.changes.command_line import this_command
+from neumann.cli.changes.command_line import NODE_OPTIONS, command_text, given_options, this_command
 from neumann.cli.changes.text import describe, listed_row, row_name, rows_text
 from neumann.cli.changes.undo_file import UndoFile
 from neumann.cli.rows.node_rows import count
@@ -177,6 +177,8 @@ class RevertRun:
                 undo_file=None,
             )
             return f"\nTo preview the revert of those deletes, run:\n  {command}"
+        if warning.topic == "jobs":
+            return f"\nTo see the queues, run:\n  {command_text(['jobs', *given_options(NODE_OPTIONS)])}"
         if warning.topic != "mixed" or self._report.reverted:
             return ""
         if self.source is None:
@@ -207,6 +209,7 @@ class RevertRun:
             "same_value_conflicts": report.same_value_conflicts(),
             "created_and_deleted": {table: rows.rows for table, rows in transient.items()},
             "split_transactions": report.splits and report.splits._asdict(),
+            "jobs": report.jobs._asdict() if self.source else None,
             "warnings": self._warnings(),
         }
 

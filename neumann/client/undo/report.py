@@ -13,7 +13,7 @@ from neumann.client.undo.decision import WRITES, Action, Decision, field_conflic
 from neumann.client.undo.fields import changed_fields, differences, is_same, value_at
 from neumann.client.undo.revert_batch import Step
 from neumann.client.undo.revert_rules import Rules, altered_fields
-from neumann.client.undo.source import Kept, Source, SplitTransactions
+from neumann.client.undo.source import JobCounts, Kept, Source, SplitTransactions
 from neumann.client.undo.spool import SpooledList
 from neumann.client.undo.updates import Updates
 from neumann.format.command import unpack_value
@@ -50,6 +50,7 @@ class Report:
         planned: The number of rows that the check found to need a write.
         reverted: The number of rows that were written so far.
         splits: The transactions that are partly undone, or None without a `source`.
+        jobs: The jobs that the selected writes added or finished, which only a `source` knows.
     """
 
     def __init__(self, rules: Rules, listed_max: int) -> None:
@@ -70,6 +71,7 @@ class Report:
         self.planned = 0
         self.reverted = 0
         self.splits: SplitTransactions | None = None
+        self.jobs = JobCounts(Counter(), Counter())
         self._listed_max = listed_max
         self._left_out = SpooledList(list[Kept])
 
@@ -109,6 +111,11 @@ class Report:
         """Record a decision if it is a conflict, of the row or of some fields."""
         if decision.is_conflict:
             self.conflicts.add(Conflict(step.change, decision.action, decision.fields))
+
+    def count_jobs(self) -> None:
+        """The job of a transaction counts even if its rows are conflicts, because it still runs."""
+        if self.source is not None:
+            self.jobs = self.source._jobs(self._left_out, with_separate=not self.rules.fields)  # noqa: SLF001
 
     def find_splits(self) -> None:
         """Call this when the conflicts are complete."""

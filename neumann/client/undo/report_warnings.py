@@ -12,7 +12,7 @@ from neumann.client.undo.conditions import is_field_name, where_option
 from neumann.client.undo.decision import Action
 from neumann.client.undo.fields import value_text
 from neumann.client.undo.report import Report
-from neumann.client.undo.source import SplitTransactions, TransientRows
+from neumann.client.undo.source import JobCounts, SplitTransactions, TransientRows
 from neumann.errors import BadInput
 from neumann.format import tuple_keys, values
 
@@ -23,7 +23,7 @@ class RevertWarning(NamedTuple):
     """For some topics, the command line adds a command that continues from here."""
 
     text: str
-    topic: Literal["transient", "mixed", ""] = ""
+    topic: Literal["transient", "mixed", "jobs", ""] = ""
     table: str = ""
 
 
@@ -36,6 +36,8 @@ def warnings_of(report: Report) -> Iterator[RevertWarning]:
             yield RevertWarning(_transient_text(table, transient), "transient", table)
     if report.splits is not None and report.splits.entries:
         yield RevertWarning(_splits_text(report.splits, has_conflicts=report.conflicts.count > 0))
+    if report.jobs.added or report.jobs.finished:
+        yield RevertWarning(_jobs_text(report.jobs), "jobs")
     for table in report.updates.totals:
         yield from _good_updates(report, table)
     for table, numbers in report.changed_numbers.items():
@@ -110,6 +112,17 @@ def _splits_text(splits: SplitTransactions, *, has_conflicts: bool) -> str:
         "\nIf those rows belong together, such as both sides of a transfer, select all of them, or repair"
         " them with a compensating transaction."
     )
+
+
+def _jobs_text(jobs: JobCounts) -> str:
+    sentences = ["a revert changes no job."]
+    if jobs.added:
+        sentences.append(f"The selected writes added jobs, which may still run: {counts_text(jobs.added)}.")
+    if jobs.finished:
+        sentences.append(
+            f"The selected writes finished jobs, which will not run again: {counts_text(jobs.finished)}."
+        )
+    return " ".join([*sentences, "`neumann-admin jobs` lists and cancels jobs."])
 
 
 def _rows(rows: int) -> str:

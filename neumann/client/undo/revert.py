@@ -174,6 +174,7 @@ class Revert:
             self._planned_bytes += sum(step.size for step in steps)
             self._needs_expiry |= any(step.restored_expiry_ns is not None for step in steps)
             progress(self.report.actions.total(), self.report.selected)
+        self.report.count_jobs()
         self.report.find_splits()
         return self.report
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple, Protocol, runtime_checkable
 
@@ -28,6 +29,13 @@ class SplitTransactions(NamedTuple):
     """The number of writes that are left, by table."""
     indexes: tuple[int, ...]
     """The first few of these entries."""
+
+
+class JobCounts(NamedTuple):
+    """Numbers of jobs, by queue."""
+
+    added: Counter[str]
+    finished: Counter[str]
 
 
 class Kept(NamedTuple):
@@ -61,3 +69,7 @@ class Source(Protocol):
 
     def _splits(self, kept: Iterable[Kept]) -> SplitTransactions:
         """Find the entries of which a revert undoes only a part."""
+
+    def _jobs(self, left_out: Iterable[Kept], *, with_separate: bool) -> JobCounts:
+        """Count the jobs of the entries with a change that is not left out. If whole writers are selected,
+        `with_separate` adds the jobs that they queued in other entries."""

@@ -16,7 +16,8 @@ filters.py        selects changes by kind, fields and value
 compare.py        the diff of two states
 history.py        every change of a row or a table
 result.py         the iterator that both return
-transactions.py   finds the transactions that a revert would split
+transactions.py   finds the transactions that a revert would split, and counts their jobs
+jobs.py           recognizes the jobs that an entry added or finished
 summary.py        a history as a few groups with their revert options, and as counts over time
 tally.py          counts the changes of each entry for it
 field_tally.py    counts the new values of one field too

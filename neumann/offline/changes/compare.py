@@ -17,6 +17,7 @@ from neumann.client.undo.spool import Spool, SpooledList, scratch_errors
 from neumann.env.interfaces import Env
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
 from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
+from neumann.offline.changes.jobs import jobs_in
 from neumann.offline.changes.result import Extent, RowChanges
 from neumann.offline.changes.selection import RowName, Selection, Write, written_rows
 from neumann.offline.changes.spans import Span, replay_spans
@@ -123,6 +124,9 @@ class Comparison:
             self._touched.add([(row, written.pop(row)) for row in rows], entry.index, entry.time_ns)
             if not is_expiry:
                 self.transactions.add(entry.index, rows, [table for table, _ in written])
+            # An entry up to the start is one that a restore has undone, together with its jobs.
+            if entry.index > self._start.index and (jobs := jobs_in(entry.written)):
+                self.transactions.add_jobs(entry.index, rows, jobs)
 
 
 class _TouchedRows(Spool):

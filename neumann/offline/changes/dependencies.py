@@ -15,6 +15,7 @@ from neumann.backup.restore.log_frames import frames_in
 from neumann.format import command
 from neumann.format.command import CHECK, EXPIRY_TABLE, Command, split_row_key
 from neumann.format.frame import HEADER_BYTES, Kind
+from neumann.offline.changes.jobs import is_waiting_job
 from neumann.offline.changes.selection import Selection
 from neumann.storage.machine.apply import Step, has_conditions, steps_of
 
@@ -69,7 +70,8 @@ def _observed_rows(entry: Command, writes: list[Step], selection: Selection) -> 
                 removed_records.append(key)
                 continue
             table, key = record.table, record.key
-        if selection.has(table, key):
+        is_selected_job = selection.has_jobs and packed is not None and is_waiting_job(table, key)
+        if is_selected_job or selection.has(table, key):
             selected.append(command.expiry_key(table, key))
     # The removal of a record does not name its row, so it may end the expiry of a selected one. The leader's
     # cannot: it deletes the row too, unless the record is left over from an earlier value.

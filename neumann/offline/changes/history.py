@@ -13,6 +13,7 @@ from neumann.backup.restore.trace import AppliedEntry, Observer
 from neumann.client.arguments import text
 from neumann.client.undo.change import Change, RowState, kind_between
 from neumann.client.undo.fields import changed_fields
+from neumann.client.undo.source import JobCounts
 from neumann.client.undo.spool import SpooledList
 from neumann.env.interfaces import Env
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
@@ -21,6 +22,7 @@ from neumann.offline.changes.bounds import Planner, bound_of
 from neumann.offline.changes.compare import Comparison
 from neumann.offline.changes.earlier import EarlierLog
 from neumann.offline.changes.filters import Filter
+from neumann.offline.changes.jobs import jobs_in
 from neumann.offline.changes.log_window import LogWindow, Query, find_window
 from neumann.offline.changes.names import Names
 from neumann.offline.changes.result import Extent, RowChanges
@@ -41,6 +43,8 @@ from neumann.storage.store.view import View
 Consumer = Callable[[list[Change], list[str]], None]
 """Gets the selected changes of one entry, and the table of each other row that it wrote. A restore has no
 limit on its size, so each of its changes comes alone."""
+JobConsumer = Callable[[int, list[RowName], JobCounts], None]
+"""Gets the index, the selected rows and the jobs of one entry."""
 
 FIELDS_NAMED = 100
 """The keys of a map can be data, so a list of fields needs a limit."""
@@ -61,18 +65,27 @@ def history(env: Env, files: RepositoryFiles, query: Query, steps: Steps = NO_ST
 
     return RowChanges(
         changes,
-        read_history(env, files, query, consume, steps),
+        read_history(env, files, query, consume, steps, transactions.add_jobs),
         transactions,
         {},
         query.filter.where_fields,
     )
 
 
-def read_history(env: Env, files: RepositoryFiles, query: Query, consume: Consumer, steps: Steps) -> Extent:
+def read_history(
+    env: Env,
+    files: RepositoryFiles,
+    query: Query,
+    consume: Consumer,
+    steps: Steps,
+    consume_jobs: JobConsumer | None = None,
+) -> Extent:
     """Pass the selected changes to `consume`, oldest first."""
     with Planner(env, files, text("timeline", query.timeline), query.running) as planner:
         window = find_window(planner, query, steps.checking)
-        reading = _Reading(planner, InPlaceReader(env, window.last), window, query, consume, steps)
+        reading = _Reading(
+            planner, InPlaceReader(env, window.last), window, query, consume, consume_jobs, steps
+        )
         if query.filter.writers:
             reading.read_writers()
         else:
@@ -99,6 +112,7 @@ class _Reading:
         window: LogWindow,
         query: Query,
         consume: Consumer,
+        consume_jobs: JobConsumer | None,
         steps: Steps,
     ) -> None:
         self.notes = list(window.notes)
@@ -110,13 +124,14 @@ class _Reading:
         self._window = window
         self._query = query
         self._consume = consume
+        self._consume_jobs = consume_jobs
         self._steps = steps
         self._names = Names(window.last.catalog)
 
     def read_all(self) -> None:
         start, restore, first, last, span, *_ = self._window
         selection = self._query.selection
-        tracer = _Tracer(selection, self._query.filter, self._consume, self._names)
+        tracer = _Tracer(selection, self._query.filter, self._consume, self._consume_jobs, self._names)
         if restore is not None:
             for row, before, after in _undone_rows(self._planner, self._reader, start, first, selection):
                 if _differ(before, after):
@@ -136,8 +151,9 @@ class _Reading:
     def read_writers(self) -> None:
         """The log alone shows when the writers wrote, so only that part is replayed."""
         window, query = self._window, self._query
+        is_whole = query.selection.has_all_rows and query.filter.accepts_all
         runs, self.warnings = select_runs(
-            count_runs(window, self._names, self._steps.counting),
+            count_runs(window, self._names, self._steps.counting, with_jobs=is_whole),
             query.filter.writers,
             query.selection.tables,
             self._names,
@@ -158,8 +174,8 @@ class _Reading:
         lineage = window.last.path.cut.history
         first = self._planner.at(lineage, min(attempts.since for attempts in runs.values()))
         last = self._planner.at(lineage, max(attempts.until for attempts in runs.values()))
-        selection = query.selection.written_by(self._names.sessions_of(runs))
-        tracer = _Tracer(selection, query.filter, self._consume, self._names)
+        selection = query.selection.written_by(self._names.sessions_of(runs), with_jobs=is_whole)
+        tracer = _Tracer(selection, query.filter, self._consume, self._consume_jobs, self._names)
         self._replay([Span.between(first, last)], selection, tracer)
         if not tracer.accepted and not tracer.rejected:
             self.notes.append("the selected writers changed none of the selected rows in this window")
@@ -177,13 +193,21 @@ class _Reading:
 class _Tracer:
     """Turns entries into changes, and passes on those that the filter accepts."""
 
-    def __init__(self, selection: Selection, wanted: Filter, consume: Consumer, names: Names) -> None:
+    def __init__(
+        self,
+        selection: Selection,
+        wanted: Filter,
+        consume: Consumer,
+        consume_jobs: JobConsumer | None,
+        names: Names,
+    ) -> None:
         self.accepted = 0
         self.rejected = 0
         self._selection = selection
         self._filter = wanted
         self._names = names
         self._consume = consume
+        self._consume_jobs = consume_jobs
         self._records = _ExpiryRecords()
         self._rejected_fields: set[str] = set()
 
@@ -192,15 +216,20 @@ class _Tracer:
         may_expire = self._selection.key is not None or self._records.may_exist(entry)
         if not self._selection.has_session(entry.session):
             return
+        selected = self._offer_changes(entry, may_expire)
+        if self._consume_jobs and (selected or self._selection.has_jobs) and (jobs := jobs_in(entry.written)):
+            self._consume_jobs(entry.index, [(change.table, change.key) for change in selected], jobs)
+
+    def _offer_changes(self, entry: AppliedEntry, may_expire: bool) -> list[Change]:
         written = written_rows(entry)
         rows = sorted(self._selection.among(written))
         if not rows:
-            return
+            return []
         writer = None
         if entry.session or Write.EXPIRE not in written.values():
             writer = str(self._names.writer_of(entry.session, entry.history.timeline))
         elif self._filter.writers:
-            return
+            return []
         earlier = entry.before_many(Wanted(row_key(*rows[0]), row_key(*rows[-1]), len(rows)))
         changes = []
         for row in rows:
@@ -214,14 +243,14 @@ class _Tracer:
             if _differ(before, after):
                 kind = "expired" if write is Write.EXPIRE else kind_between(before, after)
                 changes.append(Change(table, key, before, after, kind, 1, entry.index, entry.time_ns, writer))
-        if changes:
-            self.offer(changes, [table for table, _ in written])
+        return self.offer(changes, [table for table, _ in written]) if changes else []
 
-    def offer(self, changes: list[Change], others: list[str]) -> None:
+    def offer(self, changes: list[Change], others: list[str]) -> list[Change]:
+        """Pass on the changes that the filter accepts, and return them."""
         if self._filter.accepts_all:
             self.accepted += len(changes)
             self._consume(changes, others)
-            return
+            return changes
         selected = []
         for change in changes:
             if self._filter.accepts(change):
@@ -232,6 +261,7 @@ class _Tracer:
         if selected:
             self.accepted += len(selected)
             self._consume(selected, others)
+        return selected
 
     def _reject(self, change: Change) -> None:
         self.rejected += 1

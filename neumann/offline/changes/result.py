@@ -12,7 +12,7 @@ from typing import NamedTuple, Self
 
 from neumann.client.undo.change import Change
 from neumann.client.undo.row_change import RowChange
-from neumann.client.undo.source import Kept, SplitTransactions, TransientRows
+from neumann.client.undo.source import JobCounts, Kept, SplitTransactions, TransientRows
 from neumann.client.undo.spool import SpooledList
 from neumann.errors import BadInput
 from neumann.offline.changes.bounds import Bound
@@ -112,6 +112,11 @@ class RowChanges:
         if self._transactions is None:
             raise _closed()
         return self._transactions.splits(kept)
+
+    def _jobs(self, left_out: Iterable[Kept], *, with_separate: bool) -> JobCounts:
+        if self._transactions is None:
+            raise _closed()
+        return self._transactions.jobs(left_out, with_separate=with_separate)
 
     def close(self) -> None:
         """Release the files. May be called twice."""

@@ -28,6 +28,7 @@ from neumann.format.command import (
 from neumann.format.ids import Timeline
 from neumann.format.naming import UNNAMED, Writer, program_of, read_naming, selects_program
 from neumann.offline.changes.earlier import EarlierLog
+from neumann.offline.changes.jobs import is_waiting_job
 from neumann.offline.changes.log_window import LogWindow
 from neumann.offline.changes.names import Names, commands_in
 from neumann.progress import Progress
@@ -67,10 +68,14 @@ class Attempts:
 Runs = dict[Writer, Attempts]
 
 
-def count_runs(window: LogWindow, names: Names, progress: Progress | None) -> Runs:
-    """Return the runs that wrote to user tables, in the order of their first writes."""
+def count_runs(
+    window: LogWindow, names: Names, progress: Progress | None, *, with_jobs: bool = False
+) -> Runs:
+    """Return the runs that wrote to user tables, in the order of their first writes.
+
+    With `with_jobs`, putting a job into a queue counts as such a write."""
     runs: Runs = {}
-    for session, (timeline, attempts) in _count_sessions(window, names, progress).items():
+    for session, (timeline, attempts) in _count_sessions(window, names, progress, with_jobs).items():
         if session >= window.first.path.cut.index:  # If it has a name, that was just read.
             names.add(session, Writer(UNNAMED, session))
         writer = names.writer_of(session, timeline)
@@ -79,7 +84,7 @@ def count_runs(window: LogWindow, names: Names, progress: Progress | None) -> Ru
 
 
 def _count_sessions(
-    window: LogWindow, names: Names, progress: Progress | None
+    window: LogWindow, names: Names, progress: Progress | None, with_jobs: bool
 ) -> dict[int, tuple[Timeline, Attempts]]:
     sessions: dict[int, tuple[Timeline, Attempts]] = {}
     parts = window.parts()
@@ -88,7 +93,7 @@ def _count_sessions(
     window.last.catalog.reader.prefetch(part.segment for part in parts)
     for part in parts:
         for index, time_ns, command in commands_in(window.last.catalog, part):
-            session, writes = _writes_of(command)
+            session, writes = _writes_of(command, with_jobs)
             if not writes:
                 if not session and (naming := read_naming(command)):
                     names.add(*naming)
@@ -105,7 +110,7 @@ def _count_sessions(
     return sessions
 
 
-def _writes_of(command: Any) -> tuple[int, list[tuple[int, str]]]:
+def _writes_of(command: Any, with_jobs: bool) -> tuple[int, list[tuple[int, str]]]:
     """Return the session of a command, and the operation and the table of each user's row that it writes."""
     writes = []
     try:
@@ -114,8 +119,9 @@ def _writes_of(command: Any) -> tuple[int, list[tuple[int, str]]]:
             return 0, []
         rows = value if op == BATCH else [(op, table, key, condition, value)]
         has_records = False
-        for op, table, _, _, _ in rows:
-            if op in (PUT, DELETE) and not is_internal_table(table):
+        for op, table, key, _, _ in rows:
+            is_job = with_jobs and op == PUT and is_waiting_job(table, key)
+            if is_job or (op in (PUT, DELETE) and not is_internal_table(table)):
                 writes.append((op, table))
             has_records |= table == EXPIRY_TABLE and op != CHECK
         if has_records:

@@ -76,6 +76,7 @@ class Selection:
         if key is not None and len(self.tables or ()) != 1:
             raise BadInput("a key needs exactly one table", remedy="name the table of that row")
         self.sessions: set[int] | None = None
+        self.has_jobs = False
         self._prefix = text("prefix", prefix)
         self._seen: set[str] = set()
         if self.tables is None:
@@ -92,10 +93,15 @@ class Selection:
         assert self.key is not None
         return self.tables[0], self.key
 
-    def written_by(self, sessions: set[int]) -> Selection:
-        """Return this selection, limited to the writes of these sessions."""
+    @property
+    def has_all_rows(self) -> bool:
+        return self.tables is None and not self._prefix
+
+    def written_by(self, sessions: set[int], *, with_jobs: bool) -> Selection:
+        """Return this selection, limited to the writes of these sessions. `with_jobs` adds their new jobs."""
         part = Selection(self.tables, self._prefix, self.key)
         part.sessions = sessions
+        part.has_jobs = with_jobs
         return part
 
     def has_session(self, session: int) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable
 
-from neumann.client.undo.source import Kept, SplitTransactions
+from neumann.client.undo.source import JobCounts, Kept, SplitTransactions
 from neumann.client.undo.spool import Spool, decode, encode, scratch_errors
 from neumann.offline.changes.selection import RowName
 
@@ -13,15 +13,17 @@ _INDEXES_LISTED = 5
 
 
 class Transactions(Spool):
-    """The entries that wrote a selected row and any other row."""
+    """The entries that wrote a selected row and any other row or job."""
 
     def __init__(self) -> None:
         super().__init__(
             "CREATE TABLE entries (entry, rows);"
+            "CREATE TABLE jobs (entry, encoded);"
             "CREATE TABLE ignored (name, key, PRIMARY KEY (name, key)) WITHOUT ROWID;"
             "CREATE TABLE kept (name, key, entry, includes_older, is_partial,"
             " PRIMARY KEY (name, key, includes_older, entry)) WITHOUT ROWID"
         )
+        self._separate_jobs = Counter[str]()
 
     def add(self, index: int, selected: Collection[RowName], others: Collection[str]) -> None:
         """`others` has the table of each other row that the entry wrote."""
@@ -29,6 +31,14 @@ class Transactions(Spool):
             rows = encode((selected, dict(Counter(others))))
             with scratch_errors():
                 self._db.execute("INSERT INTO entries VALUES (?, ?)", (index, rows))
+
+    def add_jobs(self, index: int, selected: Collection[RowName], jobs: JobCounts) -> None:
+        """Keep the jobs of an entry. Without a selected row, they were queued separately."""
+        if not selected:
+            self._separate_jobs.update(jobs.added)
+            return
+        with scratch_errors():
+            self._db.execute("INSERT INTO jobs VALUES (?, ?)", (index, encode((selected, *map(dict, jobs)))))
 
     @scratch_errors()
     def ignore(self, table: str, key: str) -> None:
@@ -38,9 +48,7 @@ class Transactions(Spool):
     @scratch_errors()
     def splits(self, kept: Iterable[Kept]) -> SplitTransactions:
         """See `RowChanges.split_transactions`."""
-        self._db.execute("DELETE FROM kept")
-        self._db.executemany("INSERT OR IGNORE INTO kept VALUES (?, ?, ?, ?, ?)", kept)
-        has_exceptions = self._db.execute("SELECT 1 FROM kept UNION ALL SELECT 1 FROM ignored").fetchone()
+        has_exceptions = self._keep(kept)
         entries = 0
         tables = Counter[str]()
         indexes: list[int] = []
@@ -54,6 +62,25 @@ class Transactions(Spool):
                 if len(indexes) < _INDEXES_LISTED:
                     indexes.append(index)
         return SplitTransactions(entries, dict(tables.most_common()), tuple(indexes))
+
+    @scratch_errors()
+    def jobs(self, left_out: Iterable[Kept], *, with_separate: bool) -> JobCounts:
+        """See `Source._jobs`."""
+        has_exceptions = self._keep(left_out)
+        total = JobCounts(self._separate_jobs.copy() if with_separate else Counter(), Counter())
+        for index, encoded in self._db.execute("SELECT * FROM jobs"):
+            selected, added, finished = decode(encoded)
+            undone, _ = self._divide(index, selected) if has_exceptions else (len(selected), [])
+            if undone:
+                total.added.update(added)
+                total.finished.update(finished)
+        return total
+
+    def _keep(self, kept: Iterable[Kept]) -> bool:
+        """Set the writes that `_divide` takes as kept. Return whether any row is kept or ignored."""
+        self._db.execute("DELETE FROM kept")
+        self._db.executemany("INSERT OR IGNORE INTO kept VALUES (?, ?, ?, ?, ?)", kept)
+        return bool(self._db.execute("SELECT 1 FROM kept UNION ALL SELECT 1 FROM ignored").fetchone())
 
     def _divide(self, index: int, selected: Iterable[RowName]) -> tuple[int, list[str]]:
         """Return the number of rows that are undone, and the table of each one that is kept. A row that is

@@ -1,0 +1,45 @@
+"""Recognizes the jobs that an entry added or finished (format/job_rows.py). A revert changes no job."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from neumann.client.undo.source import JobCounts
+from neumann.errors import BadInput
+from neumann.format.command import row_key, split_row_key
+from neumann.format.job_rows import DUE, FAILED, TAKEN, is_timer
+from neumann.format.tuple_keys import split_key
+from neumann.storage.machine.apply import Rows
+
+_TABLES = tuple(row_key(table, "") for table in (DUE, TAKEN, FAILED))
+
+
+def is_waiting_job(table: str, key: str) -> bool:
+    return table == DUE and not is_timer(key)
+
+
+def jobs_in(written: Rows) -> JobCounts | None:
+    """Count the jobs of one entry. A job that a worker takes, returns or gives up on only moves."""
+    addresses = [address for address in written if address.startswith(_TABLES)]
+    if not addresses:
+        return None
+    waiting, released, failed = set(), set(), set()
+    for address in addresses:
+        table, key = split_row_key(address)
+        packed, _, _ = written[address]
+        try:
+            queue, *_, job_id = split_key(key)
+        except (BadInput, ValueError):  # No queue wrote this row, so it is not a job.
+            continue
+        job = str(queue), job_id
+        if packed is None:
+            if table == TAKEN:
+                released.add(job)
+        elif table == FAILED:
+            failed.add(job)
+        elif is_waiting_job(table, key):
+            waiting.add(job)
+    return JobCounts(
+        added=Counter(queue for queue, _ in waiting - released),
+        finished=Counter(queue for queue, _ in released - waiting - failed),
+    )
