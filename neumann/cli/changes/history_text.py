@@ -84,9 +84,9 @@ def _omitted_lines(summary: Summary) -> Iterator[str]:
 def _hints(summary: Summary) -> Iterator[str]:
     fields = {name for group in summary.groups for name in group.likeness.fields}
     if len(fields.union(*(one.fields for one in summary.omitted))) > 1:
-        yield "A command puts back every field of its line. If only one is wrong, run history with --field NAME."
+        yield "A command puts back every field of its line. If only one is wrong, see history --field NAME."
     if any(":" not in name and name != UNNAMED for name in summary.filter.writers):
-        yield "The runs of a program share its lines. --writer NAME:N shows one run; history alone lists them."
+        yield "A line has all runs of its program. --writer NAME:N shows one run."
 
 
 def _field_table(summary: Summary, field: str) -> str:

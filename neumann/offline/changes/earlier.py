@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cached_property
 
+from neumann.errors import ColdObject, Corrupt
 from neumann.offline.changes.bounds import Planner, bound_of
 from neumann.offline.changes.log_window import LogWindow, Query
 from neumann.remedy import shell_word
@@ -46,7 +47,11 @@ class EarlierLog:
 
     @cached_property
     def _oldest_index(self) -> int | None:
-        oldest = self._planner.oldest_state(self._window.last)
+        try:
+            oldest = self._planner.oldest_state(self._window.last)
+        except (ColdObject, Corrupt, FileNotFoundError):
+            # Log before the window must not stop a repair. The advised command reports what is wrong with it.
+            return min((backup.manifest.point.index for backup in self._planner.backups), default=0)
         return None if oldest is None else oldest.point.index
 
     def _end(self, since: int) -> list[str]:

@@ -1,4 +1,4 @@
-"""`where`, `only`, `changed` and `field`, which select changes by their content, and the names of `writer`."""
+"""`where`, `only`, `changed` and `field`, which select changes by their content, and `writer`."""
 
 from __future__ import annotations
 
@@ -41,8 +41,9 @@ class Filter:
             raise BadInput(f"where does not apply to {only} rows", remedy="leave out one of the two")
         names_fields = changed is not None or field is not None
         if names_fields and only not in (None, "updated"):
+            argument = "field" if changed is None else "changed"
             raise BadInput(
-                f"{'field' if changed is None else 'changed'} selects updates, so no change can also be {only}",
+                f"{argument} selects updates, so no change can also be {only}",
                 remedy="leave out one of the two",
             )
         self.field = None if field is None else text("field", field)
