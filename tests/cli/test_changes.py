@@ -331,3 +331,17 @@ def test_a_history_whose_relative_start_is_too_early_begins_at_the_oldest_state(
     ended = run("history", "recent", *words, "--format=json")
     assert json.loads(ended.out.splitlines()[-1])["after"]["value"] == "its value"
     assert "oldest" in ended.err
+
+
+def test_a_preview_counts_its_fields_and_lists_the_rarest_conflicts_first(run, db):
+    def write(keys, **row):
+        return db.batch([neumann.Put("staff", key, row) for key in keys])
+
+    since = write("abcdz", at=1, role="editor")
+    until = write("abcdz", at=2, role=None)
+    write("bcd", at=3, role=None)
+    write("z", at=3, role="owner")
+    revert = "revert", "--from", since, "--to", until, "--merge", "--limit=1"
+    assert run(*revert, "--format=json").json["planned_by_field"] == {"staff": {"role": 4, "at": 1}}
+    preview = run(*revert).out
+    assert 'staff/z  role: "owner"' in preview and "--field" in preview

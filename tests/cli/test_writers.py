@@ -7,67 +7,19 @@ import re
 import shlex
 import subprocess
 import sys
-import time
 
 import pytest
 
-import neumann
 from neumann import Delete, Extend, Put
 from neumann.backup.files.access import opened
-from neumann.client.rows import batch_of
-from neumann.env.disk import RealDisk
 from neumann.errors import BadInput
 from neumann.format import command
-from neumann.format.frame import Kind
 from neumann.format.naming import Writer, encode_naming, name_like
 from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.log_window import Query
 from neumann.offline.changes.selection import Selection
 from neumann.offline.changes.steps import timed_steps
 from neumann.offline.changes.summary import summarize
-from tests.support.histories import SECOND, Cluster
-
-
-class Log:
-    def __init__(self, root):
-        self.location = root / "repo"
-        self.cluster = Cluster.fresh(RealDisk(), str(root), 1, f"{self.location}/wal")
-        self.cluster.now_ns = time.time_ns() - 7200 * SECOND
-        self.serial = 0
-
-    def append(self, raw):
-        return self.cluster.write(Kind.DATA, [raw]).last
-
-    def open(self, name=None, run=None):
-        session = self.append(command.encode_open())
-        if name:
-            self.append(encode_naming(session, Writer(name, run or session)))
-        return session
-
-    def write(self, session, *operations):
-        self.serial += 1
-        raw = command.encode(batch_of(operations))
-        return self.append(command.with_session(raw, session, self.serial) if session else raw)
-
-    def repo(self):
-        self.cluster.seal()
-        return neumann.Repository(self.location)
-
-
-@pytest.fixture
-def log(tmp_path):
-    return Log(tmp_path)
-
-
-@pytest.fixture
-def history(admin, log):
-    def run(*words):
-        log.cluster.seal()
-        ended = admin("history", *words, "--repo", log.location)
-        assert ended.code == 0, ended.err
-        return ended
-
-    return run
 
 
 def keys(changes):
@@ -234,6 +186,9 @@ def test_a_session_whose_name_is_lost_is_selected_by_its_number(log, fault):
     changes = log.repo().history(writer="job.py", since=since)
     assert keys(changes) == "b" and f"unnamed:{old}" in changes.warnings[0]
     assert keys(log.repo().history(writer=f"unnamed:{old}", since=since)) == "a"
+    with pytest.raises(BadInput) as refusal:
+        log.repo().history(writer=f"job.py:{old}", since=since)
+    assert f"--writer unnamed:{old}" in refusal.value.remedy
 
 
 def test_each_pass_over_the_log_reports_its_progress(log):

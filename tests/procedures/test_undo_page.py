@@ -90,6 +90,21 @@ def test_a_field_was_overwritten(db: neumann.sync.Store, tmp_path: Path) -> None
     assert values(db, "orders") == orders
 
 
+def test_start_from_the_damaged_field(db: neumann.sync.Store, tmp_path: Path) -> None:
+    users = {
+        str(number): {"role": "editor" if number % 4 else "viewer", "phone": "old"} for number in range(20)
+    }
+    since = db.batch([neumann.Put("users", key, user) for key, user in users.items()])
+    with program("gunicorn", tmp_path) as site:
+        for key, user in users.items():
+            is_promoted = user["role"] == "viewer"
+            user.update({"role": "editor"} if is_promoted else {"phone": "new"})
+            until = site.put("users", key, user if is_promoted else user | {"role": None})
+
+    follow("Start from the damaged field", tmp_path, since, until)
+    assert values(db, "users") == users
+
+
 def migrate_postal_codes(db):
     """Returns the good orders and the bounds. Every twentieth customer moves instead, also the first one."""
     orders = {str(number): {"address": {"street": "Old", "zip": f"{number:05}"}} for number in range(200)}

@@ -72,6 +72,7 @@ def test_a_range_after_the_end_of_the_log_says_so(member):
     ("query", "code"),
     [
         ({"writer": "mistyped"}, "bad_input"),
+        ({"field": "total"}, "bad_input"),
         ({"table": "locks"}, "bad_input"),
         ({"table": "orders", "since": "2024-01-15T10:30:00"}, "bad_input"),
         ({"table": "orders", "since": "2024-01-15T10:30:00Z"}, "beyond_archive"),

@@ -122,6 +122,32 @@ def test_the_command_of_a_group_spares_other_groups_with_the_same_field(browser,
     assert (db.get("prices", "00").value["price"], db.get("prices", "good").value["price"]) == (1, 2)
 
 
+@pytest.mark.parametrize("place", ["selection-fields", "samples"])
+def test_a_click_on_a_field_leads_to_the_command_that_keeps_good_edits(browser, store, tmp_path, place):
+    db, url = store
+    table, role = f"users-{place}", "<b>role"
+    put_all(db, table, {key: {role: "editor", "phone": "old"} for key in "abcd"})
+    put_all(db, table, {key: {role: "owner" if key == "b" else None, "phone": key} for key in "abcd"})
+    db.wait_protected()
+    show_table(browser, url, table)
+    select_group(browser, "updated")
+    browser.click(f"#{place} button.field")
+    browser.wait("groups.checkVisibility() && groups.innerText.includes('became')")
+    assert browser.run("return [...groups.rows].map(row => row.cells[1].innerText)") == ["3", "4"]
+    select_group(browser, "became null")
+    assert role in text(browser, "samples") and "phone" not in text(browser, "samples")
+    assert not browser.run("return document.querySelector('#changes-view b')")
+    run_copied_command(browser, tmp_path)
+    assert [row.value for row in db.scan(table)] == [
+        {role: "owner" if key == "b" else "editor", "phone": key} for key in "abcd"
+    ]
+    browser.drag("#chart", 0.999, 0.3)
+    browser.wait("samples.rows.length == 4")
+    assert "--field" in text(browser, "revert-command")
+    browser.resize(360, 640)
+    browser.wait("document.documentElement.scrollWidth <= 360")
+
+
 def test_a_range_gives_the_command_that_brings_back_an_emptied_table(browser, store, tmp_path):
     db, url = store
     put_all(db, "customers", {"ann": 1, "bob": 2})

@@ -3,7 +3,9 @@
 import copy
 import io
 import pickle
+import re
 from collections import namedtuple
+from functools import partial
 
 import pytest
 
@@ -91,6 +93,42 @@ def test_a_counter_is_reported_even_if_it_has_reached_its_old_value(db, repo, la
     write(db, "users", ann={"logins": later, "name": "Ann"})
     result = db.revert(repo().diff(since, until), merge=True, skip_conflicts=True)
     assert (len(result.conflicts), mentions(result, "logins")) == (conflicts, warns)
+
+
+def test_the_jobs_of_the_selected_writes_are_counted_and_stay(db, repo, root):
+    def bill(tx):
+        tx.put("invoices", "a", {"due": 20})
+        tx.queue("charges").put(1)
+        tx.queue("charges").put(2)
+        tx.complete(job)
+
+    def jobs(changes, **options):
+        warnings = db.revert(changes, confirm=False, **options).warnings
+        return dict(re.findall(r"(charges|mails|runs|retried) \((\d+)\)", "".join(warnings)))
+
+    for queue in ("runs", "retried", "mails"):
+        db.queue(queue).put(1, unique="first")
+    since = write(db, "invoices", a={"due": 0})
+    db.backup(root / "backups")  # After a backup, a replay evaluates only the conditions that it needs.
+    with neumann.sync.open(root / "data", writer="billing", timeout_s=60) as script:
+        script.queue("mails").put(1)
+        with script.queue("runs").take() as job:
+            script.transact(bill)
+        with pytest.raises(KeyError), script.queue("retried").take():
+            raise KeyError
+        script.put("invoices", "a", {"due": 20, "note": "sent"})
+    with neumann.sync.open(root / "data", writer="billing", timeout_s=60) as script:
+        for unique in ("first", "second", "second"):
+            script.queue("mails").put(1, unique=unique)
+
+    history, together = partial(repo().history, writer="billing"), {"charges": "2", "runs": "1"}
+    assert jobs(history()) == together | {"mails": "2"}
+    assert (
+        jobs(history("invoices")) == jobs(history(), fields=["due"]) == jobs(repo().diff(since)) == together
+    )
+    assert jobs(history(changed=["note"])) == jobs(history(), fields=["note"]) == {}
+    assert db.revert(history()).reverted == 1
+    assert len(list(db.queue("charges").jobs("waiting"))) == 2
 
 
 def test_the_extra_attributes_survive_copies_and_leave_the_tuples_as_they_were():
