@@ -34,7 +34,8 @@ from neumann.backup.copy_selection import (
     select_all,
     select_backups,
 )
-from neumann.backup.files.check_records import READ, Check, read_checks, verified, write_check
+from neumann.backup.files.backup_records import BackupRecords
+from neumann.backup.files.check_records import READ, Check, read_checks, write_check
 from neumann.backup.files.copy_records import CopyRun, last_success, record_copy
 from neumann.backup.files.expired import track_expired
 from neumann.backup.files.extent import missing_log, note_log
@@ -121,9 +122,9 @@ def copy(
         _refuse_unmounted(source, target)
     selection = _prepare(here, there, listed, backups_only=backups_only)
     lost = read_losses(target)
-    passed = verified(read_checks(target)) | dict.fromkeys(lost.backups, False)
+    records = BackupRecords(target, read_checks(target), lost.backups, target.marked().corrupt)
     # A killed copy has not written its check.
-    present = {backup.id for backup in there.backups if backup.is_complete and passed.get(backup.id)}
+    present = {backup.id for backup in there.backups if records.verdict(backup).is_verified}
     wanted = selection.backups - present - inventory.unfinished(source, backups)
     missing = {backup.id: backup for backup in reversed(backups) if backup.id in wanted}
     intact: set[str] = set()
@@ -131,7 +132,7 @@ def copy(
     def copy_backup(backup: Backup) -> int | None:
         if backup.id in selection.unverified:
             read_backup(source, backup)  # first: once it is at the target, it is `latest` there
-        return _copy_backup(source, target, backup, clock, intact, has_failed=not passed.get(backup.id, True))
+        return _copy_backup(source, target, backup, clock, intact, has_failed=records.has_failed(backup.id))
 
     work: _Work = {}
     for name in _markers_to_copy(here, there, selection):  # first: they decide what `latest` means

@@ -97,8 +97,7 @@ def select_backups(source: Site, target: Site) -> Selection:
     for backup in source.backups:
         if not backup.is_complete and backup.published.index > newest.published.index:
             wanted.add(backup.id)  # the transfer reports it
-    verified = {item.name for item in taken.contents.backups if item.verified}
-    unverified = (one.id for one in source.backups if inventory.name_of(repository, one) not in verified)
+    unverified = (backup for backup, verdict in taken.verdicts.items() if not verdict.is_verified)
     # Only the log shows that a timeline was fenced. Without a marker, its backup could become `latest` there.
     ended = {timeline for timeline, item in taken.contents.timelines.items() if item.ended}
     current = frozenset(record.timeline for record in latest.records)
@@ -116,15 +115,14 @@ def select_backups(source: Site, target: Site) -> Selection:
 def _failed_restore_tests(repository: RepositoryFiles, taken: inventory.Inventory) -> dict[str, NeumannError]:
     """An error for each backup whose last check was a restore that failed, by id. The copy repeats any other
     failed check, but reading a backup cannot show what a restore has found."""
-    last_checks = {check.backup: check for check in reversed(taken.checks)}
     test_again = _command("drill", repository)
     return {
         name: Corrupt(
             f"backup {name} in {repository.location} has failed a restore test: {check.error}",
             remedy=f"take a new backup, or repair the cause and run {test_again}",
         )
-        for name, check in last_checks.items()
-        if check.error and check.kind != READ
+        for name, verdict in taken.verdicts.items()
+        if (check := verdict.check) is not None and check.error and check.kind != READ
     }
 
 

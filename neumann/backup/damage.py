@@ -10,17 +10,16 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Collection, Iterable, Sequence
-from itertools import takewhile
 from typing import NamedTuple
 
 from neumann.backup.expire import mark
 from neumann.backup.files import losses
+from neumann.backup.files.backup_records import BackupRecords, files_among
 from neumann.backup.files.check_records import READ, Check, read_checks, time_of_next_check, write_check
 from neumann.backup.files.repository import MARKED, Backup, RepositoryFiles
 from neumann.backup.retention.inventory import state_ns
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import names
-from neumann.storage.snapshot.publish import table_path
 from neumann.storage.store.table_reader import Table
 
 
@@ -67,7 +66,7 @@ def record(repository: RepositoryFiles, paths: Collection[str], now_ns: int) -> 
         return set()
     if unmarked := sorted(set(paths) - repository.marked().corrupt):
         mark(repository, unmarked, now_ns, corrupt=True)
-    affected = {one.id for one in _backups_with(repository, repository.backups(with_records=False), paths)}
+    affected = {one.id for one in _backups_with(repository, paths)}
     losses.record_losses(repository, [], affected)
     return affected
 
@@ -77,18 +76,15 @@ def clear(repository: RepositoryFiles, paths: frozenset[str], now_ns: int) -> li
     marked = repository.marked().corrupt if paths else frozenset()
     if not marked & paths:
         return []
-    candidates = _backups_with(repository, repository.backups(with_records=False), marked & paths)
-    damaged = {backup.id for backup in _backups_with(repository, candidates, marked - paths)}
-    checks, healed = read_checks(repository), []
-    for backup in candidates:
-        failed = list(takewhile(lambda one: one.error, (one for one in checks if one.backup == backup.id)))
-        # Intact files do not settle another kind of failure, such as rows that the cluster did not count.
-        is_explained = all(any(name in check.error for name in backup.tables) for check in failed)
-        if backup.is_complete and backup.id not in damaged and is_explained:
+    lost, still_corrupt = losses.read_losses(repository).backups, marked - paths
+    records, healed = BackupRecords(repository, read_checks(repository), lost, still_corrupt), []
+    for backup in _backups_with(repository, marked & paths):
+        verdict = records.verdict(backup, is_repaired=True)
+        if verdict.is_usable:
             healed.append(backup.id)
-            if failed:  # that check has read the backup's other files
+            if verdict.check is not None and verdict.check.error:  # it has read the backup's other files
                 ended_ns = time_of_next_check(repository, backup.id, now_ns)
-                state = failed[0].timeline, backup.published.index, state_ns(backup)
+                state = verdict.check.timeline, backup.published.index, state_ns(backup)
                 write_check(repository, Check(backup.id, READ, ended_ns, "", *state))
     losses.record_losses(repository, [], [], intact={*healed, *paths})
     _unmark(repository, paths)
@@ -107,22 +103,9 @@ def _is_intact(repository: RepositoryFiles, path: str) -> bool | None:
     return names.table_name(table.ref.digest) == posixpath.basename(path)
 
 
-def _backups_with(
-    repository: RepositoryFiles, backups: Sequence[Backup], paths: Collection[str]
-) -> list[Backup]:
+def _backups_with(repository: RepositoryFiles, paths: Collection[str]) -> list[Backup]:
     """The backups whose restore reads one of these copies."""
-    wanted = set(map(posixpath.basename, paths))
-    full_paths = {f"{repository.location}/{path}" for path in paths}
-    return [
-        backup
-        for backup in backups
-        if backup.manifest is not None
-        and any(
-            table_path(repository.files, backup.published.path, ref.digest) in full_paths
-            for ref in backup.manifest.tables
-            if names.table_name(ref.digest) in wanted
-        )
-    ]
+    return [one for one in repository.backups(with_records=False) if files_among(repository, one, paths)]
 
 
 def _unmark(repository: RepositoryFiles, paths: frozenset[str]) -> None:

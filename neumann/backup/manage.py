@@ -100,11 +100,10 @@ def _lost_window(
     repository: RepositoryFiles, stored: Inventory, catalog: Catalog, name: str
 ) -> Window | None:
     """A stretch of log that can be replayed from the backup `name`, and not all of it from the others."""
-    usable = {item.name for item in stored.contents.backups if item.complete and not item.failed}
     bases = {
-        path: Snapshot(backup.manifest, backup.published.path, "snapshot")
+        inventory.name_of(repository, backup): Snapshot(backup.manifest, backup.published.path, "snapshot")
         for backup in stored.backups
-        if backup.manifest is not None and (path := inventory.name_of(repository, backup)) in usable
+        if backup.manifest is not None and stored.verdicts[backup.id].is_usable
     }
     if (own := bases.pop(name, None)) is None:
         return None

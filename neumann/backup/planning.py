@@ -18,7 +18,9 @@ from neumann.backup.archive.catalog import Catalog, restore_points
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.files.evidence import recorded_evidence
 from neumann.backup.files.header_cache import known_files, open_log, remember_read
+from neumann.backup.files.losses import read_losses
 from neumann.backup.files.repository import BACKUP, Backup, RepositoryFiles
+from neumann.backup.files.verdict import verdict_of
 from neumann.backup.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
 from neumann.backup.restore.destination import Destination, RestorePlan, with_destination
 from neumann.backup.restore.lost_end import LOST_END
@@ -31,7 +33,7 @@ from neumann.backup.restore.plan import (
     verify_base,
 )
 from neumann.env.interfaces import Env
-from neumann.errors import ArchiveGap, BadInput, Corrupt, NeumannError
+from neumann.errors import AccessDenied, ArchiveGap, BadInput, Corrupt, NeumannError, RefusedByState
 from neumann.format import names
 from neumann.remedy import admin_command, repository_options
 
@@ -105,7 +107,18 @@ def _path_finder(
     if repository is None:
         return PathFinder(env, request, check)
     known = known_files(repository) if catalog is None else {}
-    return PathFinder(env, request, check, known, partial(recorded_evidence, repository))
+    suspects = _suspects(repository) if check is not None else {}
+    return PathFinder(env, request, check, known, partial(recorded_evidence, repository), suspects)
+
+
+def _suspects(repository: RepositoryFiles) -> dict[str, str]:
+    """See `PathFinder`. No restore needs a record, so one that cannot be read is skipped."""
+    try:
+        lost = read_losses(repository).backups
+    except (AccessDenied, Corrupt, OSError, RefusedByState) as error:
+        _log.warning("the record of corrupt backups was skipped: %s", error)
+        return {}
+    return dict.fromkeys(lost, verdict_of(is_lost=True).problem)
 
 
 def _refuse_contradicted_backup(request: Request, plan: Plan) -> None:

@@ -11,7 +11,7 @@ from neumann import Repository
 from neumann.backup import admission, manage, upload
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire, mark
-from neumann.backup.files.check_records import READ, Check, read_checks, verified, write_check
+from neumann.backup.files.check_records import READ, Check, read_checks, write_check
 from neumann.backup.files.repository import BACKUP, BEGUN, CHECK, MARKED, PIN
 from neumann.backup.integrity import read_backup
 from neumann.backup.listing import list_repository
@@ -287,4 +287,4 @@ def test_a_check_by_a_fast_clock_does_not_hide_a_later_failure(months):
     table = next((months.path / "snapshots" / backup.id).glob("*.table"))
     table.write_bytes(bytes(table.stat().st_size))
     assert not Repository(months.path).verify().ok
-    assert not verified(read_checks(repository))[backup.id]
+    assert read_checks(repository)[0].error

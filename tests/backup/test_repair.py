@@ -16,7 +16,7 @@ from neumann.backends.router import Backends
 from neumann.backup import damage, upload
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire
-from neumann.backup.files.check_records import READ, Check, read_checks, verified, write_check
+from neumann.backup.files.check_records import READ, Check, read_checks, write_check
 from neumann.backup.files.header_cache import remember_log
 from neumann.backup.files.losses import read_losses
 from neumann.backup.files.repository import RepositoryFiles
@@ -52,11 +52,13 @@ class Backups:
         self.db.put("t", "last", random.random())
         return self.db.backup(self.repository.location, encryption_key_file=self._key_file)
 
-    def check_one(self, backup):
-        files = RepositoryFiles(
+    def files(self):
+        return RepositoryFiles(
             Backends(RealDisk()), self.repository.location, os.urandom(8), self._key_file or ""
         )
-        return verify(files, ONE_BACKUP._replace(backup=backup))
+
+    def check_one(self, backup):
+        return verify(self.files(), ONE_BACKUP._replace(backup=backup))
 
     def verified(self):
         return {one.id for one in self.repository.list().backups if one.verified and not one.problem}
@@ -118,6 +120,20 @@ def test_one_check_fails_all_backups_and_one_backup_repairs_them(backups, offset
     assert set(taken.repaired) == backups.verified() == set(backups.ids)
     assert taken.moved_bytes < 1.1 * len(damaged) and backups.shared.stat().st_nlink == 4
     assert backups.all_restore() and backups.take().moved_bytes < 10_000
+
+
+def test_a_backup_stays_corrupt_until_all_its_files_are_repaired(backups):
+    backup = backups.ids[-1]
+    own = next(backups.root.glob(f"repo/**/snapshots/{backup}"))
+    small = min(own.glob("*.table"), key=os.path.getsize)
+    for path in (backups.shared, small):
+        flip(path, 20)
+    assert not backups.check_one(backup).ok
+    flip(backups.shared, 20)
+    assert backups.check_one(backups.ids[0]).ok
+    assert backups.ids[0] in backups.verified() and backup not in backups.verified()
+    assert backup in read_losses(backups.files()).backups  # the status relies on this record
+    assert backup in backups.take().repaired and backups.all_restore()
 
 
 def test_a_backup_repairs_damage_that_it_finds_itself(backups):
@@ -315,7 +331,7 @@ def test_damage_is_recorded_although_the_log_cannot_be_read(months):
     with pytest.raises(OSError, match="Input/output"):
         verify(repository, ONE_BACKUP)
     assert len(read_losses(repository).backups) == 2
-    assert not verified(read_checks(repository))[repository.find("latest").id]
+    assert read_checks(repository)[0].error
 
 
 def test_the_intact_copy_of_another_backup_repairs_a_file_that_the_node_lacks(months):

@@ -8,6 +8,7 @@ extent.py         the first and last segment of each timeline
 probe_cache.py    what the leader's probe has read
 evidence.py       how far a timeline went, according to these records
 losses.py         known losses
+verdict.py        whether a backup is good; backup_records.py collects its input
 expired.py        what `expire` has deleted in a copy
 retire.py         retires a timeline
 """

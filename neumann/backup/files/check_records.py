@@ -7,18 +7,23 @@ corrupt record counts as a failed check.
 
 from __future__ import annotations
 
+import posixpath
 import re
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from neumann.backup.archive.targets import parse_time
-from neumann.backup.files.repository import CHECK, RepositoryFiles
-from neumann.errors import BadInput, Corrupt
+from neumann.backup.files.repository import CHECK, Records, RepositoryFiles
+from neumann.errors import BadInput, Corrupt, NeumannError
+from neumann.format import names
 from neumann.format.times import time_text
 
 READ, RESTORE, DRILL = "read", "restore", "drill"
 """READ: every byte was read. RESTORE: the backup was also restored and compared. DRILL: so was the log."""
 
 _NAME = re.compile(r"(.+Z)-(\d+-\d+)")
+_TABLE_NAME = re.compile(r"[0-9a-f]+\.table")
+_ERROR_CHARS_MAX = 1000
 _NAME_PRECISION_NS = 1_000_000
 
 
@@ -53,7 +58,12 @@ def time_of_next_check(repository: RepositoryFiles, backup_id: str, now_ns: int)
 
 def read_checks(repository: RepositoryFiles) -> list[Check]:
     """All checks, newest first."""
-    good, corrupt = repository.records(CHECK)
+    return checks_in(repository.records(CHECK))
+
+
+def checks_in(records: Records) -> list[Check]:
+    """The same for records that have been read."""
+    good, corrupt = records
     checks = [Check(**{key: one[key] for key in Check._fields if key in one}) for one in good.values()]
     checks += [_failed(name, error.message) for name, error in corrupt.items()]
     return sorted(checks, key=lambda check: check.ended_ns, reverse=True)
@@ -81,9 +91,18 @@ def remove_checks(repository: RepositoryFiles, backup_ids: set[str]) -> None:
             repository.remove_record(CHECK, name)
 
 
-def verified(checks: list[Check]) -> dict[str, bool]:
-    """Whether the last check of each backup passed, by id. A backup that was never checked is absent."""
-    return {check.backup: not check.error for check in reversed(checks)}
+def error_field(failures: Sequence[NeumannError]) -> str:
+    """The `error` of a check. However the messages are worded, it names a table file if one is at fault."""
+    text = "; ".join(error.message for error in failures)[:_ERROR_CHARS_MAX]
+    files = (posixpath.basename(str(error.detail.get("path", ""))) for error in failures)
+    table = next(filter(names.parse_table, files), "")
+    return text if table in text else f"{table}: {text}"
+
+
+def blamed_tables(check: Check) -> frozenset[str]:
+    """The names of the table files because of which a check failed. The released format of the record has
+    no field for them, and cannot get one, so this reader takes them from `error`."""
+    return frozenset(_TABLE_NAME.findall(check.error))
 
 
 def _failed(name: str, error: str) -> Check:

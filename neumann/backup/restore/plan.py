@@ -8,6 +8,7 @@ That is enough to read the past. A restore also needs a destination (`destinatio
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -48,6 +49,7 @@ from neumann.errors import (
 from neumann.format.names import SNAPSHOTS, WAL, Paths
 from neumann.storage.store.manifests import load_newest
 
+_REFUSALS = (ArchiveGap, BadInput, BeyondArchive, ColdObject, Corrupt, WrongHistory)
 BaseCheck = Callable[[Files, Snapshot], None]
 """Examines the table files of a snapshot before a plan begins with it, and raises Corrupt to reject it."""
 
@@ -119,7 +121,8 @@ class Choice(NamedTuple):
 
 class PathFinder:
     """Makes plans from the locations of `request`. `known` is cached metadata of the archive's segments.
-    Without a `check`, no table file is looked at. `recorded` reads the evidence of a lost end of the log."""
+    Without a `check`, no table file is looked at. `recorded` reads the evidence of a lost end of the log.
+    `suspects` has the problem of each backup that is recorded as corrupt, by id."""
 
     def __init__(
         self,
@@ -128,11 +131,13 @@ class PathFinder:
         check: BaseCheck | None = None,
         known: Mapping[str, KnownSegment] | None = None,
         recorded: lost_end.RecordedEvidence | None = None,
+        suspects: Mapping[str, str] | None = None,
     ) -> None:
         self._env = env
         self._check = check
         self._recorded = recorded
         self._known = known or {}
+        self._suspects = suspects or {}
         jobs = request.jobs or parallel_reads(env.backends, request.repo or request.wal_dir)
         self._prefetcher = Prefetcher(env.backends, jobs)
 
@@ -150,6 +155,7 @@ class PathFinder:
         archive = self._list_archive(request, catalog)
         check = partial(self._check_base, corrupt)
         choice = guess_base(env, request, archive, check) or choose_base(env, request, archive, check)
+        choice = self._avoid_suspects(request, archive, check, choice)
         catalog, path = archive.catalog, choice.path
         notes = choice.notes + _check_target(request, archive, choice)
         notes += notes_on_path(catalog, path, follows_running=bool(request.running and not request.timeline))
@@ -173,6 +179,22 @@ class PathFinder:
             catalog.add_history(first_start)
         backups = source.snapshot_directory
         return Archive(catalog, backups, files.list(backups) if backups else [], first_start is not None)
+
+    def _avoid_suspects(self, request: Request, archive: Archive, check: BaseCheck, choice: Choice) -> Choice:
+        """Start from a backup that is recorded as corrupt only if nothing else leads to the same state. The
+        record may come from reads that were wrong for a while, and the restore verifies every byte."""
+        directory, _, backup = choice.path.snapshot.directory.rpartition("/")
+        if directory != archive.backups or backup not in self._suspects:
+            return choice
+        others = archive._replace(listed=[name for name in archive.listed if name not in self._suspects])
+        with contextlib.suppress(*_REFUSALS):
+            other = choose_base(self._env, request, others, check)
+            if (other.path.origin, other.path.cut.history) == (choice.path.origin, choice.path.cut.history):
+                path = other.path._replace(seen=choice.path.seen, rejected=choice.path.rejected)
+                note = f"backup {backup} is not used: {self._suspects[backup]}"
+                return choice._replace(path=path, notes=[*other.notes, note])
+        note = f"only backup {backup} leads to the target, so it is used although {self._suspects[backup]}"
+        return choice._replace(notes=[*choice.notes, note])
 
     def close(self) -> None:
         """Stop the threads that fetch files."""
@@ -235,7 +257,7 @@ def guess_base(env: Env, request: Request, archive: Archive, check: BaseCheck) -
     known, likely = set(catalog.histories), [name for name in archive.listed if name not in skipped]
     try:
         choice = choose_base(env, request, archive._replace(listed=likely), check)
-    except (ArchiveGap, BadInput, BeyondArchive, ColdObject, Corrupt, WrongHistory):
+    except _REFUSALS:
         return None  # With all backups, a refusal can tell everything that is restorable instead.
     is_as_guessed = choice.has_snapshots and catalog.histories.keys() == known
     return choice if is_as_guessed and not has_nearer_base(skipped, choice.path) else None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -16,10 +16,21 @@ from neumann.backup.archive.catalog import NO_END, Catalog
 from neumann.backup.archive.contradiction import contradiction
 from neumann.backup.archive.targets import LATEST, parse_time
 from neumann.backup.archive.writes import last_time_ns
-from neumann.backup.files.check_records import Check, read_checks, verified
+from neumann.backup.files.backup_records import BackupRecords
+from neumann.backup.files.check_records import Check, read_checks
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.losses import Losses, read_losses
-from neumann.backup.files.repository import BACKUP, BEGUN, MARKED, PIN, Backup, Records, RepositoryFiles
+from neumann.backup.files.repository import (
+    BACKUP,
+    BEGUN,
+    MARKED,
+    PIN,
+    Backup,
+    Marked,
+    Records,
+    RepositoryFiles,
+)
+from neumann.backup.files.verdict import State, Verdict
 from neumann.backup.retention.policy import BackupItem, Contents, SegmentItem, TimelineItem
 from neumann.errors import ColdObject, NotFound, WrongHistory
 from neumann.format import names
@@ -39,6 +50,7 @@ class Inventory(NamedTuple):
     contents: Contents
     foreign: dict[str, WrongHistory]
     """An error for each backup that the log contradicts, by id. The policy treats these as incomplete."""
+    verdicts: dict[str, Verdict]
 
 
 def take(
@@ -72,7 +84,13 @@ def take(
         for backup in backups
         if backup.manifest is not None and (error := contradiction(catalog, backup.manifest)) is not None
     }
-    corrupt = [error for kind in (BEGUN, MARKED) for error in repository.records(kind).corrupt.values()]
+    begun, marks = repository.records(BEGUN), repository.records(MARKED)
+    corrupt = [*begun.corrupt.values(), *marks.corrupt.values()]
+    records = BackupRecords(repository, checks, losses.backups, Marked.of(marks).corrupt)
+    verdicts = {
+        one.id: records.verdict(one, contradiction=foreign[one.id].message if one.id in foreign else "")
+        for one in backups
+    }
     # A cluster whose timeline is retired must not expire the backups of the one that owns the repository.
     retired = f"the running timeline {running} is retired" if running in map(str, catalog.retired) else ""
     return Inventory(
@@ -81,7 +99,7 @@ def take(
         Contents(
             by_timeline,
             own,
-            _backup_items(repository, backups, checks, losses, own, foreign),
+            _backup_items(repository, backups, verdicts, own),
             _segment_items(catalog, losses),
             next((str(error) for error in corrupt), retired),
             _conflict(repository, catalog, own),
@@ -89,6 +107,7 @@ def take(
             repository_options(repository.location, repository.key_file),
         ),
         foreign,
+        verdicts,
     )
 
 
@@ -210,31 +229,24 @@ def _has_fork(catalog: Catalog, record: HistoryRecord) -> bool:
 
 
 def _backup_items(
-    repository: RepositoryFiles,
-    backups: Sequence[Backup],
-    checks: list[Check],
-    losses: Losses,
-    own: Timeline,
-    foreign: Container[str],
+    repository: RepositoryFiles, backups: Sequence[Backup], verdicts: Mapping[str, Verdict], own: Timeline
 ) -> list[BackupItem]:
     pins = read_pins(repository)
-    good = verified(checks) | dict.fromkeys(losses.backups, False)
     items = []
     for backup in backups:
         manifest, time_ns = backup.manifest, state_ns(backup)
         if manifest is None and not repository.files.exists(f"{backup.published.path}/{names.MANIFEST}"):
             time_ns = _latest_ns(backup, backups)
-        is_usable = backup.is_complete and backup.id not in foreign
+        verdict = verdicts[backup.id]
         items.append(
             BackupItem(
                 name_of(repository, backup),
                 own if manifest is None else manifest.history.timeline,
                 backup.published.index,
                 time_ns,
-                is_usable,
-                is_usable and good.get(backup.id, False),
+                verdict.state not in (State.INCOMPLETE, State.FOREIGN),
+                verdict.is_verified,
                 pins.get(backup.id, 0),
-                not good.get(backup.id, True),
             )
         )
     return items

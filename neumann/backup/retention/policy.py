@@ -87,7 +87,7 @@ class BackupItem(NamedTuple):
 
     `time_ns` is when the cluster was in this state: for the first backup after a restore, the time of the
     restore. 0 if it is unknown; then the backup stays. `complete`: nothing is missing. `verified`: every byte
-    was read, and was good. `pinned_until_ns`: 0 for no pin. `failed`: its last check failed.
+    was read, and was good. `pinned_until_ns`: 0 for no pin.
     """
 
     name: str
@@ -97,7 +97,6 @@ class BackupItem(NamedTuple):
     complete: bool
     verified: bool
     pinned_until_ns: int = 0
-    failed: bool = False
 
 
 class SegmentItem(NamedTuple):

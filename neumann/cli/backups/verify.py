@@ -106,7 +106,10 @@ def finish(call: Call, report: Verification, body: dict[str, Any], lines: list[s
     for error in report.problems:
         lines.append(f"PROBLEM {output.one_line(error.message)}")
         lines += [f"        remedy: {output.one_line(error.remedy)}"] if error.remedy else []
-    lines.append(f"problems found: {len(report.problems) or 'none'}")
+    if report.ok and known:
+        lines.append(f"no new problems; known losses: {len(known)}")
+    else:
+        lines.append(f"problems found: {len(report.problems) or 'none'}")
     problems = [{"error": one.message, "code": one.code, "remedy": one.remedy} for one in report.problems]
     body = {**body, "problems": problems, "known_losses": known, "skipped": report.skipped}
     call.show(body, lambda: "\n".join(lines))

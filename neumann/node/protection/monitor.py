@@ -201,10 +201,8 @@ class Monitor:
             )
         if base.is_changed:
             return f"a table file of backup {base.backup} has changed in {self._location}"
-        if (check := view.findings.last_check(base.backup)) is not None and check.error:
-            return f"backup {base.backup} failed its last check: {check.error}"
-        if base.backup in view.findings.losses.backups:
-            return f"a check found a corrupt file of backup {base.backup} in {self._location}"
+        if (verdict := view.findings.verdict(base.backup)).has_failed:
+            return f"backup {base.backup} in {self._location} failed its last check: {verdict.problem}"
         return self._gap(view)
 
     def _gap(self, view: View) -> str:

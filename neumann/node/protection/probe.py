@@ -26,6 +26,7 @@ from neumann.backup.files.check_records import Check, check_names, read_check
 from neumann.backup.files.losses import Losses, read_losses
 from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.files.verdict import Verdict, verdict_of
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import manifest as manifest_format
 from neumann.format import names
@@ -98,6 +99,11 @@ class Findings:
         """Whether a restore would have to wait for files of the base in cold storage."""
         return self.base is not None and bool(self.base.cold)
 
+    def verdict(self, backup: str) -> Verdict:
+        """What the records that were read say about a complete backup."""
+        checks = [check for check in self.checks.values() if check.backup == backup]
+        return verdict_of(checks, is_lost=backup in self.losses.backups)
+
     def last_check(self, backup: str) -> Check | None:
         """The newest check of a backup."""
         return next((check for check in self.checks.values() if check.backup == backup), None)
@@ -155,9 +161,7 @@ def _ancestors_reach(repository: RepositoryFiles, history: History, backups: lis
         if run.end_of_parts() < fork_index:
             return False
         if (base := run.findings.base) is not None:
-            check = run.findings.last_check(base.backup)
-            is_good = (check is None or not check.error) and base.backup not in run.findings.losses.backups
-            return is_good and not base.cold
+            return run.findings.verdict(base.backup).is_usable and not base.cold
     return False
 
 

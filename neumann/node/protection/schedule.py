@@ -245,18 +245,16 @@ class Schedule:
     def _newest_verified(self, view: View) -> StepResult | None:
         """With the time of the backup, not of its check."""
         findings = view.findings
-        last = {check.backup: check for check in reversed(findings.checks.values())}
-        if (base := findings.base) is not None and base.backup in last and not last[base.backup].error:
+        if (base := findings.base) is not None and findings.verdict(base.backup).is_verified:
             return StepResult(base.backup, base.time_ns)
         base_index = base.point.index if base is not None else 0
         good = [
             check
             for check in findings.checks.values()
-            if check.kind != DRILL
-            and check.index < base_index
-            and not (check.error or last[check.backup].error)
+            if check.kind != DRILL and check.index < base_index and not check.error
         ]
-        newest = max(good, key=lambda check: check.index, default=None)
+        good.sort(key=lambda check: check.index, reverse=True)
+        newest = next((check for check in good if findings.verdict(check.backup).is_verified), None)
         return StepResult(newest.backup, newest.time_ns) if newest is not None else None
 
     async def _back_up(self) -> None:

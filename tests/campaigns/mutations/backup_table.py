@@ -80,9 +80,9 @@ BUGS = (
     ),
     Bug(
         "the oldest check of a backup counts instead of the newest",
-        "backup/files/check_records.py",
-        "not check.error for check in reversed(checks)}",
-        "not check.error for check in checks}",
+        "backup/files/backup_records.py",
+        "for check in checks:",
+        "for check in reversed(checks):",
         "backup/files/test_corrupt_records.py::test_a_corrupt_check_has_failed_until_a_later_one_passes",
     ),
     Bug(
@@ -98,6 +98,13 @@ BUGS = (
         "ref in paths or path in marked:",
         "ref in paths:",
         "backup/test_repair.py::test_a_backup_does_not_reuse_a_file_whose_repair_failed",
+    ),
+    Bug(
+        "a backup with two corrupt files is healed by the repair of one",
+        "backup/damage.py",
+        ".backups, marked - paths",
+        ".backups, frozenset()",
+        "backup/test_repair.py::test_a_backup_stays_corrupt_until_all_its_files_are_repaired[plain]",
     ),
     Bug(
         "cleanup after a killed writer deletes a backup that has its manifest",
@@ -165,8 +172,8 @@ BUGS = (
     Bug(
         "a base backup that failed its check counts as restorable",
         WATCH,
-        "last_check(base.backup)) is not None and check.error:",
-        "last_check(base.backup)) is not None and check.kind == DRILL and check.error:",
+        "verdict(base.backup)).has_failed:",
+        "verdict(base.backup)).has_failed and verdict.check is None:",
         SIMULATED + "test_a_changed_table_file_leads_to_a_backup_that_does_not_share_it",
     ),
     Bug(

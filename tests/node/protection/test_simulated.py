@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.backup import manage, verify
-from neumann.backup.files.check_records import read_checks, verified
+from neumann.backup.files.check_records import read_checks
 from neumann.node.protection import helper_jobs, monitor, report
 from neumann.node.protection.listings import Listings
 from neumann.node.protection.service import Protection
@@ -322,7 +322,8 @@ async def test_short_runs_without_a_volume_verify_and_expire_their_backups(it, k
             await asyncio.sleep(0.01)
     await host.stop()
     repository = it.world.direct()[1]
-    assert verified(read_checks(repository)) == {key.split("/")[1]: True for key in it.keys("manifest")}
+    passed = {check.backup: not check.error for check in reversed(read_checks(repository))}
+    assert passed == {key.split("/")[1]: True for key in it.keys("manifest")}
     assert set(first).isdisjoint(it.keys("manifest"))
 
 

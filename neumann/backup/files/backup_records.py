@@ -1,0 +1,57 @@
+"""Collects what a repository records about its backups, as the input of `verdict_of`."""
+
+from __future__ import annotations
+
+import posixpath
+from collections import defaultdict
+from collections.abc import Collection, Container, Sequence
+
+from neumann.backup.files.check_records import Check
+from neumann.backup.files.repository import Backup, RepositoryFiles
+from neumann.backup.files.verdict import Verdict, verdict_of
+from neumann.format import names
+from neumann.storage.snapshot.publish import table_path
+
+
+class BackupRecords:
+    """`checks` are newest first, `lost` has the ids in `log/losses`, and `marked` the paths of the table
+    files that are marked as corrupt."""
+
+    def __init__(
+        self,
+        repository: RepositoryFiles,
+        checks: Sequence[Check],
+        lost: Container[str],
+        marked: Collection[str],
+    ) -> None:
+        self._repository = repository
+        self._lost = lost
+        self._marked = marked
+        self._checks: defaultdict[str, list[Check]] = defaultdict(list)
+        for check in checks:
+            self._checks[check.backup].append(check)
+
+    def has_failed(self, backup_id: str) -> bool:
+        """Whether the records would still count against this backup if its files were copied here again."""
+        return verdict_of(self._checks[backup_id], is_lost=backup_id in self._lost).has_failed
+
+    def verdict(self, backup: Backup, *, contradiction: str = "", is_repaired: bool = False) -> Verdict:
+        """`is_repaired`: one of its corrupt files has just been replaced, and is no longer in `marked`."""
+        return verdict_of(
+            self._checks[backup.id],
+            incomplete="" if backup.is_complete else backup.published.corruption or "it is incomplete",
+            contradiction=contradiction,
+            is_lost=backup.id in self._lost,
+            corrupt_files=files_among(self._repository, backup, self._marked),
+            repaired_tables=backup.tables if is_repaired else (),
+        )
+
+
+def files_among(repository: RepositoryFiles, backup: Backup, paths: Collection[str]) -> set[str]:
+    """Those of these table files that a restore of the backup reads. Paths are relative to the repository."""
+    if backup.manifest is None or not paths:
+        return set()
+    wanted = set(map(posixpath.basename, paths))
+    digests = (ref.digest for ref in backup.manifest.tables if names.table_name(ref.digest) in wanted)
+    own = (table_path(repository.files, backup.published.path, digest) for digest in digests)
+    return {path.removeprefix(f"{repository.location}/") for path in own}.intersection(paths)

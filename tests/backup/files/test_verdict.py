@@ -1,0 +1,90 @@
+"""The state of a backup for each combination of records, and the agreement of the commands that show it."""
+
+from pathlib import Path
+
+import pytest
+
+from neumann import Repository
+from neumann.backup.files.check_records import DRILL, READ, Check, blamed_tables, error_field
+from neumann.backup.files.losses import record_losses
+from neumann.backup.files.verdict import State, verdict_of
+from neumann.backup.verify import ONE_BACKUP, verify
+from neumann.errors import Corrupt
+from neumann.format import names
+from neumann.format.checksum import digest
+from tests.backup.corrupting import corrupt
+from tests.support.cli import run_admin
+
+A, B, OTHER = (names.table_name(digest(word)) for word in (b"a", b"b", b"other"))
+PASSED = Check("5-1", READ, 1, "", "", 5, 1)
+BAD_A, BAD_B, BAD_OTHER = (PASSED._replace(error=f"/repo/tables/{name}: bad block") for name in (A, B, OTHER))
+WRONG_ROWS = PASSED._replace(kind=DRILL, error="the log leads to other rows")
+LOST = {"is_lost": True}
+REPAIRED = {"is_lost": True, "repaired_tables": {A, B}}
+
+TABLE = {
+    "no record": ([], {}, State.UNCHECKED),
+    "passed": ([PASSED], {}, State.VERIFIED),
+    "passed after a failure": ([PASSED, BAD_A], {}, State.VERIFIED),
+    "failed after it passed": ([WRONG_ROWS, PASSED], {}, State.FAILED),
+    "its own check found corruption": ([BAD_A], LOST, State.CORRUPT),
+    "another backup's check found it": ([PASSED], LOST, State.CORRUPT),
+    "corrupt before its first check": ([], LOST, State.CORRUPT),
+    "only the mark is recorded": ([PASSED], {"corrupt_files": {A}}, State.CORRUPT),
+    "a file is gone": ([PASSED], {"incomplete": "missing"}, State.INCOMPLETE),
+    "incomplete and corrupt": ([BAD_A], LOST | {"incomplete": "missing"}, State.INCOMPLETE),
+    "contradicted": ([PASSED], {"contradiction": "another term"}, State.FOREIGN),
+    "repaired": ([BAD_A, PASSED], REPAIRED, State.VERIFIED),
+    "repaired, and never checked": ([], REPAIRED, State.UNCHECKED),
+    "both files repaired": ([BAD_B, BAD_A], REPAIRED, State.VERIFIED),
+    "one of two files repaired": ([BAD_A], REPAIRED | {"corrupt_files": {B}}, State.CORRUPT),
+    "one of two shared files repaired": ([PASSED], REPAIRED | {"corrupt_files": {B}}, State.CORRUPT),
+    "repaired, but with wrong rows": ([BAD_A, WRONG_ROWS], REPAIRED, State.CORRUPT),
+    "repaired, with a settled failure": ([BAD_A, PASSED, WRONG_ROWS], REPAIRED, State.VERIFIED),
+    "repaired, but another file is blamed": ([BAD_OTHER], REPAIRED, State.CORRUPT),
+    "repaired, but incomplete": ([BAD_A], REPAIRED | {"incomplete": "missing"}, State.INCOMPLETE),
+}
+
+
+@pytest.mark.parametrize(("checks", "records", "state"), TABLE.values(), ids=TABLE)
+def test_the_state(checks, records, state):
+    verdict = verdict_of(checks, **records)
+    assert verdict.state is state and bool(verdict.problem) != verdict.is_usable
+
+
+@pytest.mark.parametrize("message", [f"{A} is bad", "reworded", f"{'long ' * 300}{A}"], ids=len)
+def test_the_blamed_file_does_not_depend_on_the_wording(message):
+    error = error_field([Corrupt(message, detail={"path": f"/repo/tables/{A}"})])
+    assert blamed_tables(PASSED._replace(error=error)) == {A}
+
+
+@pytest.mark.parametrize(
+    ("bad", "code"), [([0, 1, 2], 5), ([0], 5), ([2], 0)], ids=["all", "newest", "oldest"]
+)
+@pytest.mark.parametrize("has_only_marks", [False, True])
+def test_the_listing_ends_as_a_full_check_does(months, monkeypatch, bad, code, has_only_marks):
+    """Bug: it showed every backup as corrupt, and reported no problem."""
+    repository = months.repository()
+    for backup in (repository.backups()[number] for number in bad):
+        corrupt(Path(backup.published.path, min(backup.tables)))
+        assert not verify(repository, ONE_BACKUP._replace(backup=backup.id)).ok
+    assert run_admin(["verify", "--repo", months.path], {}, monkeypatch).code == code
+    if has_only_marks:
+        for record in [months.path / "records/log/losses.json", *months.path.glob("records/check/*")]:
+            record.unlink()
+    listed = run_admin(["backup-list", "--repo", months.path, "--format", "json"], {}, monkeypatch)
+    assert [number for number, one in enumerate(listed.json["backups"]) if one["damage"]] == bad
+    assert listed.code == code and len(listed.json["problems"] + listed.json["known_losses"]) >= len(bad)
+
+
+def test_a_backup_that_is_recorded_as_corrupt_is_the_last_choice_of_a_restore(months, monkeypatch):
+    def base():
+        words = ["restore", newest.id, "--repo", months.path, "--dry-run", "--format", "json"]
+        return run_admin(words, {}, monkeypatch).json["plan"]["snapshot"]["id"]
+
+    newest, older, _ = Repository(months.path).list().backups
+    record_losses(months.repository(), [], [newest.id])
+    assert base() == older.id
+    for segment in months.path.glob("wal/*.wal"):
+        segment.unlink()
+    assert base() == newest.id
