@@ -70,18 +70,20 @@ def restore_latest(
             error.remedy = f"two instances have written to this repository; {error.remedy}"
         raise
     except (NotFound, BeyondArchive) as error:  # without an unused claim, the repository has lost its files
-        error.remedy = _lost_files_remedy(config, repository_options(location, key_file))
+        options = repository_options(location, key_file)
+        error.remedy = _lost_files_remedy(config, options, error.detail.get("snapshot_index"))
         raise
     return [f"restored up to index {executed.path.cut.index}", *executed.notes]
 
 
-def _lost_files_remedy(config: Config, options: list[str]) -> str:
+def _lost_files_remedy(config: Config, options: list[str], backup_index: object) -> str:
     """The ways forward, from the one that loses nothing to the one that loses most."""
     node = config.node
-    target = "--data-dir", node.data_dir, "--node-id", node.id, "--until-name", "BACKUP"
+    until = ("--until-index", str(backup_index)) if backup_index else ("--until-name", "BACKUP")
+    target = "--data-dir", node.data_dir, "--node-id", node.id, *until
     return (
-        "mount the repository, or bring its files back; or choose a backup from "
-        f"{admin_command('backup-list', *options)}; then restore it, which loses the writes after it: "
+        "mount the repository, or bring its files back; or look at the backups: "
+        f"{admin_command('backup-list', *options)}; then restore the newest, which loses the writes after it: "
         f"{admin_command('restore', *options, *target)}; or, to start an empty store without any rows, "
         "set protect to another location"
     )

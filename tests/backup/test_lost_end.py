@@ -8,6 +8,7 @@ import pytest
 import neumann.sync
 from neumann import Repository
 from neumann.backup.archive.targets import LATEST
+from neumann.backup.expire import expire
 from neumann.backup.files.check_records import DRILL, Check, write_check
 from neumann.backup.files.evidence import require_end
 from neumann.backup.files.extent import note_log
@@ -15,14 +16,15 @@ from neumann.backup.files.header_cache import open_log, remember_log
 from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.planning import planned
 from neumann.backup.restore.plan import Request
+from neumann.backup.retention.policy import Keep
 from neumann.backup.verify import LOG, QUICK, verify
 from neumann.errors import ArchiveGap, Corrupt
 from neumann.runtime import file_env
 from neumann.storage.wal.segment_file import intact_frames
 from tests.backup.corrupting import zero_seal
-from tests.backup.months import Months
+from tests.backup.months import DAY, Months
 from tests.support.cli import run_admin
-from tests.support.histories import segment_files
+from tests.support.histories import T0, segment_files
 
 
 @pytest.fixture
@@ -138,14 +140,52 @@ def test_corrupt_records_refuse_nothing(months):
     assert restore(months).index == months.cluster.manifest.point.index
 
 
-def test_a_later_backup_replaces_the_lost_log(months):
+def test_a_later_backup_and_its_log_replace_the_lost_log(months):
     for record in RECORDERS:
         record(months.repository())
-    kept = segments(months)[:-1]
+    lost = segments(months)[-1]
     months.pass_days(1)
-    for segment in set(segments(months)) - set(kept):
-        segment.unlink()
+    lost.unlink()
     assert restore(months).index == months.cluster.manifest.point.index
+
+
+@pytest.mark.parametrize("record", [note_log, remember_log, record_probe])
+@pytest.mark.parametrize("has_part", [False, True])
+def test_a_backup_does_not_hide_the_loss_of_its_timelines_log(months, record, has_part):
+    """Bug: the backup had every entry that a record named, so `latest` silently dropped the later ones."""
+    earlier = set(segments(months))
+    months.restore(months.cluster.archived_end.last)
+    months.pass_days(1)
+    record(months.repository())
+    backup, last = months.repository().find("latest"), segments(months)[-1]
+    data = last.read_bytes()
+    months.cluster.put("unrecorded", 1)
+    months.cluster.seal()
+    for segment in set(segments(months)) - earlier:
+        segment.unlink()
+    if has_part:
+        last.with_suffix(".wal.part").write_bytes(data[: intact_frames(data[:-1], "").bytes])
+    assert Repository(months.path).list().problems
+    assert restore(months, until=None, until_name=backup.id, dry_run=True).index == backup.published.index
+    assert refused_after(months) == backup.published.index
+
+
+def test_expired_log_and_a_copy_without_log_refuse_nothing(months):
+    months.pass_days(1)
+    repository, pinned = months.repository(), months.repository().find("latest")
+    timeline, log = str(pinned.manifest.history.timeline), segments(months)
+    Repository(months.path).pin(pinned.id)
+    for record in RECORDERS:
+        record(repository)
+    months.restore(repository.backups()[-1].published.index)
+    months.pass_days(4)
+    for day in (10, 11, 13):
+        expire(repository, Keep(1, 1, 1), lambda day=day: T0 + day * DAY, confirm=True)
+        assert restore(months, timeline=timeline, dry_run=True).index == pinned.published.index
+    assert not any(segment.exists() for segment in log)
+    (months.root / "weekly").mkdir()
+    assert Repository(months.path).copy_to(months.root / "weekly", backups_only=True).ok
+    assert Repository(months.root / "weekly").restore(months.root / "restored", until="latest").rows
 
 
 def test_a_record_that_is_newer_than_the_listing_is_not_a_loss(months):

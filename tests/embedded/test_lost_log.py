@@ -25,7 +25,7 @@ def test_the_remedy_restores_a_backup(tmp_path):
 
     listing, restore = re.findall(r"neumann-admin ([^;]+)", refused.value.remedy)
     assert backup.id in admin(*shlex.split(listing)).out
-    assert admin(*shlex.split(restore.replace("BACKUP", backup.id))).code == 0
+    assert admin(*shlex.split(restore)).code == 0
     with neumann.sync.open(data, protect=repo, restore_if_missing=True) as db:
         db.put("t", "b", 1)
     with neumann.sync.open(tmp_path / "next", protect=repo, restore_if_missing=True) as db:

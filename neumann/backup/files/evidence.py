@@ -15,7 +15,7 @@ from neumann.backup.files.extent import last_segment
 from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.probe_cache import ProbeCache
 from neumann.backup.files.repository import BACKUP, RepositoryFiles
-from neumann.backup.restore.lost_end import Evidence, evidence_beyond, refusal
+from neumann.backup.restore.lost_end import Evidence, evidence_beyond, is_gone_from, refusal
 from neumann.backup.restore.path import RecoveryPath, Snapshot, empty_snapshots, outline_latest, snapshots_in
 from neumann.errors import AccessDenied, Corrupt, RefusedByState
 from neumann.format import names
@@ -50,7 +50,7 @@ def require_end(
     snapshots, _ = snapshots_in(repository.files, repository.snapshots)
     catalog = open_log(repository)
     path = outline(catalog, snapshots)
-    if path.cut.index < evidence.reached_index:
+    if evidence.shows_loss(catalog, path):
         raise refusal(catalog, path, evidence)
 
 
@@ -59,9 +59,8 @@ def recorded_evidence(
 ) -> Iterator[Evidence]:
     """See `RecordedEvidence`."""
     timeline = path.cut.history.timeline
-    for scan in catalog.reader.known_scans(timeline):
-        yield Evidence(scan.last.index, "the cache of log headers", scan.last_time_ns)
     for source in (
+        _from_headers(repository, catalog, path),
         _from_extent(repository, catalog, timeline),
         _from_probe(repository, timeline),
         _from_backups(repository, path, foreign),
@@ -71,6 +70,18 @@ def recorded_evidence(
             yield from source
         except (AccessDenied, Corrupt, OSError, RefusedByState) as error:
             _log.warning("a record that could show a lost end of the log was skipped: %s", error)
+
+
+def _from_headers(repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath) -> Iterator[Evidence]:
+    timeline, source = path.cut.history.timeline, "the cache of log headers"
+    scans = catalog.reader.known_scans(timeline)
+    yield from (Evidence(scan.last.index, source, scan.last_time_ns) for scan in scans)
+    index = max((scan.header.first_index for scan in scans if scan.seal is not None), default=0)
+    if 0 < index <= path.cut.index and is_gone_from(catalog, timeline, index):
+        # Unlike the other records, this cache names expired segments until the next expiry. So do the marks.
+        segment = f"{names.WAL}/{names.segment_name(timeline, index)}"
+        if segment not in repository.marked().paths:
+            yield Evidence(index, source, is_segment=True)
 
 
 def _from_extent(repository: RepositoryFiles, catalog: Catalog, timeline: Timeline) -> Iterator[Evidence]:
@@ -89,6 +100,7 @@ def _from_extent(repository: RepositoryFiles, catalog: Catalog, timeline: Timeli
                 return
             index = scan.last.index + 1
     yield Evidence(index, f"the record of {catalog.directory}/{name}")
+    yield Evidence(key[1], "the record of the log's extent", is_segment=True)
 
 
 def _from_probe(repository: RepositoryFiles, timeline: Timeline) -> Iterator[Evidence]:
@@ -96,6 +108,8 @@ def _from_probe(repository: RepositoryFiles, timeline: Timeline) -> Iterator[Evi
         key = names.parse_segment(name) or names.parse_part(name)
         if end.point is not None and key is not None and key[0] == timeline:
             yield Evidence(end.point.index, f"the leader's record of {name}", end.time_ns)
+            if name.endswith(names.SEGMENT):
+                yield Evidence(key[1], "the leader's record", end.time_ns, is_segment=True)
 
 
 def _from_backups(

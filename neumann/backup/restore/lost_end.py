@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable
 from typing import NamedTuple
 
+from neumann.backup.archive import backups_only
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import contradiction
 from neumann.backup.restore.path import RecoveryPath
 from neumann.errors import ArchiveGap
 from neumann.format import names
+from neumann.format.ids import Timeline
 from neumann.format.times import time_text
 from neumann.storage.snapshot.publish import list_published
 
@@ -22,11 +24,30 @@ LOST_END = "lost_end"
 
 
 class Evidence(NamedTuple):
-    """`source` shows that a timeline reached this index. `time_ns` is the log time there, or 0 if unknown."""
+    """`source` shows that a timeline reached this index. `time_ns` is the log time there, or 0 if unknown.
+
+    With `is_segment`, a segment began at that index. Even if a backup has all its entries, the loss of that
+    segment and of everything after it shows that later writes may be lost.
+    """
 
     reached_index: int
     source: str
     time_ns: int = 0
+    is_segment: bool = False
+
+    def shows_loss(self, catalog: Catalog, path: RecoveryPath) -> bool:
+        """Whether the timeline went, or may have gone, further than this path."""
+        cut = path.cut
+        if self.reached_index > cut.index:
+            # Time never decreases along a log, so a later entry with an earlier time is from a copy of the
+            # cluster.
+            return not 0 < self.time_ns < cut.time_ns
+        expects_log = path.snapshot.manifest.archiving.on and not backups_only.is_on(catalog.names)
+        return (
+            self.is_segment
+            and expects_log
+            and is_gone_from(catalog, cut.history.timeline, self.reached_index)
+        )
 
 
 RecordedEvidence = Callable[[Catalog, RecoveryPath, Container[str]], Iterable[Evidence]]
@@ -51,9 +72,17 @@ def evidence_beyond(
             foreign.add(backup.id)
     if recorded is not None:
         evidence += recorded(catalog, path, foreign)
-    # Time never decreases along a log, so a later entry with an earlier time is from a copy of the cluster.
-    beyond = [one for one in evidence if one.reached_index > cut.index and not 0 < one.time_ns < cut.time_ns]
+    beyond = [one for one in evidence if one.shows_loss(catalog, path)]
     return max(beyond, key=lambda one: one.reached_index, default=None)
+
+
+def is_gone_from(catalog: Catalog, timeline: Timeline, index: int) -> bool:
+    """Whether the segment that began at this index is gone, and so are all later segments and parts."""
+    last = max(catalog.first_indexes(timeline)[-1:], default=0)
+    if last != index or names.segment_name(timeline, index) in catalog.names:
+        return last < index
+    left = catalog.last_to_begin(timeline)  # an interrupted copy may still have the start of it, as a part
+    return left is None or catalog.scan(left, bodies=False).seal is None
 
 
 def refusal(catalog: Catalog, path: RecoveryPath, evidence: Evidence) -> ArchiveGap:
@@ -61,16 +90,20 @@ def refusal(catalog: Catalog, path: RecoveryPath, evidence: Evidence) -> Archive
     cut = path.cut
     when = time_text(cut.time_ns) if cut.time_ns else "the empty initial state"
     note = f"; {path.note}" if path.note else ""
+    finding = f"shows that it reached index {evidence.reached_index}"
+    if evidence.reached_index <= cut.index:
+        segment = names.segment_name(cut.history.timeline, evidence.reached_index)
+        finding = f"names {segment}, which is gone together with any log that followed it"
     return ArchiveGap(
         f"the end of timeline {cut.history.timeline} is missing: it can be restored up to index {cut.index} "
-        f"({when}), but {evidence.source} shows that it reached index {evidence.reached_index}{note}",
+        f"({when}), but {evidence.source} {finding}{note}",
         remedy=f"copy the missing files there, or choose index {cut.index} instead of `latest`",
         detail={
             "reason": LOST_END,
             "timeline": str(cut.history.timeline),
             "last_index": cut.index,
             "last_time_ns": cut.time_ns,
-            "known_index": evidence.reached_index,
+            "known_index": max(evidence.reached_index, cut.index),
             "has_log": not catalog.is_empty,
         },
     )

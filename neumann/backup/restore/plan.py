@@ -159,7 +159,7 @@ class PathFinder:
         catalog, path = archive.catalog, choice.path
         notes = choice.notes + _check_target(request, archive, choice)
         notes += notes_on_path(catalog, path, follows_running=bool(request.running and not request.timeline))
-        if evidence is not None and path.cut.index < evidence.reached_index:
+        if evidence is not None and evidence.shows_loss(catalog, path):
             raise lost_end.refusal(catalog, path, evidence)
         if evidence is None and request.target.kind is TargetKind.LATEST:
             evidence = lost_end.evidence_beyond(catalog, path, archive.backups, self._recorded)
