@@ -6,14 +6,21 @@ starts on that directory, so its next restore of `latest` would not know of the 
 
 from __future__ import annotations
 
+from neumann.backup.archive import timelines
+from neumann.backup.archive.conflict import Conflict
 from neumann.backup.archive.push import push_bytes
+from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.files.retire import open_timelines
 from neumann.backup.restore.destination import RestorePlan
+from neumann.backup.restore.execute import RestoreReport
 from neumann.backup.restore.plan import check_repository_alone
 from neumann.env.interfaces import Disk
-from neumann.errors import BadInput
+from neumann.errors import BadInput, RefusedByState
 from neumann.format import history as history_format
 from neumann.format import names
+from neumann.format.history import History
+from neumann.format.times import time_text
 from neumann.storage.store.manifests import load_newest
 
 
@@ -29,9 +36,26 @@ def require_repeatable(plan: RestorePlan) -> None:
     check_repository_alone(plan)
 
 
-def upload_history(disk: Disk, root: str, repository: RepositoryFiles) -> None:
-    """Make `latest` mean the timeline of this restored directory. It can be repeated."""
-    manifest = load_newest(disk, names.Paths(root).store)
+def upload_history(disk: Disk, report: RestoreReport, repository: RepositoryFiles) -> None:
+    """Make `latest` mean the state of this restore. It can be repeated until the store has run again. After
+    that it would roll nothing back, and raises RefusedByState."""
+    destination = report.plan.destination
+    manifest = load_newest(disk, names.Paths(destination.root).store)
     assert manifest is not None, "the restore has written or checked it"
+    if report.already and (report.has_advanced or _has_continued(repository, manifest.history)):
+        change = "a new directory for --to" if destination.to else "--again"
+        raise RefusedByState(
+            f"nothing was rolled back: {destination.root} was restored to this point at "
+            f"{time_text(report.restored.made_ns, 3)}, and the store has run or was restored since then",
+            remedy=f"to roll back again and lose the later writes, repeat the command with {change}",
+        )
     name = names.history_name(manifest.history.timeline)
     push_bytes(name, history_format.encode(manifest.history), repository.folder(names.WAL))
+
+
+def _has_continued(repository: RepositoryFiles, history: History) -> bool:
+    """Whether `latest` would be anything but the start of this timeline, even with its history file."""
+    catalog = open_timelines(repository)
+    catalog.add_history(history)
+    meant = timelines.resolve(catalog, LATEST)
+    return isinstance(meant, Conflict) or meant.history != history or history.timeline in catalog.timelines

@@ -18,12 +18,13 @@ from neumann.backup.archive.catalog import Catalog, restore_points
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.files.evidence import recorded_evidence
 from neumann.backup.files.header_cache import known_files, open_log, remember_read
-from neumann.backup.files.losses import read_losses
+from neumann.backup.files.losses import is_loss, read_losses
 from neumann.backup.files.repository import BACKUP, Backup, RepositoryFiles
 from neumann.backup.files.verdict import verdict_of
 from neumann.backup.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
 from neumann.backup.restore.destination import Destination, RestorePlan, with_destination
 from neumann.backup.restore.lost_end import LOST_END
+from neumann.backup.restore.path import RESTORABLE_INDEX
 from neumann.backup.restore.plan import (
     BaseCheck,
     PathFinder,
@@ -131,11 +132,16 @@ def _refuse_contradicted_backup(request: Request, plan: Plan) -> None:
 def _offering_the_rest(
     request: Request, destination: Destination, repository: RepositoryFiles | None, *, dry_run: bool
 ) -> Iterator[None]:
-    """If the end of the log is lost, add the command that restores what is left to the refusal."""
+    """If the end of the log is lost, add the command that restores what is left to the refusal. A start also
+    gets it for a gap or corruption in the log, because it has no command line to which to add an option."""
     try:
         yield
-    except ArchiveGap as error:
-        if error.detail.get("reason") != LOST_END:
+    except (ArchiveGap, Corrupt) as error:
+        if error.detail.get("reason") == LOST_END:
+            index = error.detail["last_index"]
+        elif request.is_automatic and error.detail.get(RESTORABLE_INDEX) and is_loss(error):
+            index = error.detail[RESTORABLE_INDEX]
+        else:
             raise
         options = {
             "--wal-dir": request.wal_dir,
@@ -146,9 +152,9 @@ def _offering_the_rest(
             "--node-id": destination.node_id,
             "--advertise": destination.address if destination.peers else "",
             "--to": "" if request.is_automatic else destination.to,  # a node stages its restore there
-            "--until-index": str(error.detail["last_index"]),
+            "--until-index": str(index),
         }
-        makes_latest = request.is_automatic and error.detail["has_log"]
+        makes_latest = request.is_automatic and error.detail.get("has_log", True)
         flags = {
             "--make-latest": makes_latest,
             "--as-new-cluster": destination.as_new_cluster,
@@ -160,8 +166,8 @@ def _offering_the_rest(
         words += [flag for flag, is_set in flags.items() if is_set]
         start = "start it again" if makes_latest else "start it on that directory"
         error.remedy += (
-            "; to restore that state and lose the later writes, run this with the node stopped, and then "
-            f"{start}: {admin_command('restore', *words)}"
+            f"; to restore index {index} and lose the later writes, run this with the node stopped, and "
+            f"then {start}: {admin_command('restore', *words)}"
         )
         raise
 

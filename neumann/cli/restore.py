@@ -105,7 +105,7 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
         if report is not None:
             give_to_owner(destination.root)
             if make_latest and repository is not None:
-                upload_history(env.disk, destination.root, repository)
+                upload_history(env.disk, report, repository)
                 call.note(f"recorded timeline {report.restored.timeline} in {repository.location}")
     if report is None:
         text = "\n".join([*plan_lines(summary), "the same command without --dry-run will reach this point"])

@@ -53,6 +53,9 @@ from neumann.progress import Progress
 from neumann.storage.snapshot.publish import list_published, table_path
 from neumann.storage.wal.segment_file import End, SegmentScan
 
+RESTORABLE_INDEX = "restorable_index"
+"""In the detail of a gap or corruption that blocks `latest`: the last index that can be restored."""
+
 
 class Snapshot(NamedTuple):
     """A snapshot to begin with. `directory` has its tables, `kind` is for messages."""
@@ -417,6 +420,8 @@ def _refusal(
     catalog: Catalog, snapshots: Sequence[Snapshot], stretches: list[Stretch], target: Target, reach: Reach
 ) -> NeumannError:
     if reach.error is not None:
+        if target.kind is TargetKind.LATEST:
+            reach.error.detail[RESTORABLE_INDEX] = reach.cursor.index
         if isinstance(reach.error, ArchiveGap):
             reach.error.remedy = (
                 f"{_recoverable(catalog, snapshots, stretches)}; or restore the missing files"
