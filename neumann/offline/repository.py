@@ -90,7 +90,7 @@ class Repository:
             depth: "quick" reads listings, records and headers. "full" reads every byte, and the rows of the
                 newest backup. "restore" also runs real restores in TMPDIR.
             record: Store the result of a "full" or "restore" check, which marks that backup as verified.
-                Pass False if you have read-only access.
+                If the repository is read-only or full, a warning is logged, and `not_recorded` says why.
             progress: Called with the work done and the total work.
 
         Returns:
@@ -100,7 +100,10 @@ class Repository:
             raise BadInput(f"invalid depth {depth!r}", remedy=f"use one of {', '.join(verify.DEPTHS)}")
         scope = verify.DEPTHS[depth]
         with opened(self.location, self._key_file) as (_, files):
-            return verify.verify(files, scope._replace(record=record and scope.record), progress=progress)
+            report = verify.verify(files, scope._replace(record=record and scope.record), progress=progress)
+        if report.not_recorded:
+            logging.getLogger("neumann.backup").warning("%s: %s", verify.NOT_RECORDED, report.not_recorded)
+        return report
 
     def restore(
         self,

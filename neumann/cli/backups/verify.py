@@ -32,7 +32,8 @@ def verify(call: Call, depth: str, repo: str | None) -> None:
     """Check the backups and the log in a repository.
 
     quick reads listings, records and headers. full reads every byte, and the rows of the newest backup.
-    restore also runs real restores, as drill does.
+    restore also runs real restores, as drill does. In a read-only or full repository, the result is printed but
+    not recorded.
 
     Exits 4 if log is missing, 5 for corruption, and 6 for files of another cluster.
     """
@@ -128,7 +129,10 @@ def _show(call: Call, report: Verification, scope: Scope) -> None:
         "content_digest": content.digest.hex() if content is not None else None,
         "seconds": report.seconds,
         "damage": [{"error": error.message, "remedy": error.remedy} for error in report.problems],
+        "not_recorded": report.not_recorded,
     }
+    if report.not_recorded:  # even with --quiet, because nothing expires without verified backups
+        click.echo(f"warning: {engine.NOT_RECORDED}: {output.one_line(report.not_recorded)}", err=True)
     if scope.restore == "drill":
         body["newest"] = _drill_json(report)
     finish(call, report, body, list(_lines(report, scope)))

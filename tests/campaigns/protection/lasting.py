@@ -55,7 +55,7 @@ class Lasting(Scenario):
 
         def observed_verify(repository, scope, **options):
             report = real_verify(repository, scope, **options)
-            if scope.record:
+            if scope.record and not report.not_recorded:
                 site = self.second if repository.location == self.second.location else self.properties
                 site.note_check(scope, report)
             return report
@@ -135,12 +135,8 @@ class Lasting(Scenario):
         env, repository = self._operator(site)
         one = verify.ONE_BACKUP._replace(backup=self.random.choice(repository.backups()).id)
         scope = verify.FULL._replace(cluster=False) if is_full else one
-
-        def check():
-            problems = verify.verify(repository, scope, env=env).problems
-            self.world.note("checked", *(problem.message for problem in problems))
-
-        fits(check)  # a full disk has no space for its result
+        problems = verify.verify(repository, scope, env=env).problems
+        self.world.note("checked", *(problem.message for problem in problems))
         self._damaged()
 
     def check_repository(self):
