@@ -22,6 +22,9 @@ from neumann.backup import upload
 from neumann.backup.archive import claim
 from neumann.backup.archive.backups_only import start as start_backups_only
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.compressed import (
+    explain,
+)
 from neumann.backup.archive.ownership import require_own
 from neumann.backup.archive.push import PushResult, push
 from neumann.backup.archive.writer import read_intact
@@ -163,6 +166,8 @@ def copy(
     problems += unreadable
     problems += [corrupt[name] for name in sorted(corrupt.keys() - listed)]
     problems += _lost_at_source(source, listed, set(recorded) - {backup.id for backup in backups})
+    if not backups_only:
+        problems = explain(here.catalog.directory, listed, problems)
     problems += _reconcile_markers(here, there, selection)
     newest = next((backup.id for backup in backups if backup.id in present), "")
     if (moved or there.catalog.retired) and not problems:

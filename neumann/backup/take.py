@@ -12,6 +12,9 @@ from typing import NamedTuple, Protocol
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup import admission, upload
+from neumann.backup.archive.compressed import (
+    compressed_files,
+)
 from neumann.backup.files.extent import note_log
 from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import BACKUP, CLUSTER, RepositoryFiles
@@ -170,13 +173,15 @@ def _flush_archive(cluster: Cluster, manifest: Manifest) -> bool:
 
 
 def _check_log_reaches(repository: RepositoryFiles, manifest: Manifest) -> bool:
-    """False if the repository has no log at all. ArchiveGap if its log ends before the backup."""
+    """False if the repository has no log, or a compressed one. ArchiveGap if it ends before the backup."""
     catalog = open_log(repository)
     if catalog.is_empty:
         return False
     newest = catalog.last_to_begin(manifest.history.timeline)
     end = catalog.scan(newest, bodies=False).last.index if newest is not None else 0
     if end < manifest.point.index:
+        if compressed_files(catalog.names):  # checks report them
+            return False
         raise ArchiveGap(
             f"backup {manifest.snapshot_id} is complete, but the log in {catalog.directory} ends at index "
             f"{end}",

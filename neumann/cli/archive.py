@@ -16,6 +16,9 @@ import click
 from neumann.backends.router import Backends
 from neumann.backup.archive import search as search_engine
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.compressed import (
+    compressed_error,
+)
 from neumann.backup.archive.log_check import exit_code_of
 from neumann.backup.archive.ownership import require_own
 from neumann.backup.archive.read_back import read_back
@@ -179,7 +182,9 @@ def wal_search(
     with open_backends() as files:
         catalog = _catalog(call, files, archive, find_source(call, files, archive).wal_directory)
         if catalog.is_empty:  # a search of nothing must not succeed
-            raise NotFound(f"{catalog.directory or 'wal/'} holds no log", remedy="is it mounted?")
+            raise compressed_error(catalog.directory, catalog.names) or NotFound(
+                f"{catalog.directory or 'wal/'} holds no log", remedy="is it mounted?"
+            )
         matches = list(islice(search(catalog, Query(table, key, op, *times), problems), limit + 1))
     entries = [
         {

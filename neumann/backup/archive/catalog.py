@@ -18,6 +18,9 @@ from typing import NamedTuple
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import find_cold, is_cold, parallel_reads, require_warm
 from neumann.backup.archive import backups_only
+from neumann.backup.archive.compressed import (
+    refuse_compressed_content,
+)
 from neumann.backup.archive.parts import part_key
 from neumann.backup.archive.reader import KnownSegment, LogReader, SegmentFile, SegmentKey
 from neumann.backup.archive.tail import reconcile
@@ -356,7 +359,9 @@ class Catalog:
         path = f"{self.directory}/{names.history_name(timeline)}"
         self._unread_histories.remove(timeline)
         try:
-            history = history_format.decode(read_file(self.disk, path), path)
+            data = read_file(self.disk, path)
+            refuse_compressed_content(data, path)
+            history = history_format.decode(data, path)
             if history.timeline != timeline:
                 raise Corrupt(f"{path}: is the history of {history.timeline}")
         except (Corrupt, FormatTooNew, ColdObject) as error:  # a backup's manifest has the history too

@@ -8,6 +8,9 @@ from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import is_plain_file
+from neumann.backup.archive.compressed import (
+    refuse_compressed_content,
+)
 from neumann.backup.archive.parts import list_with_parts, part_key, vanished_error
 from neumann.env.interfaces import Files
 from neumann.env.scratch import Spool
@@ -291,6 +294,7 @@ def _read_end(disk: Files, path: str) -> bytes:
 def _decode_head(data: bytes, size: int, path: str, key: SegmentKey) -> SegmentFile:
     if not size:
         raise Corrupt(f"{path}: the file is empty")
+    refuse_compressed_content(data, path)
     header = segment_format.decode_header(data, path)
     if (header.timeline, header.first_index) != key:
         raise Corrupt(

@@ -10,6 +10,9 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from neumann.backup.archive.catalog import NO_END, Catalog, gap
+from neumann.backup.archive.compressed import (
+    compressed_error,
+)
 from neumann.backup.archive.reader import SegmentFile
 from neumann.errors import ColdObject, Corrupt, NeumannError
 from neumann.format.command import BATCH, DELETE, PUT, Command, decode_body, is_expiry
@@ -49,6 +52,7 @@ class Entry(NamedTuple):
 def search(catalog: Catalog, query: Query, problems: list[NeumannError]) -> Iterator[Entry]:
     """The matching entries, oldest first in each timeline. Adds to `problems` what could not be read."""
     assert query.op is None or query.op in OPERATIONS
+    problems += filter(None, [compressed_error(catalog.directory, catalog.names)])
     for timeline in catalog.timelines:
         yield from _in_timeline(catalog, timeline, query, problems)
     problems += [problem.error for problem in catalog.problems if problem.error not in problems]

@@ -102,7 +102,7 @@ def _write(repository: RepositoryFiles, losses: Losses) -> None:
 
 def is_loss(problem: NeumannError) -> bool:
     """Whether this is missing or corrupt log or backup data. An operator can repair the other problems: the
-    work of another cluster, and the files whose errors name a `file_kind` (record, history, key)."""
+    work of another cluster, and the files whose errors name a `file_kind`, such as a record or a key."""
     return isinstance(problem, ArchiveGap | Corrupt) and "file_kind" not in problem.detail
 
 

@@ -18,6 +18,11 @@ from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import parallel_reads
 from neumann.backup.archive import backups_only, claim, sources, timelines
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.compressed import (
+    MISSING_LOG,
+    compressed_error,
+    compressed_files,
+)
 from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.restore import lost_end, newest_backup
@@ -46,6 +51,7 @@ from neumann.errors import (
     Unavailable,
     WrongHistory,
 )
+from neumann.format import names
 from neumann.format.names import SNAPSHOTS, WAL, Paths
 from neumann.storage.store.manifests import load_newest
 
@@ -154,12 +160,17 @@ class PathFinder:
         env, corrupt = self._env, corrupt or {}
         archive = self._list_archive(request, catalog)
         check = partial(self._check_base, corrupt)
-        choice = guess_base(env, request, archive, check) or choose_base(env, request, archive, check)
+        try:
+            choice = guess_base(env, request, archive, check) or choose_base(env, request, archive, check)
+        except MISSING_LOG:
+            _refuse_compressed(archive.catalog)
+            raise
         choice = self._avoid_suspects(request, archive, check, choice)
         catalog, path = archive.catalog, choice.path
         notes = choice.notes + _check_target(request, archive, choice)
         notes += notes_on_path(catalog, path, follows_running=bool(request.running and not request.timeline))
         if evidence is not None and evidence.shows_loss(catalog, path):
+            _refuse_compressed(catalog)
             raise lost_end.refusal(catalog, path, evidence)
         if evidence is None and request.target.kind is TargetKind.LATEST:
             evidence = lost_end.evidence_beyond(catalog, path, archive.backups, self._recorded)
@@ -314,6 +325,8 @@ def _candidates(
 def _check_target(request: Request, archive: Archive, choice: Choice) -> list[str]:
     """Refuse a path that may not end where the operator means. Returns notes on what `latest` means here."""
     catalog, path = archive.catalog, choice.path
+    if _may_need_compressed(request, catalog, path):
+        _refuse_compressed(catalog)
     if request.target.kind is TargetKind.TIME:
         refuse_unreliable_time(catalog, path)
     if _means_newest_backup(request, catalog):
@@ -323,6 +336,27 @@ def _check_target(request: Request, archive: Archive, choice: Choice) -> list[st
     if catalog.is_empty and not archive.is_unused:
         return notes_on_missing_log(catalog.directory or f"{request.repo}/{WAL}", path, choice.has_snapshots)
     return []
+
+
+def _may_need_compressed(request: Request, catalog: Catalog, path: RecoveryPath) -> bool:
+    """Whether compressed files may continue the log, or have a timeline that the target would mean."""
+    kind, own = request.target.kind, path.cut.history.timeline
+    if kind not in (TargetKind.LATEST, TargetKind.TIME):
+        return False
+    for name in compressed_files(catalog.names):
+        timeline, index = (
+            names.parse_segment(name) or names.parse_part(name) or (names.parse_history(name), 0)
+        )
+        if timeline not in catalog.histories and not request.timeline:
+            return True
+        if kind is TargetKind.LATEST and (catalog.is_empty or (timeline == own and index > path.cut.index)):
+            return True
+    return False
+
+
+def _refuse_compressed(catalog: Catalog) -> None:
+    if (error := compressed_error(catalog.directory, catalog.names)) is not None:
+        raise error
 
 
 def _source(files: Files, request: Request, *, may_be_empty: bool) -> sources.Source:

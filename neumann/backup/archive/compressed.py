@@ -1,0 +1,75 @@
+"""Recognizes log files that an `archive_command` has compressed, so that they are not reported as lost."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, NeumannError, NotFound
+from neumann.format import names
+
+COMPRESSED = "compressed"
+"""The `file_kind` in the detail of these errors."""
+MISSING_LOG = (ArchiveGap, BeyondArchive, NotFound)
+"""The errors that compressed files cause, because no reader takes them for log."""
+
+
+class _Format(NamedTuple):
+    magic: bytes
+    unpack: str
+
+
+_FORMATS = {
+    "gz": _Format(b"\x1f\x8b\x08", "gzip -d"),
+    "bz2": _Format(b"BZh", "bzip2 -d"),
+    "xz": _Format(b"\xfd7zXZ", "xz -d"),
+    "zst": _Format(b"\x28\xb5\x2f\xfd", "zstd -d --rm"),
+    "lz4": _Format(b"\x04\x22\x4d\x18", "lz4 -d -m --rm"),
+}
+
+
+def compressed_files(listed: Sequence[str]) -> dict[str, str]:
+    """The suffix of each log file that is there only in compressed form, by its original name."""
+    present = set(listed)
+    return {
+        name: suffix
+        for name, _, suffix in (one.rpartition(".") for one in listed)
+        if suffix in _FORMATS
+        and name not in present
+        and (names.parse_segment(name) or names.parse_part(name) or names.parse_history(name))
+    }
+
+
+def compressed_error(directory: str, listed: Sequence[str]) -> NotFound | None:
+    """One error for all `compressed_files` of an archive, or None if it has none."""
+    if not (files := compressed_files(listed)):
+        return None
+    name, suffix = min(files.items())
+    how, where = "unpack them", shlex.quote(f"{directory}/")
+    if not directory.startswith("/"):
+        how, where = "copy the archive to a local directory, and use that after running this in it", "."
+    return NotFound(
+        f"{directory} has compressed log files, which neumann does not read, such as {name}.{suffix}",
+        remedy=f"{how}: find {where} -name '*.{suffix}' -exec {_FORMATS[suffix].unpack} {{}} +",
+        detail={"file_kind": COMPRESSED},
+    )
+
+
+def explain(directory: str, listed: Sequence[str], problems: list[NeumannError]) -> list[NeumannError]:
+    """The problems of a check. While files are compressed, it cannot tell whether any log is missing."""
+    error = compressed_error(directory, listed)
+    return (
+        problems if error is None else [error, *(one for one in problems if not isinstance(one, MISSING_LOG))]
+    )
+
+
+def refuse_compressed_content(data: bytes, path: str) -> None:
+    """Corrupt if a file that begins with these bytes was compressed without a change of its name."""
+    for suffix, (magic, unpack) in _FORMATS.items():
+        if data.startswith(magic):
+            raise Corrupt(
+                f"{path} is compressed, and neumann does not read compressed log files",
+                remedy=f"add .{suffix} to the name of each such file, and unpack it with `{unpack}`",
+                detail={"file_kind": COMPRESSED},
+            )
