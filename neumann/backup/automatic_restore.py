@@ -88,7 +88,7 @@ def _lost_files_remedy(config: Config, options: list[str], backup_index: object)
     target = "--data-dir", node.data_dir, "--node-id", node.id, *until
     return (
         "mount the repository, or bring its files back; or look at the backups: "
-        f"{admin_command('backup-list', *options)}; then restore the newest, which loses the writes after it: "
+        f"{admin_command('backup-list', *options)}; then restore the newest, and lose the later writes: "
         f"{admin_command('restore', *options, *target)}; or, to start an empty store without any rows, "
         "set protect to another location"
     )

@@ -70,17 +70,23 @@ def planned_restore(
     *,
     cluster: ClusterView = NO_CLUSTER,
     dry_run: bool = False,
+    make_latest: bool = False,
 ) -> Iterator[RestorePlan]:
     """Plan a restore, for use in a `with` block. Changes nothing. DiskFull if there is no disk space.
 
     A dry run reads every byte that the restore will use, and must also work on a machine that has only the
     repository. A restore of `latest` next to a running `cluster` must reach all that it has archived. After
-    an automatic restore, the end of the block renews the repository's header cache.
+    an automatic restore, the end of the block renews the repository's header cache. With `make_latest`, the
+    command in a remedy has that flag, as it always does for an automatic restore.
     """
     request = replace(request, running=request.running or cluster.timeline)
     resolved = _resolve(repository, request, None)
     finder = _path_finder(env, resolved, repository, verify_base if dry_run else destination.check_base)
-    with contextlib.closing(finder), _offering_the_rest(request, destination, repository, dry_run=dry_run):
+    make_latest = make_latest or request.is_automatic
+    with (
+        contextlib.closing(finder),
+        _offering_the_rest(request, destination, repository, dry_run=dry_run, make_latest=make_latest),
+    ):
         way = finder.plan(resolved)
         _refuse_contradicted_backup(request, way)
         plan = with_destination(env, way, destination)
@@ -130,16 +136,21 @@ def _refuse_contradicted_backup(request: Request, plan: Plan) -> None:
 
 @contextlib.contextmanager
 def _offering_the_rest(
-    request: Request, destination: Destination, repository: RepositoryFiles | None, *, dry_run: bool
+    request: Request,
+    destination: Destination,
+    repository: RepositoryFiles | None,
+    *,
+    dry_run: bool,
+    make_latest: bool,
 ) -> Iterator[None]:
-    """If the end of the log is lost, add the command that restores what is left to the refusal. A start also
-    gets it for a gap or corruption in the log, because it has no command line to which to add an option."""
+    """If the end of the log is lost, add the command that restores what is left to the refusal. With
+    `make_latest`, do so for a gap or corruption too: without that flag, the next start would fail again."""
     try:
         yield
     except (ArchiveGap, Corrupt) as error:
         if error.detail.get("reason") == LOST_END:
             index = error.detail["last_index"]
-        elif request.is_automatic and error.detail.get(RESTORABLE_INDEX) and is_loss(error):
+        elif make_latest and error.detail.get(RESTORABLE_INDEX) and is_loss(error):
             index = error.detail[RESTORABLE_INDEX]
         else:
             raise
@@ -154,7 +165,7 @@ def _offering_the_rest(
             "--to": "" if request.is_automatic else destination.to,  # a node stages its restore there
             "--until-index": str(index),
         }
-        makes_latest = request.is_automatic and error.detail.get("has_log", True)
+        makes_latest = make_latest and error.detail.get("has_log", True)
         flags = {
             "--make-latest": makes_latest,
             "--as-new-cluster": destination.as_new_cluster,

@@ -159,7 +159,9 @@ def _run(
     make_latest: bool,
 ) -> tuple[dict[str, Any], RestoreReport | None]:
     cluster = query_cluster(call) if dry_run or destination.is_restore_test else NO_CLUSTER
-    with planned_restore(env, request, destination, repository, cluster=cluster, dry_run=dry_run) as plan:
+    with planned_restore(
+        env, request, destination, repository, cluster=cluster, dry_run=dry_run, make_latest=make_latest
+    ) as plan:
         if make_latest:
             require_repeatable(plan)
         summary = plan_json(plan)

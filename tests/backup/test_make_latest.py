@@ -51,6 +51,7 @@ def test_a_repetition_that_would_roll_nothing_back_is_refused(months, monkeypatc
     if since == "another restore":
         assert roll_back(cluster.archived_end.last, "other") == 0
     else:
+        max(months.path.glob("wal/*.history")).unlink()  # the run uploads it again
         cluster = Cluster.restored(cluster, str(months.root / "chosen"), cluster.rows_at(index))
         cluster.put("bad", 1)
         cluster.seal()

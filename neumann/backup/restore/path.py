@@ -539,7 +539,8 @@ def _add_segment(
     else:
         _add_part(catalog, segment, last_index, stop, reach)
     ends_well = scan.end is End.SEALED or is_partial  # a later part may replace the end of a corrupt one
-    if reach.error is None and not reach.complete and is_intact and not ends_well:
+    needs_more = not reach.complete and reach.cursor.index < stretch.fork_index
+    if reach.error is None and needs_more and is_intact and not ends_well:
         _end_corrupt(scan, stop, reach)
     return True
 

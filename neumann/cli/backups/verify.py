@@ -32,8 +32,8 @@ def verify(call: Call, depth: str, repo: str | None) -> None:
     """Check the backups and the log in a repository.
 
     quick reads listings, records and headers. full reads every byte, and the rows of the newest backup.
-    restore also runs real restores, as drill does. In a read-only or full repository, the result is printed but
-    not recorded.
+    restore also runs real restores, as drill does. In a read-only or full repository, the result is printed
+    but not recorded.
 
     Exits 4 if log is missing, 5 for corruption, and 6 for files of another cluster.
     """
