@@ -30,6 +30,7 @@ def test_the_commands(tmp_path):
     site.cluster, site.new_cluster = Cluster(tmp_path, ["n1"], sections), Cluster(tmp_path, ["m1"])
     try:
         site.repository.mkdir(parents=True)
+        (tmp_path / "offsite").rmdir()  # the page must create it
         site.cluster.start("--bootstrap")
         site.put("berlin", 1)
         for section in dict.fromkeys(block.section for block in blocks(PAGE) if block.language == "console"):
@@ -47,6 +48,4 @@ def test_the_commands(tmp_path):
 
 
 def test_the_program(tmp_path):
-    for name in ("backups", "offsite"):
-        (tmp_path / name).mkdir()
-    must([sys.executable, "-c", f"import os; os.chdir({str(tmp_path)!r})\n{only_block('python')}"])
+    must([sys.executable, "-c", f"from os import chdir; chdir({str(tmp_path)!r})\n{only_block('python')}"])
