@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
+import shlex
 import socket
 import socketserver
 import threading
@@ -31,6 +33,13 @@ def test_the_commands_say_what_is_printed(tmp_path: Path) -> None:
         cluster.start("--bootstrap")
         replaced = {PRINTED: cluster.members[0].admin_url}
         assert sum(readme.check_text(text, replaced) for text in texts) == 13
+        [watch] = readme.dialogue(guide.printed("Watches", "text", replaced))
+        expected = re.compile(re.sub(r"2026.*Z", ".*Z", re.escape(watch.output)))
+        curl = Process("curl", shlex.split(watch.command), tmp_path / "events")
+        try:
+            curl.wait_until(lambda: bool(expected.match(curl.log.read_text())), 60, "printing the event")
+        finally:
+            curl.kill()
 
 
 @contextlib.contextmanager
