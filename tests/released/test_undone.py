@@ -15,7 +15,8 @@ import google_crc32c
 import pytest
 
 import neumann.sync
-from tests.support.cluster import BIN, must
+from tests.released.stores import revert, rows
+from tests.support.cluster import must
 
 TOTALS = {"a": 70, "b": 5.0, neumann.key("ü ☃", 43): 2**63 + 1}
 
@@ -33,16 +34,8 @@ def stored(tmp_path, monkeypatch):
     return tmp_path
 
 
-def rows(db, table):
-    return {row.key: row.value for row in db.scan(table)}
-
-
 def totals(db):
     return {key: order["total"] for key, order in rows(db, "orders").items()}
-
-
-def revert(file, *flags):
-    must([BIN / "neumann-admin", "revert", "--input", file, *flags, "--confirm", "--data-dir", "data"])
 
 
 def test_the_pickled_changes_are_those_of_the_repository(stored):

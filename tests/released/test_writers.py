@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import neumann.sync
-from tests.released.test_undone import revert, rows
+from tests.released.stores import revert, rows
 from tests.support.cluster import BIN, must
 
 GOOD = {f"o{n}": {"price": {"net": n, "tax": 1.0}, "status": "paid", "by": n % 3} for n in range(1, 7)}
