@@ -24,14 +24,6 @@ SERVERS = {
 JOB = "A job in a container"
 MOVE = "Start a fresh repository"
 PATH = f"PATH={BIN}:/usr/bin:/bin"
-DJANGO_PROJECT = """
-from pathlib import Path
-from django.conf import settings
-from django.core.wsgi import get_wsgi_application
-
-settings.configure(BASE_DIR=Path(__file__).parent, ROOT_URLCONF="urls", ALLOWED_HOSTS=["127.0.0.1"])
-application = get_wsgi_application()
-"""
 
 
 def install(section, directory):
@@ -47,12 +39,15 @@ def test_every_section_has_a_test():
 
 @pytest.mark.parametrize("section", SERVERS)
 def test_a_web_application(section, tmp_path):
-    (tmp_path / "wsgi.py").write_text(DJANGO_PROJECT)
+    method = "POST"
+    if section == "Django":
+        must(["env", "-C", tmp_path, sys.executable, "-m", "django", "startproject", "mysite", "."])
+        method = "GET"  # A POST would need a CSRF token.
     command = f"{install(section, tmp_path)} {SERVERS[section]}"
     with Instance(tmp_path / "data", command, {"HOME": str(tmp_path)}) as app:
         app.start()
-        first = until(lambda: app.request("POST", "/visits"), "it responds", 120)
-        assert [app.request("POST", "/visits") for _ in range(5)] == [first + n for n in range(1, 6)]
+        first = until(lambda: app.request(method, "/visits"), "it responds", 120)
+        assert [app.request(method, "/visits") for _ in range(5)] == [first + n for n in range(1, 6)]
         app.stop()
         app.wait()
     with neumann.sync.open(app.data) as db:

@@ -6,23 +6,25 @@ import sys
 
 import pytest
 
+import neumann.sync
 from tests.support.apps import run_example_cluster
-from tests.support.cluster import must
+from tests.support.cluster import BIN, must
 from tests.support.pages import DOCS, blocks
 
-BLOCKS = [
-    block
-    for page in ("embedding", "monitoring")
-    for block in blocks(DOCS / f"guides/{page}.md")
-    if block.language == "python" and block.section != "A cluster"
-]
 
-
-@pytest.mark.parametrize("block", BLOCKS, ids=lambda block: block.section)
-def test_block(block, tmp_path):
-    program = block.text.replace("s3://backups/app", "backups")
-    assert "s3:" not in program
-    must(["env", "-C", tmp_path, sys.executable, "-W", "error", "-c", program])
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("page", ["embedding", "monitoring"])
+def test_the_blocks_in_order(page, tmp_path):
+    """A reader runs them in one directory."""
+    here = ["env", "-C", tmp_path, f"PATH={BIN}:/usr/bin:/bin"]
+    for block in blocks(DOCS / f"guides/{page}.md"):
+        text = block.text.replace("s3://backups/app", "backups")
+        if block.language == "python" and block.section != "A cluster":
+            assert "s3:" not in text
+            must([*here, sys.executable, "-W", "error", "-c", text])
+        elif block.language == "sh":
+            with neumann.sync.open(tmp_path / "data", shared=True):  # The page says that the store runs.
+                must([*here, "bash", "-ec", text])
 
 
 @pytest.mark.slow

@@ -15,8 +15,6 @@ def test_the_commands(tmp_path):
     try:
         site.cluster.start("--bootstrap")
         cities = {"berlin": {"country": "DE"}, "rome": {"country": "IT"}}
-        for key, value in cities.items():
-            site.put(key, value)
         for block in blocks(PAGE):
             site.section(block.section)
         assert not site.problems, "\n".join(site.problems)

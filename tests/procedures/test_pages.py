@@ -7,7 +7,7 @@ from tests.support.pages import DOCS, blocks
 EXECUTED = {
     "guides/applications.md": {"python"},  # tests/embedded/test_applications_page.py
     "guides/backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
-    "guides/embedding.md": {"python"},  # tests/embedded/test_pages.py
+    "guides/embedding.md": {"python", "sh"},  # tests/embedded/test_pages.py
     "guides/monitoring.md": {"python"},  # tests/embedded/test_pages.py
     "guides/without-a-volume.md": {"console", "python"},  # tests/embedded/test_applications_page.py
     "guides/frameworks.md": {"python"},  # tests/contrib/test_frameworks.py

@@ -21,6 +21,8 @@ from tests.support.pages import DOCS, Block, blocks
 from tests.support.site import NODES, Site, Typed, dialogue
 
 PAGE = DOCS / "guides/standard-tools.md"
+TODAY = "20250630"
+"""It is fixed because a run may cross midnight, and differs from the page's example date."""
 _ANSIBLE = re.compile(r'ansible "?([\w,]+)"? -m (systemd|shell) -a "(.*)"')
 
 # The original lines, in the format of a console block. Those that show an error must fail.
@@ -102,8 +104,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
     repository = tmp_path / "backup/backups/neumann"
     [config] = [block for block in blocks(PAGE) if block.language == "toml"]
     site = ByHand(tmp_path, PAGE, tomllib.loads(config.text.replace("/mnt/backup", str(repository))))
-    for name in ("wal", "snapshots"):
-        (repository / name).mkdir(parents=True)
+    (repository / "wal").mkdir(parents=True)  # as the page says
     (tmp_path / "sshd").mkdir()
     with remotes.ssh_host(tmp_path / "sshd") as host, remotes.store() as bucket:
         host.config.write_text(host.config.read_text().replace("Host backup", "Host backup node1"))
@@ -115,7 +116,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
         site.program("watch", 'exec sh -c "$1"')  # once
         # An archive of a machine's directory has its paths as on that machine.
         site.environ = {"TAR_OPTIONS": f"--transform=s,^{str(tmp_path)[1:]}/n1/,,"}
-        site.replaced = {"$(date +%Y%m%d)": "20240115"}
+        site.replaced = {"$(date +%Y%m%d)": TODAY}
         try:
             yield site
         finally:
@@ -171,6 +172,7 @@ def test_the_page(site: ByHand) -> None:
     assert site.rows(site.cluster) == wanted
 
     site.run(FULL_RESTORE)
+    site.replaced["20240115"] = TODAY
     site.section("Restore a full backup")
     site.cluster.wait_voters(3)
     assert site.rows(site.cluster) == backed_up

@@ -18,17 +18,12 @@ import neumann
 import neumann.sync
 from neumann.errors import ConditionFailed, NeumannError, TimelineChanged, WrongHistory
 from tests.support.cluster import Cluster, must
-from tests.support.pages import DOCS, Block, blocks
+from tests.support.pages import DOCS, blocks
 
 ROOT = DOCS.parent
 PRINTED = "h1:7878,h2:7878,h3:7878"
 TOPICS = ("python", "rows", "typed-tables", "transactions", "queues", "watches-and-locks", "sql")
-BLOCKS = [
-    b
-    for page in (*(DOCS / f"guides/{topic}.md" for topic in TOPICS), ROOT / "README.md")
-    for b in blocks(page)
-    if b.language == "python"
-]
+PAGES = [*(DOCS / f"guides/{topic}.md" for topic in TOPICS), ROOT / "README.md"]
 EXAMPLES = sorted(set((DOCS / "examples").glob("*.py")) - {DOCS / "examples/raft.py"})
 """Those that use a store. tests/raft/test_example.py runs the other one."""
 
@@ -62,12 +57,19 @@ async def test_a_watcher_and_a_reader_leave_a_leader_that_is_silent(cluster):
     cluster.wait_serving()
 
 
-@pytest.mark.parametrize("block", BLOCKS, ids=lambda block: f"{block.section} {block.line}")
-def test_block(block: Block, cluster: Cluster, tmp_path: Path) -> None:
-    program = block.text.replace(PRINTED, cluster.contact)
-    assert "h1:" not in program
-    for _ in range(2):  # A reader runs it again, on the data of the first run.
-        must(["env", "-C", tmp_path, sys.executable, "-W", "error", "-c", program])
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_the_blocks(page: Path, cluster: Cluster, tmp_path: Path) -> None:
+    """A reader runs one block alone, or all of them in one directory, and then runs them again."""
+    programs = [
+        one.text.replace(PRINTED, cluster.contact) for one in blocks(page) if one.language == "python"
+    ]
+    runs = [(tmp_path / str(number), program) for number, program in enumerate(programs[1:])]
+    runs += [(tmp_path, program) for program in 2 * programs]
+    for directory, program in runs:
+        assert "h1:" not in program
+        directory.mkdir(exist_ok=True)
+        must(["env", "-C", directory, sys.executable, "-W", "error", "-c", program])
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)

@@ -30,12 +30,13 @@ def run_block(tmp_path, monkeypatch):
             "aws ": f"{shlex.join(remotes.aws_command())} ",
             "deploy/": f"{DOCS.parent}/deploy/",
             "/mnt/": f"{tmp_path}/",
-            "/etc/neumann/": f"{tmp_path}/",
+            "/etc/neumann/": f"{tmp_path}/etc/",
         }
         for printed, actual in (*own.items(), *replaced):
             text = text.replace(printed, actual)
         if text.startswith("[backup]"):
-            (tmp_path / "config.toml").write_text(f'[node]\nid = "n1"\n{text}')
+            (tmp_path / "config.toml").write_text(f'[node]\nid = "n1"\ndata_dir = "{tmp_path}/n1"\n{text}')
+            monkeypatch.setenv("NEUMANN_CONFIG", str(tmp_path / "config.toml"))  # Later commands read it.
             text = "neumann-admin config-check config.toml"
         must(["env", "-C", tmp_path, "bash", "-ec", text], {"PATH": f"{BIN}:{os.environ['PATH']}"})
 
@@ -98,9 +99,10 @@ def test_the_lifecycle_rule_is_added_to_the_existing_ones(run_block):
 def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path):
     (tmp_path / "backup").mkdir()
     back_up_one_row(tmp_path / "data", str(tmp_path / "backup"))
+    (tmp_path / "etc").mkdir()
     run_block("key-create")
     run_block("encryption_key_file")
     run_block("backup-copy", [("s3://offsite/", "s3://backups/")])
-    copy = neumann.Repository("s3://backups/neumann", encryption_key_file=tmp_path / "backup.key")
+    copy = neumann.Repository("s3://backups/neumann", encryption_key_file=tmp_path / "etc/backup.key")
     with copy.open_at(until="latest") as restored:
         assert restored.get("cities", "berlin").value == "DE"

@@ -22,10 +22,7 @@ def test_the_tutorial(tmp_path):
             continue
         for step in dialogue(text):
             steps.append(step)
-            if step.command.startswith("kill -9"):  # a reader is slower than the upload of the last write
-                script += ["neumann-admin archive-flush >/dev/null", step.command, "wait $! || true"]
-            else:
-                script.append(step.command)
+            script.append(step.command)
             script.append(f"echo '{SEPARATOR}'")
     rpc_port, http_port = free_ports(2)
     environ = {

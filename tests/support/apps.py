@@ -84,16 +84,13 @@ def cluster_settings(*names):
 
 
 def run_example_cluster(python, root, repository):
-    """Run the embedding guide's cluster three times at once, on loopback. Returns what each one printed.
-
-    Each waits for the others before it closes the store, as a service would stay up."""
+    """Run the embedding guide's cluster three times at once, on loopback. Returns what each one printed."""
     page = DOCS / "guides/embedding.md"
     [program] = [block.text for block in blocks(page) if block.section == "A cluster"]
     program = program.replace("s3://backups/app", str(repository))
     for number, port in enumerate(free_ports(3), 1):
         program = program.replace(f"10.0.0.{number}:7878", f"127.0.0.1:{port}")
     assert "10.0.0" not in program
-    program = program.replace(".value)\n", ".value, flush=True)\n    input()\n")
     with contextlib.ExitStack() as stack:
         processes = []
         for name in "abc":
