@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from neumann.backup.files.check_records import DRILL, Check
 from neumann.backup.files.losses import Losses
-from neumann.errors import NeumannError, RefusedByState, WrongHistory
+from neumann.errors import ColdObject, NeumannError, RefusedByState, WrongHistory
 from neumann.format.status import DamageStatus, Problem, ProtectionStatus, RestorableWindow, StepResult
 from neumann.node.node import Node
 from neumann.node.protection.failures import ACCESS_STEPS, Failure, Failures
@@ -155,6 +155,8 @@ class Report:
     def _remedy(self, error: NeumannError) -> str:
         if "in_repository" in error.detail:
             return free_repository(self._location, self._node.config.backup.encryption_key_file)
+        if isinstance(error, ColdObject):  # a manifest or record: a new backup would have to read it too
+            return f"change the bucket's lifecycle rule so that it moves only old log, and {error.remedy}"
         return error.remedy or _CHECK_STORAGE
 
 

@@ -46,3 +46,13 @@ async def test_a_rule_that_moves_every_new_backup_does_not_fill_the_bucket(it):
     storage.on_request = move_before_each_probe
     await asyncio.sleep(120)
     assert len(it.keys("manifest")) < 15 and "restore" in await it.steps()
+
+
+@simulated
+async def test_a_cold_manifest_is_reported_until_it_is_thawed(it):
+    storage = await start_with_table_files(it)
+    storage.cold.update(it.keys("manifest"))
+    [problem] = (await it.ask()).protection.problems
+    assert problem.step == "probe" and "lifecycle rule" in problem.remedy
+    storage.cold.clear()
+    await it.until_safe()
