@@ -211,20 +211,21 @@ async def within(timeout_s: float | None, work: Awaitable[T]) -> T:
 
 
 async def _leader_status(replica: Replica, inputs: Inputs) -> Result:
-    if replica.protector is not None:
+    if replica.protector is not None and not inputs["cached"]:
         await replica.protector.refresh()
         await replica.protector.refresh_copy()
     return status.cluster_status(replica, replica.archiving.archiver)
 
 
-@operation("status", "metrics", "GET /admin/status", on_leader=_leader_status)
+@operation("status", "metrics", "GET /admin/status", query=[Flag("cached")], on_leader=_leader_status)
 async def get_status(admin: Admin, inputs: Inputs) -> Result:
-    """The output of neumann-admin status."""
+    """The output of neumann-admin status. With ?cached=true, the leader sends no request to the repository,
+    and reports its last periodic probe."""
     host = admin.host
     try:
         if (problem := host.follower_problem) and problem.step == diagnosis.LEADER_PORT:
             raise host.not_serving()  # the request would only time out
-        report = await admin.on_leader("status", {}, leader_wait_s=0.5)
+        report = await admin.on_leader("status", inputs, leader_wait_s=0.5)
     except (Unavailable, OutcomeUnknown) as error:
         if host.replica is None:
             report = down(host.decision.reason, host.decision.remedy or "wait")

@@ -1,6 +1,7 @@
 // Polls this node once a second and shows its status. The verdict, its cause and its remedy are the node's.
 
 const LISTING_EVERY_MS = 10_000;
+const S3_LISTING_EVERY_MS = 600_000; // S3 bills each request; a backup, a check or an action also renews the listing
 const MINUTE = 60; // samples
 // A command in a remedy ends at punctuation, or where the sentence continues.
 const PROSE = "on|at|in|to|or|if|is|and|for|then|there|once|with|until|after|first|again|shows|lists|begins|starts";
@@ -10,6 +11,7 @@ const UNPROTECTED = "This cluster has no WAL archive. To protect it, set "
   + '[backup] protect = "s3://backups/neumann" (or a directory, or host:path) on every node.';
 const NO_REPOSITORY = "To see what can be restored, set [backup] repo to the location of the archive.";
 
+let repositoryState = "";
 let listingDue = 0, lastBackupTime = "", isBackupRequested = false, isListing = false, isPolling = false;
 
 // --- status, members and rates -------------------------------------------------------------------
@@ -140,6 +142,18 @@ function noticeBackup() {
   put(at("done"), last.error ? `the backup failed: ${last.error}` : `backup ${last.backup} is complete`);
 }
 
+// The node shares a listing for 5 s, so the one that follows a change at once may not show that change yet.
+function listAgainSoon() {
+  setTimeout(() => { listingDue = 0; }, LISTING_EVERY_MS);
+}
+
+function noticeRepositoryChange() {
+  const { last_backup, last_verification, last_drill, damage, broken } = status.protection ?? {};
+  const state = JSON.stringify([last_backup, last_verification, last_drill, damage, broken]);
+  if (repositoryState && state !== repositoryState) listAgainSoon();
+  repositoryState = state;
+}
+
 // Listing a large or remote repository is slow. Nothing waits for it, and a slow one is listed less often.
 async function refreshListing() {
   const started = performance.now();
@@ -158,7 +172,8 @@ async function refreshListing() {
   } finally {
     isListing = false;
   }
-  listingDue = Math.min(listingDue, started + Math.max(LISTING_EVERY_MS, 5 * (performance.now() - started)));
+  const everyMs = listing?.repo.startsWith("s3://") ? S3_LISTING_EVERY_MS : LISTING_EVERY_MS;
+  listingDue = Math.min(listingDue, started + Math.max(everyMs, 5 * (performance.now() - started)));
   put(at("missing"), missing);
   showBackups(missing);
   if (status.members) showRecovery();
@@ -167,7 +182,7 @@ async function refreshListing() {
 // --- polling -------------------------------------------------------------------------------------
 
 async function refresh() {
-  status = await request("/admin/status");
+  status = await request("/admin/status?cached=true");
   showStatus();
   const wasHidden = at("main").hidden;
   at("main").hidden = at("tabs").hidden = !status.members; // a node that has not joined knows only its reason
@@ -180,6 +195,7 @@ async function refresh() {
   reads.show(gets.reduce((sum, [, number]) => sum + Number(number), 0), started);
   showQueues(metrics);
   noticeBackup();
+  noticeRepositoryChange();
   if (!isListing && performance.now() >= listingDue) refreshListing();
   showRecovery();
 }
@@ -212,6 +228,7 @@ async function act(trigger, path, body, describe) {
   try {
     put(at("done"), describe(await request(path, body)));
     listingDue = 0;
+    listAgainSoon();
   } catch (error) {
     at("done").className = "trouble";
     put(at("done"), error.message);
