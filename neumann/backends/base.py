@@ -16,7 +16,7 @@ import copy
 import errno
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple, Protocol, Self
 
 from neumann.backends.location import join
@@ -128,6 +128,13 @@ class Backend(ABC):
     @abstractmethod
     def read_range(self, key: str, offset: int, length: int) -> bytes:
         """Up to `length` bytes; fewer only at the end."""
+
+    def list_nested(self, key: str) -> Mapping[str, Mapping[str, Entry] | None]:
+        """The names in a directory, each with the files below it if those cost no further request."""
+        return dict.fromkeys(self.list(key))
+
+    def repair_keys(self) -> None:  # noqa: B027
+        """The rest of `probe(repair=True)`, for a caller whose last read has shown that the storage works."""
 
     def exists(self, key: str) -> bool:
         """Whether an object or a directory has this name."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import io
 import os
 import posixpath
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 import lz4.frame
@@ -56,11 +56,17 @@ class EncryptedBackend(Backend):
         self._storage.probe()
         self.keyring.check(repair=repair)
 
+    def repair_keys(self) -> None:
+        self.keyring.check(repair=True)
+
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
         if self._name(key):
             return self._storage.list(self._stored(key), after=after, limit=limit)
         entries = self._storage.list(names.ENCRYPTED, after=after)
         return dict([item for item in entries.items() if not item[0].startswith("key.")][:limit])
+
+    def list_nested(self, key: str) -> Mapping[str, Mapping[str, Entry] | None]:
+        return self._storage.list_nested(self._stored(key))
 
     def stat(self, key: str) -> Entry:
         return self._storage.stat(self._stored(key) if self._name(key) else "")

@@ -23,7 +23,7 @@ import re
 import shlex
 import ssl
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -139,6 +139,20 @@ class S3Backend(Backend):
                 entries = {name: entry for name, entry in entries.items() if name not in directories}
         return {name: entries[name] for name in sorted(entries)[:limit]}
 
+    def list_nested(self, key: str) -> Mapping[str, Mapping[str, Entry] | None]:
+        prefix = self._prefix(key)
+        page = self._request(
+            "list_objects_v2", key, Prefix=prefix, OptionalObjectAttributes=["RestoreStatus"]
+        )
+        if page.get("IsTruncated") or page.get("CommonPrefixes"):  # it does not show every object
+            return dict.fromkeys(self._entries(key, "", None))
+        nested: dict[str, dict[str, Entry]] = {}
+        for one in page.get("Contents", ()):
+            name, _, file = one["Key"][len(prefix) :].partition("/")
+            if name:
+                nested.setdefault(name, {}).update({file: _entry(one)} if file else {})
+        return dict.fromkeys(nested) if self._learned.tiered else nested  # only `list` finds out the tiers
+
     def _entries(self, key: str, after: str, limit: int | None) -> dict[str, Entry]:
         """The entries after a name: all of them, or more than `limit`."""
         prefix, entries, tokens, tiered = self._prefix(key), {}, set[str](), []
@@ -151,9 +165,7 @@ class S3Backend(Backend):
                     entries[name] = DIRECTORY
             for one in page.get("Contents", ()):
                 if (name := one["Key"][len(prefix) :]) > after:
-                    is_thawed = "RestoreExpiryDate" in one.get("RestoreStatus", {})
-                    is_cold = one.get("StorageClass") in _COLD_CLASSES and not is_thawed
-                    entries[name] = Entry(one["Size"], "file", is_cold, one.get("ETag", ""))
+                    entries[name] = _entry(one)
                     tiered += [name] if one.get("StorageClass") == "INTELLIGENT_TIERING" else []
             if tokens and not _keys(page) and not self._has_start_after(key):  # its token is a key too
                 raise _failed(self.path(key), "an object was deleted during the listing")
@@ -530,6 +542,12 @@ def _receive(body: Any) -> bytes:
         pieces.append(piece)
         note_received()
     return b"".join(pieces)
+
+
+def _entry(listed: dict[str, Any]) -> Entry:
+    is_thawed = "RestoreExpiryDate" in listed.get("RestoreStatus", {})
+    is_cold = listed.get("StorageClass") in _COLD_CLASSES and not is_thawed
+    return Entry(listed["Size"], "file", is_cold, listed.get("ETag", ""))
 
 
 def _keys(page: dict[str, Any]) -> list[str]:

@@ -146,3 +146,12 @@ def test_sixteen_threads_share_one_backend(backend):
 def test_the_access_check_leaves_nothing(backend):
     backend.check_access()
     assert backend.list("records") == {}
+
+
+def test_a_nested_listing_agrees_with_the_plain_ones(backend):
+    assert not backend.list_nested("top")
+    for key in ("top/a/1", "top/a/2", "top/b/1", "topmost/c/1"):
+        backend.write(key, key.encode())
+    nested = backend.list_nested("top")
+    assert sorted(nested) == ["a", "b"]
+    assert all(files in (None, backend.list(f"top/{name}")) for name, files in nested.items())

@@ -38,12 +38,15 @@ class Bucket(ThreadingHTTPServer):
         self.cold_class = "GLACIER"
         self.lock = threading.Lock()
         self.downloads: Counter[str] = Counter()
+        self.methods: Counter[str] = Counter()
+        """The requests by their HTTP method. A listing is a GET."""
         self.requests = self.pages = self.open = self.peak = self.sent_bytes = self.table_bytes = 0
         self.bytes_per_s = self._link_free_s = 0.0
         self._listed: dict[str, tuple[int, list[str]]] = {}
 
     def reset(self) -> None:
         self.downloads.clear()
+        self.methods.clear()
         self.requests = self.pages = self.peak = self.sent_bytes = self.table_bytes = 0
 
     def handle_error(self, request: Any, client_address: Any) -> None:
@@ -61,14 +64,10 @@ class Bucket(ThreadingHTTPServer):
         time.sleep(max(0.0, due_s - time.monotonic()))
 
     def listing(self, query: dict[str, str]) -> bytes:
-        """ListObjectsV2 of one directory."""
+        """ListObjectsV2."""
         prefix, limit = query.get("prefix", ""), min(_PAGE, int(query.get("max-keys", _PAGE)))
         after = query.get("continuation-token") or query.get("start-after", "")
-        keys = [
-            key
-            for key in self._keys(prefix[: prefix.rfind("/") + 1])
-            if key > after and key.startswith(prefix)
-        ]
+        keys = [key for key in self._matching(prefix, is_recursive="delimiter" not in query) if key > after]
         parts = [self._describe(key) for key in keys[:limit]]
         parts.append(
             f"<KeyCount>{len(parts)}</KeyCount><IsTruncated>{str(len(keys) > limit).lower()}</IsTruncated>"
@@ -76,6 +75,13 @@ class Bucket(ThreadingHTTPServer):
         if len(keys) > limit:
             parts.append(f"<NextContinuationToken>{keys[limit - 1]}</NextContinuationToken>")
         return f"<ListBucketResult>{''.join(parts)}</ListBucketResult>".encode()
+
+    def _matching(self, prefix: str, *, is_recursive: bool) -> Iterator[str]:
+        for key in self._keys(prefix[: prefix.rfind("/") + 1]):
+            if key.startswith(prefix):
+                yield from (
+                    self._matching(key, is_recursive=True) if is_recursive and key[-1] == "/" else [key]
+                )
 
     def _keys(self, directory: str) -> list[str]:
         path = self.root / directory
@@ -115,6 +121,7 @@ class _Handler(BaseHTTPRequestHandler):
         time.sleep(bucket.latency_s)
         with bucket.lock:
             bucket.open -= 1
+            bucket.methods[self.command] += 1
             key = unquote(url.path).removeprefix(f"/{BUCKET}").lstrip("/")
             status, headers, data = self._respond(
                 key, dict(parse_qsl(url.query, keep_blank_values=True)), body
@@ -137,9 +144,11 @@ class _Handler(BaseHTTPRequestHandler):
         if "uploads" in query:
             return 200, {}, b"<ListMultipartUploadsResult/>"
         if "delete" in query:
+            deleted = ""
             for name in re.findall("<Key>(.*?)</Key>", body.decode()):
                 (bucket.root / name).unlink(missing_ok=True)
-            return 200, {}, b"<DeleteResult/>"
+                deleted += f"<Deleted><Key>{name}</Key></Deleted>"
+            return 200, {}, f"<DeleteResult>{deleted}</DeleteResult>".encode()
         if not key:
             bucket.pages += 1
             return 200, {}, bucket.listing(query)

@@ -162,11 +162,15 @@ class Minio(Store):
         }
 
 
+def minio_program() -> str:
+    installed = Path(__file__).resolve().parents[2] / ".cache/minio/bin/minio"
+    return str(installed) if installed.exists() else "minio"
+
+
 @contextlib.contextmanager
 def minio(root: Path, secret: str = "test-secret") -> Iterator[Minio]:
     """A MinIO server with its files in `root`. `provide_minio` in scripts/_packages.sh installs it."""
-    installed = Path(__file__).resolve().parents[2] / ".cache/minio/bin/minio"
-    program = str(installed) if installed.exists() else "minio"
+    program = minio_program()
     programs.require(program)
     server = Minio(free_ports(1)[0], secret)
     environ = {

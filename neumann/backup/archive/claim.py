@@ -74,6 +74,11 @@ def record_use(backend: Backend, history: History) -> None:
             backend.create(_OWNER, claim_format.encode(Claim(_first_timeline(history), is_first_start=False)))
 
 
+def is_complete(backend: Backend) -> bool:
+    """Whether `record_use` has nothing to do. On S3, these two requests cost a sixth of its listing."""
+    return is_used(backend) and backend.exists(_OWNER)
+
+
 def is_used(backend: Backend) -> bool:
     """Whether `record_use` has run."""
     return backend.exists(_USED)

@@ -232,7 +232,7 @@ class Leadership:
         try:
             async with asyncio.timeout(_REFRESH_S):
                 if 0 < index <= self._monitor.rivals.index:
-                    await self._monitor.rivals.look()
+                    await self._monitor.rivals.look(is_full=False)
                 await self._monitor.refresh(_FRESH_S)
                 await self.replica.wait_until(
                     lambda: {problem.step for problem in self.report.status().problems} != {"starting"}

@@ -21,6 +21,7 @@ from neumann.node.replica.replica import Replica
 
 _LOCAL_INTERVAL_S, _REMOTE_INTERVAL_S = 15.0, 60.0
 _PATIENCE_S = 10.0
+_UPLOAD_WAIT_S = 0.25
 
 
 class View(NamedTuple):
@@ -73,6 +74,8 @@ class Monitor:
         self._interval_s = _LOCAL_INTERVAL_S
         self._running_since_s: float | None = None
         self._failed_s = 0.0
+        self._opened: RepositoryFiles | None = None
+        self._opened_s = 0.0
 
     @property
     def now_s(self) -> float:
@@ -143,10 +146,10 @@ class Monitor:
         replica, stream, before = self._replica, self._stream, self._findings
         started = self.now_s, replica.env.clock.wall_ns()
         commit_index, archived = replica.raft.commit_index, replica.state.archiving.through
-        mark = stream.mark()
+        mark, opened = stream.mark(), self._take_opened()
 
         def read() -> tuple[RepositoryFiles, Findings, bool]:
-            repository, root = self._repository(), replica.paths.root
+            repository, root = opened or self._repository(), replica.paths.root
             is_inside = self._location.startswith("/") and _is_inside(self._location, root)
             return (
                 repository,
@@ -155,6 +158,7 @@ class Monitor:
             )
 
         repository, findings, is_inside = await self._calls.run(read, _PATIENCE_S)
+        self._opened = repository
         stream.forget_uploads(mark)
         self._findings, capabilities = findings, repository.backend.capabilities
         self._interval_s = _REMOTE_INTERVAL_S if capabilities.parallel_reads > 1 else _LOCAL_INTERVAL_S
@@ -173,8 +177,22 @@ class Monitor:
         elif findings.base is not None or findings.uses_parent:
             stream.reconcile(mark, findings)
         self.rivals.higher_backups = findings.higher
+        if stream.is_hurried:  # a caller needs a look after that upload, and can then share this one
+            await replica.waiters.until(lambda: stream.index >= commit_index, _UPLOAD_WAIT_S)
         await self.rivals.look()
         self.view = View(findings, end, hole, fault, *started)
+
+    def _take_opened(self) -> RepositoryFiles | None:
+        """The repository of the last probe, if that succeeded; None if this probe has to open it again.
+
+        Opening a bucket costs a listing, so that happens once in each interval. Opening a directory checks
+        its mount and links, so every probe does it."""
+        opened, self._opened = self._opened, None
+        is_recent = self.now_s - self._opened_s < self._interval_s
+        if opened is not None and is_recent and not opened.backend.capabilities.directories:
+            return opened
+        self._opened_s = self.now_s
+        return None
 
     def _foreign_index(self, findings: Findings) -> int:
         """An index at which the repository contradicts this node's log, or 0."""

@@ -119,17 +119,19 @@ def probe(
     """Probe the repository. `before` is the previous result, which stays unchanged. `uploaded` are the
     segments that the caller has written since then."""
     writer.ensure_history(repository.backend, history)
-    repository.backend.probe(repair=True)
-    claim.record_use(repository.backend, history)
+    repository.backend.repair_keys()
+    if not claim.is_complete(repository.backend):
+        claim.record_use(repository.backend, history)
     before = before or Findings(uses_parent=True, cache=ProbeCache.read(repository, history.timeline))
     known = {name: FileEnd.of(one.entry, one.last, one.plain_bytes) for name, one in uploaded.items()}
     cache = replace(before.cache, ends=before.cache.ends | known)
     before = replace(before, cache=cache, unsaved=before.unsaved + len(known))
     run = _Probe(repository, history, before)
-    backups = sorted(filter(None, map(names.parse_snapshot, run.backend.list(names.SNAPSHOTS))), reverse=True)
+    listed = run.backend.list_nested(names.SNAPSHOTS)
+    backups = sorted(filter(None, map(names.parse_snapshot, listed)), reverse=True)
     highest = commit_index + _RESTORE_JUMP
     own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] < highest]
-    run.find_base(own)
+    run.find_base(own, listed)
     run.read_log()
     losses = run.findings.losses
     run.findings.losses = losses._replace(
@@ -154,7 +156,7 @@ def _ancestors_reach(repository: RepositoryFiles, history: History, backups: lis
         run = _Probe(repository, history, Findings(cache=cache))
         own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] <= fork_index]
         try:
-            run.find_base(own)
+            run.find_base(own, {})
         except ColdObject:  # the first backup of this timeline does not need those files
             return False
         run.read_log(fork_index)
@@ -179,8 +181,9 @@ class _Probe:
 
     # --- the base backup ---------------------------------------------------------------------------
 
-    def find_base(self, backups: list[str]) -> None:
-        """Choose as a restore does: the newest complete backup, or else the empty state."""
+    def find_base(self, backups: list[str], listed: Mapping[str, Mapping[str, Entry] | None]) -> None:
+        """Choose as a restore does: the newest complete backup, or else the empty state. `listed` has the
+        files of those backups whose directories are already known."""
         history, pool = self._history, None
         for backup in backups[:_CANDIDATES_MAX]:
             directory = f"{names.SNAPSHOTS}/{backup}"
@@ -193,7 +196,7 @@ class _Probe:
             if manifest is None or manifest.history != history:
                 continue
             wanted = [names.table_name(ref.digest) for ref in manifest.tables]
-            files = self._entries(directory) if wanted else {}
+            files = self._entries(directory, listed.get(backup)) if wanted else {}
             if any(name not in files for name in wanted):
                 pool = self._entries(names.TABLES) if pool is None else pool
                 files = pool | files
@@ -208,8 +211,11 @@ class _Probe:
             self.findings.base = Base("", history.base, 0)
         self._read_checks(backups, "")
 
-    def _entries(self, directory: str) -> dict[str, tuple[str, Entry]]:
-        return {name: (f"{directory}/{name}", entry) for name, entry in self.backend.list(directory).items()}
+    def _entries(
+        self, directory: str, listed: Mapping[str, Entry] | None = None
+    ) -> dict[str, tuple[str, Entry]]:
+        entries = self.backend.list(directory) if listed is None else listed
+        return {name: (f"{directory}/{name}", entry) for name, entry in entries.items()}
 
     def _have_changed(self, backup: str, check: str, tables: Mapping[str, Entry]) -> bool:
         """Compare table files with their first listing after the backup's last check."""

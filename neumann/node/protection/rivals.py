@@ -3,6 +3,10 @@
 A *look* lists wal/, without the bulk of the log. It vouches for what was uploaded before it began: a restore
 that it does not see yet either has those writes, or conflicts with them (archive/timelines.py). The verdict
 comes from the code that restores use, and is kept while the files of the other timelines stay the same.
+
+Names sort by timeline, and a restore always creates a higher one. So a look for `wait_protected` begins at
+the end of the cluster's first timeline, which saves a request. Only files of another cluster can come before
+that, and the *full* look of each probe finds those.
 """
 
 from __future__ import annotations
@@ -29,7 +33,9 @@ from neumann.node.protection.log_files import PAGE
 from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
 
-_NAMES_PER_TIMELINE = 50
+_NAMES_PER_ANCESTOR, _NAMES_MIN = 10, 2
+"""The size of a page that may run into old log. A versioned bucket has to pass hundreds of delete markers for
+each old segment that it lists."""
 _PATIENCE_S = 3.0
 _DECISION_PATIENCE_S = 20.0
 _RETRY_S = 1.0
@@ -47,6 +53,9 @@ class _Others(NamedTuple):
     markers: Mapping[str, Entry]
     log_ends: Mapping[Timeline, Mapping[str, Entry]]
     backups: tuple[str, ...]
+
+    def file_names(self) -> list[str]:
+        return [*self.markers, *(name for end in self.log_ends.values() for name in end)]
 
 
 _NO_OTHERS = _Others({}, {}, ())
@@ -78,6 +87,7 @@ class Rivals:
         self._lock = asyncio.Lock()
         self._wanted = asyncio.Event()
         self._wanted_index = 0
+        self._wanted_full_look = 1
         self._started = self._finished = self._succeeded = self._wanted_look = 0
         """Looks are numbered in the order in which they begin."""
 
@@ -110,7 +120,7 @@ class Rivals:
                 await self._back_off()
                 await self.look()
             elif self.index < self._wanted_index or self._finished < self._wanted_look:
-                await self.look()
+                await self.look(is_full=False)
 
     async def _back_off(self) -> None:
         """Pause after a failed look, but only briefly if a caller is waiting."""
@@ -119,10 +129,12 @@ class Rivals:
                 await asyncio.sleep(_RETRY_S)
                 await self._wanted.wait()
 
-    async def look(self) -> None:
+    async def look(self, *, is_full: bool = True) -> None:
         """Wait for a look that begins after this call. Concurrent callers share it. If it fails, the step
         "timelines" has the error."""
         earlier = self._started
+        if is_full:
+            self._wanted_full_look = earlier + 1
         async with self._lock:
             if self._finished > earlier:
                 return
@@ -141,7 +153,8 @@ class Rivals:
     async def _look(self) -> None:
         index = self._stream.index
         pushed = self._replica.archiving.archiver.pushed_through
-        backend, others, seals = await self._calls.run(lambda: self._read(pushed), _PATIENCE_S)
+        after = self._start_of_look(pushed)
+        backend, others, seals = await self._calls.run(lambda: self._read(after, pushed), _PATIENCE_S)
         wal = self._replica.wal
         for seal in seals:
             # A copy of this directory has sealed a segment, which hides the parts that this node uploads.
@@ -155,6 +168,23 @@ class Rivals:
             self._decided_ns = self._replica.env.clock.elapsed_ns()
         self._others = others
         self.index = index
+
+    def _start_of_look(self, pushed: int) -> str:
+        if self._succeeded < self._wanted_full_look:
+            return ""
+        after = self._end_of_old_log(self._history.records[0].timeline, pushed)
+        return after if all(name > after for name in self._others.file_names()) else ""
+
+    def _end_of_old_log(self, timeline: Timeline, pushed: int) -> str:
+        """The name up to which a look may skip the log of a timeline; "" if its end is unknown."""
+        others = self._others
+        if timeline == self._history.timeline:
+            return after_index(timeline, pushed)
+        if names.retired_name(timeline) in others.markers:
+            return after_index(timeline, NO_END)
+        if timeline in others.log_ends:
+            return after_index(timeline, first_index_of(min(others.log_ends[timeline])) - 1)
+        return ""
 
     def _is_decided(self, others: _Others, index: int) -> bool:
         standing = self.standing
@@ -178,14 +208,14 @@ class Rivals:
             seen_rivals.record(self._replica.env.disk, self._replica.paths, standing.rivals)
         return standing
 
-    def _read(self, pushed: int) -> tuple[Backend, _Others, list[LogPoint]]:
+    def _read(self, after: str, pushed: int) -> tuple[Backend, _Others, list[LogPoint]]:
         """Blocks. Also returns the ends of this timeline's segments after the index `pushed`."""
         backend = self._stream.backend()
         own = self._history.timeline
         markers: dict[str, Entry] = {}
         log_ends: dict[Timeline, dict[str, Entry]] = {}
         seals: list[LogPoint] = []
-        for name, entry in sorted(self._list(backend, pushed).items()):
+        for name, entry in sorted(self._list(backend, after, pushed).items()):
             if (segment := names.parse_segment(name)) is not None:
                 timeline, first_index = segment
                 log_ends[timeline] = {name: entry}
@@ -205,28 +235,22 @@ class Rivals:
             raise Unavailable(f"the history file of timeline {own} has vanished from {backend.location}")
         return backend, _Others(markers, log_ends, self.higher_backups), seals
 
-    def _list(self, backend: Backend, pushed: int) -> dict[str, Entry]:
-        """List wal/. A page that ends in old log, or in this timeline's parts, skips the rest of those."""
-        own = self._history.timeline
-        log_ends = self._others.log_ends
+    def _list(self, backend: Backend, after: str, pushed: int) -> dict[str, Entry]:
+        """List wal/ after this name. A page that ends in old log skips the rest of that log."""
+        own_end = self._end_of_old_log(self._history.timeline, pushed)
+        short_page = max(_NAMES_MIN, _NAMES_PER_ANCESTOR * (len(self._history.records) - 1))
+        known = self._others.file_names()
         listed: dict[str, Entry] = {}
-        after = ""
-        short_page = min(PAGE, _NAMES_PER_TIMELINE * len(self._history.records))
-        limit = short_page
+        is_in_unknown_log = False
         while True:
+            expected = sum(name > after for name in known) if after else 0
+            limit = PAGE if after >= own_end or is_in_unknown_log else min(PAGE, expected + short_page)
             page = backend.list(names.WAL, after=after, limit=limit)
             listed |= page
             if len(page) < limit:
                 return listed
             after = max(page)
-            timeline, first_index = parse_name(after) or (None, 0)
-            limit = PAGE
-            if timeline == own and first_index <= pushed:
-                after = after_index(own, pushed)
-                limit = short_page
-            elif timeline == own and after.endswith(names.PART):
-                after = after_index(own, NO_END)
-            elif timeline is not None and timeline in log_ends:
-                last_start = first_index_of(min(log_ends[timeline]))
-                after = max(after, after_index(timeline, last_start - 1))
-                limit = short_page
+            if (last := parse_name(after)) is not None:
+                end = self._end_of_old_log(last.timeline, pushed)
+                is_in_unknown_log = end < after and after not in known
+                after = max(after, end)

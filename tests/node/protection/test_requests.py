@@ -6,7 +6,9 @@ from itertools import pairwise
 import pytest
 
 from neumann.errors import AccessDenied
-from tests.node.protection.simulated import simulated, step, steps
+from neumann.format import history, names
+from tests.node.protection.simulated import new_history, restore_in_place, simulated, step, steps
+from tests.support.memory_backend import MemoryBackend
 
 
 def deny_probes(storage):
@@ -51,3 +53,58 @@ async def test_status_requests_share_a_failed_probe(it):
         assert "probe" in await it.steps()
         await asyncio.sleep(0.1)
     assert len(times) <= 4
+
+
+@simulated
+async def test_a_cached_status_sends_no_request_and_follows_the_periodic_probe(it):
+    storage = await it.start(nodes=3, copy_every=3600.0)
+    follower = next(host for host in it.world.hosts if host is not it.world.leader())
+    await asyncio.sleep(5)
+    await it.ask()
+    deny_probes(storage)
+    await asyncio.sleep(5)
+    storage.requests.clear()
+    assert (await follower.process.call(follower.node.admin.run("status", cached=True)))["verdict"] == "SAFE"
+    assert not storage.requests
+    await asyncio.sleep(60)
+    assert (await follower.process.call(follower.node.admin.run("status", cached=True)))["verdict"] != "SAFE"
+
+
+@pytest.mark.parametrize("restores", [0, 1])
+@simulated
+async def test_old_log_is_skipped_with_few_listings(it, restores):
+    listed = []
+
+    class Recording(MemoryBackend):
+        def list(self, key="", **options):
+            entries = super().list(key, **options)
+            listed.extend(name for name in entries if name.endswith(".wal"))
+            return entries
+
+    storage = await it.start(backend=Recording)
+    await it.segments(60)
+    if restores:
+        await (await restore_in_place(it)).boot()
+        await asyncio.sleep(10)
+        await it.segments(60)
+    host = it.world.leader()
+    host.node.host.protector.request_backup()
+    await asyncio.sleep(14)
+    listed.clear()
+    await it.ask()
+    assert 0 < len(listed) <= 2 + 20 * restores
+    storage.requests.clear()
+    await it.world.write()
+    assert not (await step(host))["problem"]
+    assert storage.requests == {"put": 1, "list": 1 + restores}
+
+
+@simulated
+async def test_a_probe_finds_another_cluster_whose_names_sort_first(it):
+    storage = await it.start()
+    await it.segments(3)
+    host, other = it.world.leader(), new_history(1)
+    storage.objects[f"wal/{names.history_name(other.timeline)}"] = history.encode(other)
+    for _ in range(2):
+        await it.world.write()
+        assert not await steps(host, await step(host), 2)
