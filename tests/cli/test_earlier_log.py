@@ -8,6 +8,7 @@ from decimal import Decimal
 
 import pytest
 
+import neumann.sync
 from neumann import Put
 from tests.support.histories import SECOND, segment_files
 
@@ -52,6 +53,16 @@ def test_the_default_start_warns_of_earlier_nights(admin, log, runs, selection):
 def test_the_command_warns_for_a_field_but_not_for_a_table_or_a_new_run(admin, history, runs):
     assert follow(admin, history("--field=x", "--", "-t").err) == "abc"
     assert not history("--", "-t").err and not history(f"--writer=job.py:{runs[-1]}").err
+
+
+def test_a_revert_in_python_warns_if_it_selects_a_field(log, runs, tmp_path):
+    repo = log.repo()
+    changes = repo.history("-t", only="updated")
+    repo.restore(tmp_path / "data", node_id="n1", until="latest")
+    with neumann.sync.open(tmp_path / "data", timeout_s=60) as db:
+        assert not db.revert(changes, confirm=False).warnings
+        [warning] = db.revert(changes, fields=["x"], confirm=False).warnings
+    assert "--from 0" in warning
 
 
 def test_an_old_run_is_refused_with_the_command_that_finds_it(admin, log, runs):

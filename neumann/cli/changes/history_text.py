@@ -85,6 +85,8 @@ def _hints(summary: Summary) -> Iterator[str]:
     fields = {name for group in summary.groups for name in group.likeness.fields}
     if len(fields.union(*(one.fields for one in summary.omitted))) > 1:
         yield "A command puts back every field of its line. If only one is wrong, see history --field NAME."
+    if any(group.includes_others for group in summary.groups):
+        yield "Only the most frequent values that --where can name have a line; --limit N allows more."
     if any(":" not in name and name != UNNAMED for name in summary.filter.writers):
         yield "A line has all runs of its program. --writer NAME:N shows one run."
 

@@ -18,6 +18,8 @@ from neumann.remedy import shell_word
 _DECIMAL_TEXT = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,6})?")
 _NAMED_BYTES_MAX = 1000
 """A larger value is not offered in a command."""
+_TYPES_WITH_FORMS = frozenset({dict, list, float})
+"""Equal values of these types can have different bytes."""
 _INTEGER_DIGITS_MAX = 309
 """Those of the largest float."""
 
@@ -119,9 +121,13 @@ def _normalized(value: Any) -> Any:
     """Remove the differences that `values.are_equal` ignores."""
     kind = type(value)
     if kind is dict:
-        return {key: _normalized(value[key]) for key in sorted(value, key=repr)}
+        ordered = {}
+        for key in sorted(value, key=repr):
+            item = value[key]
+            ordered[key] = _normalized(item) if type(item) in _TYPES_WITH_FORMS else item
+        return ordered
     if kind is list:
-        return list(map(_normalized, value))
+        return [_normalized(item) if type(item) in _TYPES_WITH_FORMS else item for item in value]
     if kind is float:
         if math.isnan(value):
             raise ValueError("NaN does not equal itself")
