@@ -30,7 +30,6 @@ def test_the_commands(tmp_path):
     site.cluster, site.new_cluster = Cluster(tmp_path, ["n1"], sections), Cluster(tmp_path, ["m1"])
     try:
         site.repository.mkdir(parents=True)
-        (tmp_path / "offsite").rmdir()  # the page must create it
         site.cluster.start("--bootstrap")
         site.put("berlin", 1)
         for section in dict.fromkeys(block.section for block in blocks(PAGE) if block.language == "console"):

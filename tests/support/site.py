@@ -88,7 +88,6 @@ class Site:
         self.fourth.write_config(peers, own)
         for machine in (*NODES, *NEW_NODES, "n4", "admin", BACKUP):
             (root / machine / "tmp").mkdir(parents=True, exist_ok=True)
-        (root / "offsite").mkdir()
         (root / "bin").mkdir()
 
     def program(self, name: str, script: str) -> None:
