@@ -6,6 +6,7 @@ the seeds also copy it to a second site in each round, which has its own damage 
 
 import asyncio
 import contextlib
+import posixpath
 from dataclasses import replace
 from functools import partial
 from unittest import mock
@@ -15,16 +16,30 @@ from neumann.backup import manage, verify
 from neumann.backup.automatic_restore import restore_latest
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire, fits
+from neumann.backup.files.backup_records import files_among
+from neumann.backup.files.losses import read_losses
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.retention.policy import Keep
 from neumann.errors import DiskFull, NeumannError, RefusedByState
+from neumann.format import names
 from neumann.storage.wal.segment_file import SEAL_BYTES_MAX, seal_frame
 from tests.campaigns.protection.properties import Damage, Properties
 from tests.campaigns.protection.scenario import Scenario
 from tests.campaigns.protection.world import DAY_S, Unversioned
 from tests.campaigns.sim.disk import SimDisk
 
-FAULTS = ("flipped_bit", "bad_sector", "zeroed_seal", "lost_end", "full_disk", "wrong_reads", "pause")
+FAULTS = (
+    "flipped_bit",
+    "bad_sector",
+    "zeroed_seal",
+    "lost_end",
+    "full_disk",
+    "wrong_reads",
+    "pause",
+    "two_corrupt_files",
+    "lost_log",
+)
+_FAILED_REPAIRS = 3
 _JOBS_S = 7.0
 """Enough for a backup, its check and an expiry."""
 
@@ -188,9 +203,12 @@ class Lasting(Scenario):
     async def flipped_bit(self, site=None):
         site = site or self.properties
         if key := self._intact_key(site):
-            original = site.storage.objects[key]
-            site.storage.corrupt(key, self.random.randrange(len(original)))
-            site.damage.append(Damage(site.storage.objects[key], original))
+            self._flip(site, key)
+
+    def _flip(self, site, key):
+        original = site.storage.objects[key]
+        site.storage.corrupt(key, self.random.randrange(len(original)))
+        site.damage.append(Damage(site.storage.objects[key], original))
 
     async def bad_sector(self, site=None):
         site = site or self.properties
@@ -243,6 +261,54 @@ class Lasting(Scenario):
             self.world.note("object deleted", key)
             del objects[key]
         self.properties.check_latest()
+        await self._boot()
+
+    async def two_corrupt_files(self):
+        """The newest backup has two corrupt files, and the next backups fail to replace the second."""
+        site = self.properties
+        for _ in range(3):  # a compaction may have left only one
+            if len(keys := self._intact_files_of_newest_backup()) >= 2:
+                break
+            await self._work_and_wait(days=1)
+        else:
+            return
+        backup, (first, second) = self._operator(site)[1].backups()[0], self.random.sample(keys, 2)
+        self._flip(site, first)
+        self._flip(site, second)
+        for key in site.storage.links(second):
+            site.storage.fail("put", key, times=_FAILED_REPAIRS)
+        self._check(site, is_full=True)
+        deadline_s = self.world.loop.time() + _JOBS_S
+        while site.is_damaged(first) and self.world.loop.time() < deadline_s:
+            await self.status()  # it makes the leader probe
+            await asyncio.sleep(0.1)
+        if site.is_damaged(second) and not site.is_damaged(first):
+            self.world.note("one of two files repaired")
+            assert backup.id in read_losses(self._operator(site)[1]).backups, "the status calls it intact"
+        site.check_listing()
+
+    def _intact_files_of_newest_backup(self):
+        site, (_, repository) = self.properties, self._operator(self.properties)
+        paths = {
+            key.removeprefix("encrypted/"): key for key in site.storage.objects if not site.is_damaged(key)
+        }
+        return sorted(paths[path] for path in files_among(repository, repository.backups()[0], paths))
+
+    async def lost_log(self):
+        """A copy was interrupted before the log of the newest timeline, which has writes after its backup."""
+        objects = self.world.storage.objects
+        await self.pause()
+        await self._work_and_wait(days=1)
+        await self.until_safe()
+        await self._write(3)
+        timeline = self.world.leader().node.replica.manifest.history.timeline
+        await self._stop()
+        for key in sorted(objects):
+            name = posixpath.basename(key)
+            if (begin := names.parse_segment(name) or names.parse_part(name)) and begin[0] == timeline:
+                self.world.note("object deleted", key)
+                del objects[key]
+        self.properties.check_latest(protected_index=self.writes[-1][0])
         await self._boot()
 
     async def full_disk(self):

@@ -46,7 +46,7 @@ class Properties:
             damage.is_recorded |= bool(scope.tables) or any(data is damage.stored for data in named)
 
     def is_damaged(self, key):
-        return any(self.storage.objects[key] is damage.stored for damage in self.damage)
+        return any(self.storage.objects.get(key) is damage.stored for damage in self.damage)
 
     def check_listing(self):
         """Every verified backup, and random times in every window, restore exactly. Damage that no check
@@ -55,6 +55,8 @@ class Properties:
         env, repository = self._copy(hidden)
         report = verify.verify(repository, verify.QUICK, env=env)
         listing = list_repository(repository, Keep(), world.clock.wall_ns(), report)
+        if bad := {one.id for one in listing.backups if one.complete and one.problem}:
+            assert listing.problems or listing.known_losses, f"{sorted(bad)} are bad, and nothing is reported"
         for backup in (one for one in listing.backups if one.verified):
             cut = self._must_restore("listed as verified", hidden, parse_target(backup=backup.id))
             assert cut.index == backup.index
@@ -72,7 +74,7 @@ class Properties:
                     assert index > cut.index or start_ns <= time_ns, f"{target.text} has entry {index}"
                 world.counts["times restored"] += 1
 
-    def check_latest(self):
+    def check_latest(self, protected_index=0):
         """`latest` is refused, or reaches as far as the records and backups show that its timeline went."""
         if (cut := self._try_restore(LATEST)) is None:
             self.world.counts["latest refused"] += 1
@@ -81,6 +83,7 @@ class Properties:
         manifests = filter(None, (backup.manifest for backup in repository.backups()))
         known = [one.point.index for one in manifests if one.history == cut.history]
         segments = repository.read_cache(LOG, EXTENT).get(str(cut.history.timeline), ())
+        known.append(protected_index)
         known += [names.parse_segment(name)[1] for name in segments]
         assert cut.index >= max(known, default=0), f"latest stops at {cut.index}, before {max(known)}"
 
