@@ -13,7 +13,7 @@ from neumann.errors import BadInput, TooLarge
 from neumann.format.command import DELETE, PUT, encode_batch, pack_value
 from neumann.format.find import make_query
 from neumann.node.reads.finding import Freshness, NotReady
-from neumann.node.replica import cold_lookups, indexes
+from neumann.node.replica import cold_lookups, index, indexes
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.settings import make_config
 from tests.campaigns.sim.world import World
@@ -213,21 +213,22 @@ def test_cold_lookups_of_a_text_share_a_scan_and_do_not_wait_for_the_build(monke
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_statement_sees_one_state_in_an_index_and_in_its_view(seed):
+def test_a_statement_sees_one_state_in_an_index_and_in_its_view(seed, monkeypatch):
+    monkeypatch.setattr(index, "_STEP_BYTES", 8)  # Each batch then needs a round of several steps.
     random = Random(seed)
     by_index = "SELECT group_concat(key) FROM t WHERE a = ?1"
     sql = f"SELECT ({by_index}), ({by_index.replace('a = ', '+a = ')})"
 
     async def write(node):
-        for _ in range(25):
+        for _ in range(12):
             keys = [f"{n:04}" for n in random.sample(range(40), 8)]
             puts = [(PUT, "t", key, None, pack_value({"a": random.randrange(3)})) for key in keys[1:]]
             await node.write(encode_batch([(DELETE, "t", keys[0], None, None), *puts]))
-            if random.random() < 0.3:
-                await node.snapshot()  # The index now has to read the changed rows in a round.
-                await asyncio.gather(read(node), count(node, a=1), read(node))
+            await asyncio.gather(read(node), count(node, a=1), read(node, turns=3))
 
-    async def read(node):
+    async def read(node, turns=0):
+        for _ in range(turns):
+            await asyncio.sleep(0)
         [(looked_up, scanned)] = (await node.query(sql, [random.choice([1, 2])], stale=True)).rows
         assert looked_up == scanned
 
