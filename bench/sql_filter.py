@@ -1,4 +1,4 @@
-"""Rows a second of CPU time of `db.query` with a filter on a text field, beside sqlite3 with JSON rows."""
+"""Filters and a small join of `db.query`: scans beside sqlite3, and with indexes also beside 0.7.0."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ from pathlib import Path
 from typing import Any
 
 import neumann.sync
-from bench.harness import filled
+from bench.harness import filled, indexed_sql
+from bench.harness.baseline import install, run_module
 from bench.harness.measured import Measured, Round, rate_ratio, tell
 from bench.harness.orders import order
 from bench.harness.stage import OURS, THEIRS, Stage
+from tests.procedures.releases import ROOT
 
 _ROWS, _ROWS_QUICK = 200_000, 50_000
 _BATCH_ROWS = 1000
@@ -26,6 +28,17 @@ _FILTERS = {
     "number": ("id", "= 77"),
 }
 """Named by what they select. A number cannot be found without decoding every row."""
+_BASELINE = "0.7.0"
+_RATIOS = (
+    ("indexed_filter_over_baseline", f"rate of a filter with an index over that of {_BASELINE}"),
+    ("small_join_over_baseline", f"rate of a small join with an index over that of {_BASELINE}"),
+    (
+        "writes_beside_statement_over_baseline",
+        f"rate of writes during a long statement over that of {_BASELINE}",
+    ),
+    ("indexed_filter_over_sqlite", "rate of that filter over that of sqlite3 with an index"),
+    ("small_join_over_sqlite", "rate of that join over that of sqlite3 with an index"),
+)
 
 
 def measure(stage: Stage) -> Measured:
@@ -39,7 +52,7 @@ def measure(stage: Stage) -> Measured:
         _fill(db, orders)
         del orders
         for number in range(1, stage.rounds + 1):
-            one: dict[str, dict[str, float]] = {OURS: {}, THEIRS: {}}
+            one = _with_indexes(stage, rows)
             for name, (field, condition) in _FILTERS.items():
                 figure, start = f"{name}_rows_per_s", f"SELECT count(*) FROM {filled.TABLE} WHERE"
                 one[OURS][figure], ours = _rate(
@@ -51,7 +64,20 @@ def measure(stage: Stage) -> Measured:
             rounds.append(one)
             tell("sql_filter", number, stage.rounds, one)
     meaning = "rows against sqlite3, of which a fifth match"
-    return Measured("sql_filter", meaning, tuple(rounds), rate_ratio("fifth_rows_per_s"), "sqlite3")
+    return Measured("sql_filter", meaning, tuple(rounds), rate_ratio("fifth_rows_per_s"), "sqlite3", _RATIOS)
+
+
+def _with_indexes(stage: Stage, rows: int) -> dict[str, dict[str, float]]:
+    releases = {OURS: ROOT, "baseline": install(stage.root, _BASELINE).directory}
+    ours, baseline = (
+        run_module(release, indexed_sql.__name__, stage.root / f"indexed-{name}", rows, stage.seconds)
+        for name, release in releases.items()
+    )
+    theirs = indexed_sql.sqlite_rates(stage.root / "indexed.sqlite", rows)
+    for name, rates in (("baseline", baseline), ("sqlite", theirs)):
+        for figure, rate in rates.items():
+            ours[f"{figure.removesuffix('_per_s')}_over_{name}"] = ours[figure] / rate
+    return {OURS: ours, THEIRS: theirs, _BASELINE: baseline}
 
 
 def _fill(db: neumann.sync.Store, orders: Sequence[dict[str, Any]]) -> None:
