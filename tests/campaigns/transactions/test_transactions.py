@@ -101,7 +101,7 @@ SEEDS_BY_BUG = {
     skip_the_round_of_the_first_get: scenario.GETTING_SEEDS[:50],
     trust_stale_gets: scenario.GETTING_SEEDS[:50],
     # Few seeds find this bug, so the search starts at one that did. An outdated start only costs time.
-    check_too_early: range(68, 68 + SEEDS),
+    check_too_early: range(95, 95 + SEEDS),
     shorten_an_enclosing_range: scenario.NESTING_SEEDS[:10],
 }
 
