@@ -16,7 +16,7 @@ EXECUTED = {
     "guides/standard-tools.md": {"console", "toml"},  # test_procedures_page.py
     "guides/repositories.md": {"sh", "toml"},  # test_repositories_page.py
     "guides/undo.md": {"console", "python"},  # test_undo_page.py
-    "runbook.md": {"console", "python"},  # test_runbook_page.py
+    "runbook.md": {"console", "python", "toml"},  # test_runbook_page.py, test_full_disk.py
     "internals/tour.md": {"python", "sh"},  # test_tour.py
     "internals/performance.md": {"sh"},  # tests/bench/test_page.py
     "guides/python.md": {"python"},  # test_python.py
