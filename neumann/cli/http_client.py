@@ -119,7 +119,7 @@ class Endpoint:
     ) -> tuple[http.client.HTTPResponse, bytes]:
         connection = self._connect()
         try:
-            connection.request(method, target, body, {**headers, **self._credentials()})
+            connection.request(method, target, body, {**headers, **self._common_headers()})
             response = connection.getresponse()
             return response, response.read()
         except (OSError, http.client.HTTPException) as error:
@@ -135,14 +135,16 @@ class Endpoint:
         finally:
             connection.close()
 
-    def _credentials(self) -> dict[str, str]:
-        return {"Authorization": f"Bearer {self._token}"} if self._token else {}
+    def _common_headers(self) -> dict[str, str]:
+        """The history shows a write without a session under its User-Agent."""
+        credentials = {"Authorization": f"Bearer {self._token}"} if self._token else {}
+        return {"User-Agent": "neumann-admin", **credentials}
 
     def events(self, path: str, params: Mapping[str, object]) -> Iterator[tuple[str, dict[str, Any]]]:
         """(kind, data) of each server-sent event, as they come. Raises the error that ends them."""
         connection = self._connect()
         try:
-            connection.request("GET", _target(path, params), headers=self._credentials())
+            connection.request("GET", _target(path, params), headers=self._common_headers())
             response = connection.getresponse()
             if response.getheader("Content-Type") != "text/event-stream":
                 self._reply(response, response.read())

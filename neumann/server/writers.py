@@ -25,12 +25,18 @@ _NAMES_CACHED = 256
 
 
 def session_of(request: Request) -> tuple[int, int] | None:
-    """Return the session and the serial that the client sent, if any."""
-    if (given := request.header(SESSION.name)) is None:
+    """Return the session and the serial that the client sent, if any. As in the log, 0/0 means none."""
+    given = request.header(SESSION.name)
+    if given is None or given == "0/0":
         return None
-    if not (numbers := _SESSION_AND_SERIAL.fullmatch(given)):
-        raise BadInput(f"invalid {SESSION.name}: {given!r:.40}", remedy="send SESSION/SERIAL, such as 17/1")
-    return int(numbers[1]), int(numbers[2])
+    if numbers := _SESSION_AND_SERIAL.fullmatch(given):
+        session, serial = map(int, numbers.groups())
+        if session and serial:
+            return session, serial
+    raise BadInput(
+        f"invalid {SESSION.name}: {given!r:.40}",
+        remedy="send the result of POST /sessions and a serial from 1, such as 17/1",
+    )
 
 
 def writer_of(request: Request) -> str:
@@ -43,12 +49,21 @@ def writer_of(request: Request) -> str:
             remedy="choose another name, or omit the header",
         )
     try:
-        return checked_name(given)
+        return checked_name(_decoded(given))
     except BadInput as error:
         raise BadInput(f"invalid {WRITER.name} {given!r:.120}", remedy=error.remedy) from None
 
 
+def _decoded(header: str) -> str:
+    """Headers are parsed as UTF-8, which curl sends. But fetch and Python's requests send Latin-1."""
+    raw = header.encode(errors="surrogateescape")
+    try:
+        return raw.decode()
+    except UnicodeDecodeError:
+        return raw.decode("latin-1")
+
+
 @lru_cache(_NAMES_CACHED)
 def _default_name(user_agent: str, sender: str) -> str:
-    product = _PRODUCT.match(user_agent)
+    product = _PRODUCT.match(user_agent.removeprefix("@"))  # npm packages send @scope/name.
     return name_like(f"http/{product[0] if product else 'unknown'}@{sender}")

@@ -14,6 +14,7 @@ from neumann.format import command
 from neumann.format.limits import COMMAND_BYTES_MAX, VALUE_BYTES_MAX
 from neumann.format.naming import read_naming
 from tests.server.conftest import Web, serving
+from tests.support.cluster import BIN, must
 
 
 def name_at(web: Web, index: int) -> str | None:
@@ -43,6 +44,7 @@ async def test_any_user_agent_gives_a_name(web):
         b"Apache HttpClient": "Apache",
         b"": "unknown",
         b"/": "unknown",
+        b"@acme/billing/1.0": "acme",
         b"a:b@alice": "a_b",
         b"caf\xc3\xa9\xff\xe2\x80\xae": "café__",
         b"x" * 5000: "x" * 30,
@@ -50,6 +52,21 @@ async def test_any_user_agent_gives_a_name(web):
     for agent, product in products.items():
         assert await name_for(web, b"User-Agent: " + agent) == f"http/{product}@127.0.0.1"
     assert await name_for(web) == "http/unknown@127.0.0.1"
+
+
+async def test_a_name_is_the_same_in_utf_8_and_in_latin_1(web):
+    for encoding in ("utf-8", "latin-1"):
+        assert await name_for(web, "X-Neumann-Writer: Aufräumen".encode(encoding)) == "Aufräumen"
+
+
+async def test_a_header_that_names_no_session_keeps_the_name(web):
+    assert await name_for(web, b"X-Neumann-Session: 0/0", b"X-Neumann-Writer: job") == "job"
+
+
+async def test_the_command_line_writes_under_its_own_name(web):
+    await asyncio.to_thread(must, [BIN / "neumann-admin", "put", "t", "k", "1", "--admin", web.url])
+    _, revision, _ = await web.node.get("t", "k")
+    assert name_at(web, revision) == "http/neumann-admin@127.0.0.1"
 
 
 async def test_an_ipv6_address_gives_a_name(node_config):
@@ -75,7 +92,7 @@ async def test_an_invalid_request_opens_no_session(web):
     requests = [
         *(("PUT", "/kv/t/k", 1, {"X-Neumann-Writer": name}) for name in names),
         ("PUT", "/kv/t/k", "x" * 5000, {}),
-        ("PUT", "/kv/t/k", 1, {"X-Neumann-Session": "1"}),
+        *(("PUT", "/kv/t/k", 1, {"X-Neumann-Session": text}) for text in ("1", "1/0", "0/1")),
         ("DELETE", "/kv/t/%00", None, {}),
         ("DELETE", "/kv/t/k", None, {"If-Match": "x"}),
         ("POST", "/kv", {"ops": []}, {}),
