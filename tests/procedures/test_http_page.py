@@ -6,6 +6,7 @@ import contextlib
 import json
 import re
 import shlex
+import shutil
 import socket
 import socketserver
 import threading
@@ -86,6 +87,26 @@ def test_the_program_counts_once_and_follows_although_responses_are_lost(tmp_pat
                 program.wait_until(lambda: "visits: 7\n" in program.log.read_text(), 90, "following")
             finally:
                 program.kill()
+
+
+def test_the_program_lists_again_after_the_cluster_was_created_anew(tmp_path: Path) -> None:
+    programs.require("node")
+    with Cluster(tmp_path, ids=("n1",), is_closed=False) as cluster:
+        cluster.start("--bootstrap")
+        node = cluster.members[0]
+        for count in range(20):
+            node.must_request("PUT", "/kv/counters/visits", count)
+        (tmp_path / "visits.mjs").write_text(guide.program(f"{node.host}:{node.admin_port}"))
+        program = Process("visits.mjs", ["node", tmp_path / "visits.mjs"], tmp_path / "output")
+        try:
+            program.wait_until(lambda: "visits: 20\n" in program.log.read_text(), 90, "following")
+            node.stop()
+            shutil.rmtree(node.data)
+            cluster.start("--bootstrap")
+            node.must_request("PUT", "/kv/counters/visits", 7)
+            program.wait_until(lambda: "visits: 7\n" in program.log.read_text(), 90, "following again")
+        finally:
+            program.kill()
 
 
 def test_nginx_passes_on_odd_keys_large_batches_and_the_origin(tmp_path: Path) -> None:
