@@ -15,7 +15,7 @@ from tests.campaigns.protection.scenario import FAULTS, Scenario, new_key_file, 
 
 def run(seed, key_file, faults, kind):
     try:
-        return simulate(seed, key_file, faults, kind).counts, ""
+        return simulate(seed, key_file, faults, kind, with_merges=kind is Scenario).counts, ""
     except Exception:
         return Counter(), traceback.format_exc(limit=-3)
 

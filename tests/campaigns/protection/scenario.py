@@ -61,9 +61,7 @@ class Scenario:
         world = self.world
         await asyncio.gather(*(host.boot() for host in world.hosts))
         await self.until_safe()
-        tasks = [
-            world.loop.create_task(work) for work in (world.client(), self.watch_verdict(), self.compact())
-        ]
+        tasks = [world.loop.create_task(work) for work in (world.client(), self.watch_verdict())]
         for _ in range(self.random.randint(3, 7)):
             await self.sleep(0, 5)
             chosen = self.random.sample(self.faults, min(len(self.faults), self.random.choice((1, 1, 2))))
@@ -83,6 +81,12 @@ class Scenario:
         done, _ = await asyncio.wait([asyncio.ensure_future(work), *tasks], return_when="FIRST_COMPLETED")
         for task in done:
             task.result()
+
+    async def run_with_merges(self, seed):
+        with merges.scaled_down(Random(f"{seed}/merges"), self.world.counts):
+            compacting = self.world.loop.create_task(self.compact())
+            await self.raising([compacting], self.run())
+            compacting.cancel()
 
     async def compact(self):
         """Beside all faults, an operator requests full merges. The first may raise the feature level."""
@@ -374,13 +378,14 @@ def new_key_file(directory):
     return f"{directory}/key"
 
 
-def simulate(seed, key_file="", faults=None, kind=Scenario):
-    """Run one seed and return its World. An AssertionError has the last events as a note."""
+def simulate(seed, key_file="", faults=None, kind=Scenario, *, with_merges=False):
+    """Run one seed and return its World. An AssertionError has the last events as a note.
+
+    `with_merges` is for runs that rely neither on the events of a certain seed nor on long-lived files."""
     with SimLoop() as loop:
         scenario = kind(loop, seed, key_file, faults)
         try:
-            with merges.scaled_down(Random(f"{seed}/merges"), scenario.world.counts):
-                loop.run(scenario.run())
+            loop.run(scenario.run_with_merges(seed) if with_merges else scenario.run())
         except Exception as error:
             world = scenario.world
             error.add_note("\n".join(list(world.trace.lines)[-25:]))

@@ -22,6 +22,10 @@ def test_a_seed(seed):
     assert simulate(seed).counts["restores checked"]
 
 
+def test_merges_and_an_upgrade_beside_the_faults():
+    assert any(simulate(seed, with_merges=True).counts["upgrades"] for seed in range(10))
+
+
 # 188 deletes both wrapped keys during a job. In 1759, the leader uploads with a key that was just replaced.
 @pytest.mark.parametrize("seed", [8, 9, 188, 1759])
 def test_a_seed_with_encryption(seed, tmp_path):
