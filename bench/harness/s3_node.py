@@ -1,0 +1,71 @@
+"""A single server whose repository is in a local object store."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from tests.support.bucket import LOCATION
+from tests.support.cluster import BIN, Cluster, must
+
+PREFIX = "repo"
+TIMEOUT_S = 900.0
+_STARTING = threading.Lock()
+"""Servers that start at the same time could all miss their timeout."""
+
+
+class S3Node(NamedTuple):
+    """`environ` points programs at the object store."""
+
+    cluster: Cluster
+    environ: Mapping[str, str]
+
+    def start(self, *flags: str) -> None:
+        variables = (f"{name}={value}" for name, value in self.environ.items())
+        with _STARTING:
+            self.cluster.start(*flags, launcher=["env", *variables, str(BIN / "neumann")])
+
+    def get(self, path: str) -> Any:
+        return self.cluster.members[0].must_request("GET", path)
+
+    def protection(self) -> Any:
+        """That part of the status, without a new probe."""
+        return self.get("/admin/status?cached=true")["protection"]
+
+    def archive(self, segments: int) -> None:
+        """Write and archive this many small segments."""
+        [member] = self.cluster.members
+        for number in range(segments):
+            member.must_request("PUT", f"/kv/t/{number}", number)
+            member.must_request("POST", "/admin/archive/flush", {})
+
+    def back_up(self) -> int:
+        """Have the leader take and verify a backup, and return its index."""
+        before = self.get("/admin/status?cached=true")["commit_index"]
+        self.cluster.members[0].request("POST", "/admin/backup", {})
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while time.monotonic() < deadline_s:
+            check = self.protection()["last_verification"]
+            if check and (index := int(check["backup"].partition("-")[0])) > before:
+                return index
+            time.sleep(1)
+        raise TimeoutError(f"the node has no checked backup after {TIMEOUT_S:g} s")
+
+    def restore(self, data_dir: Path) -> None:
+        """Restore `latest` as this member. The server must be stopped."""
+        command = [str(BIN / "neumann-admin"), "restore", "--until", "latest", "--yes"]
+        environ = {**self.environ, **self.cluster.members[0].environ}
+        must([*command, "--data-dir", str(data_dir)], environ, timeout_s=TIMEOUT_S)
+
+
+@contextmanager
+def running(root: Path, environ: Mapping[str, str], upload_interval_s: int = 0) -> Iterator[S3Node]:
+    settings = {"protect": f"{LOCATION}/{PREFIX}", "upload_interval": upload_interval_s}
+    with Cluster(root, ["n1"], {"backup": settings}) as cluster:
+        node = S3Node(cluster, environ)
+        node.start("--bootstrap")
+        yield node

@@ -1,0 +1,148 @@
+"""The requests that a protected node sends to S3 under several workloads, and their price for 30 days."""
+
+# Each workload has its own node and bucket, and all run at the same time, because nothing is timed. Each
+# repository first gets more old log than the first page of a listing shows, as any has after an hour.
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
+from threading import Barrier
+from typing import NamedTuple
+
+import neumann.sync
+from bench.harness import s3_node
+from bench.harness.load import LoadFailed
+from bench.harness.measured import Measured, growth, progress
+from bench.harness.s3_node import S3Node
+from bench.harness.stage import OURS, Stage
+from tests.procedures.releases import ROOT
+from tests.support import bucket as buckets
+
+_MONTH_S = 30 * 86_400
+_WRITE_DOLLARS, _READ_DOLLARS = 5e-6, 0.4e-6
+"""The list prices of S3 Standard in us-east-1: for a PUT, POST or listing, and for a GET or HEAD."""
+_SECONDS, _QUICK_SECONDS = 120, 60
+"""Multiples of the intervals of probes and seals."""
+_OLD_SEGMENTS = 20
+_SETTLE_S = 10
+"""For the probe that follows an expiry."""
+_CONSOLE = ROOT / "neumann/server/console/overview.js"
+
+
+class Workload(NamedTuple):
+    """One client repeats `action` at a fixed rate."""
+
+    action: str
+    per_s: int = 1
+    upload_interval_s: int = 0
+    is_restored: bool = False
+
+
+_WORKLOADS = {
+    "idle": Workload("nothing"),
+    "console": Workload("console"),
+    "status": Workload("status"),
+    "write": Workload("put"),
+    "constant": Workload("put", per_s=10),
+    "write_5s": Workload("put", upload_interval_s=5),
+    "write_1m": Workload("put", upload_interval_s=60),
+    "wait_protected": Workload("wait_protected"),
+    "wait_restored": Workload("wait_protected", is_restored=True),
+}
+
+
+def measure(stage: Stage) -> Measured:
+    """The counting begins when all nodes are ready, so that no start delays a client."""
+    seconds, ready = _QUICK_SECONDS if stage.quick else _SECONDS, Barrier(len(_WORKLOADS))
+    progress(f"s3_requests: preparing {len(_WORKLOADS)} nodes, and counting for {seconds} s")
+    with ThreadPoolExecutor(len(_WORKLOADS)) as pool:
+        runs = [pool.submit(_run, stage.root / "s3_requests", seconds, ready, name) for name in _WORKLOADS]
+        try:
+            figures = {name: value for run in as_completed(runs) for name, value in run.result().items()}
+        finally:
+            ready.abort()  # after a failure, the others would wait forever
+    meaning = "the price of an idle node, with the console open"
+    return Measured("s3_requests", meaning, ({OURS: figures},), growth("console_dollars", "idle_dollars"))
+
+
+def _run(root: Path, seconds: int, ready: Barrier, name: str) -> dict[str, float]:
+    workload = _WORKLOADS[name]
+    with (
+        buckets.serving(root / name / "bucket") as bucket,
+        s3_node.running(root / name, bucket.environ, workload.upload_interval_s) as node,
+    ):
+        _age(node)
+        _wait_for_expiry(bucket.root / s3_node.PREFIX / "records")
+        if workload.is_restored:
+            node.cluster.stop()
+            node.restore(node.cluster.members[0].data)
+            node.start()
+            _age(node)
+        time.sleep(_SETTLE_S)
+        with neumann.sync.connect(node.cluster.contact, **node.cluster.access) as db:
+            ready.wait()
+            bucket.reset()
+            _repeat(_action(workload, node, db), workload.per_s, seconds)
+        dollars, requests = _dollars(bucket) * _MONTH_S / seconds, bucket.requests
+        if workload.action == "console":  # its listing of the backups is too rare for so short a run
+            bucket.reset()
+            node.get("/admin/backups")
+            dollars += _dollars(bucket) * _MONTH_S * 1000 / int(_in_console(r"S3_LISTING_EVERY_MS = (\w+)"))
+    return {f"{name}_dollars": dollars, f"{name}_requests_per_min": requests * 60 / seconds}
+
+
+def _repeat(action: Callable[[], object], per_s: int, seconds: int) -> None:
+    started_s = time.monotonic()
+    for number in range(1, seconds * per_s + 1):
+        action()
+        time.sleep(max(0.0, started_s + number / per_s - time.monotonic()))
+    if (taken_s := time.monotonic() - started_s) > 1.02 * seconds:
+        raise LoadFailed(f"the machine is too busy: a workload of {seconds} s took {taken_s:.0f} s")
+
+
+def _action(workload: Workload, node: S3Node, db: neumann.sync.Store) -> Callable[[], object]:
+    console_status = _in_console(r'request\("(/admin/status.*?)"')
+    actions: dict[str, Callable[[], object]] = {
+        "nothing": lambda: None,
+        "console": lambda: (node.get(console_status), node.get("/metrics")),
+        "status": lambda: node.get("/admin/status"),
+        "put": lambda: db.put("t", "k", 1),
+        "wait_protected": lambda: _put_and_wait(db),
+    }
+    return actions[workload.action]
+
+
+def _put_and_wait(db: neumann.sync.Store) -> None:
+    db.put("t", "k", 1)
+    db.wait_protected()
+
+
+def _in_console(pattern: str) -> str:
+    """Read a setting from the console's source, so that the price follows what it really requests."""
+    [value] = re.findall(pattern, _CONSOLE.read_text())
+    return str(value)
+
+
+def _dollars(bucket: buckets.Bucket) -> float:
+    methods = bucket.methods
+    writes = methods["PUT"] + methods["POST"] + bucket.pages
+    return writes * _WRITE_DOLLARS + (methods["GET"] + methods["HEAD"] - bucket.pages) * _READ_DOLLARS
+
+
+def _age(node: S3Node) -> None:
+    node.archive(_OLD_SEGMENTS)
+    node.back_up()
+
+
+def _wait_for_expiry(records: Path) -> None:
+    """The expiry that follows a backup's check must not be counted. A restored store skips its first one."""
+    checked_ns = max(check.stat().st_mtime_ns for check in (records / "check").iterdir())
+    expiry, deadline_s = records / "log/expiry.json", time.monotonic() + s3_node.TIMEOUT_S
+    while not expiry.exists() or expiry.stat().st_mtime_ns < checked_ns:
+        if time.monotonic() > deadline_s:
+            raise TimeoutError(f"the node has not expired its backups after {s3_node.TIMEOUT_S:g} s")
+        time.sleep(1)
