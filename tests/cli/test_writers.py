@@ -45,6 +45,7 @@ def test_programs_runs_and_sessions_without_a_name(log):
     with pytest.raises(BadInput) as refusal:
         repo.history(writer="job")
     assert set(refusal.value.detail["writers"]) == set(names)
+    assert "unnamed:0" in refusal.value.message
 
 
 @pytest.mark.parametrize(

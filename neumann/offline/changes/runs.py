@@ -26,7 +26,7 @@ from neumann.format.command import (
     read_expiry_record,
 )
 from neumann.format.ids import Timeline
-from neumann.format.naming import UNNAMED, Writer, program_of, read_naming, selects_program
+from neumann.format.naming import UNNAMED, Writer, exact_selector, program_of, read_naming, selects_program
 from neumann.offline.changes.earlier import EarlierLog
 from neumann.offline.changes.jobs import is_waiting_job
 from neumann.offline.changes.log_window import LogWindow
@@ -206,7 +206,8 @@ def _unknown(name: str, runs: Runs, names: Names, earlier: EarlierLog) -> BadInp
         known = list({program_of(str(writer)): None for writer in runs})
     known = difflib.get_close_matches(program, known, n=len(known) or 1, cutoff=0)
     number = int(run) if run.isdecimal() and len(run) <= 20 else 0
-    problem = f"{name!r:.140} wrote nothing in this window, whose writers are: {_listed(known) or 'none'}"
+    choices = _listed([exact_selector(one) for one in known]) or "none"
+    problem = f"{name!r:.140} wrote nothing in this window, whose writers are: {choices}"
     remedy = "choose one that neumann-admin history lists"
     # No session of a run is older than the run.
     lost = [Writer(UNNAMED, session) for session in sorted(names.unreadable) if session >= number]
