@@ -125,28 +125,42 @@ def first_row(view: View, table: str, reverse: bool = False) -> list[bytes | Non
 
 
 def find_fields(
-    view: View, table: str, folds: Collection[str], spelled: Collection[str], check: Interrupt
+    view: View, table: str, folds: Collection[str], guesses: Collection[str], check: Interrupt
 ) -> list[str] | None:
-    """The field of each of these columns; None if no row has one of them.
+    """The field of each of these columns, as its first row spells it; None if no row has one of them.
 
-    A field that the first rows lack was probably added later. So the last row is tried before all others,
-    for the names that the statement has `spelled`."""
+    A field that the first rows lack was probably added later. So if the last row has one of the names in
+    `guesses`, the search for it ends early."""
     missing, matches = set(folds), []
     if not missing:
         return []
-    values = chain.from_iterable(rows.values for rows in _runs(view, table, check, 1))
-    for number, packed in enumerate(values):
-        fields = list(fields_of(packed))
-        if number == _FIRST_ROWS:
-            (last,) = first_row(view, table, reverse=True)
-            fields += [field for field in fields_of(last) if field in spelled]
-        for field in fields:
-            if fold_of(field) in missing:
-                missing.remove(fold_of(field))
-                matches.append(field)
-        if not missing:
-            return matches
+    for field in _field_names(view, table, missing, guesses, check):
+        if fold_of(field) in missing:
+            missing.remove(fold_of(field))
+            matches.append(field)
+            if not missing:
+                return matches
     return None
+
+
+def _field_names(
+    view: View, table: str, missing: Collection[str], guesses: Collection[str], check: Interrupt
+) -> Iterator[str]:
+    """Yield the fields of the rows that may have a `missing` column. The caller removes those it finds."""
+    passed = 0
+    for rows in _runs(view, table, check, 1):
+        if not passed or _may_have_any(rows.values, missing):
+            yield from chain.from_iterable(map(fields_of, rows.values))
+        if passed < _FIRST_ROWS <= passed + len(rows.values):
+            (last,) = first_row(view, table, reverse=True)
+            yield from (field for field in fields_of(last) if field in guesses)
+        passed += len(rows.values)
+
+
+def _may_have_any(values: Sequence[Any], folds: Collection[str]) -> bool:
+    """Whether a value may have one of these columns. To search for the names is faster than to decode."""
+    packed = b"".join(values).lower()
+    return any(one == WHOLE_VALUE or one.removeprefix("_").encode() in packed for one in folds)
 
 
 def all_fields(view: View, table: str, check: Interrupt) -> list[str]:

@@ -295,17 +295,20 @@ def _fields_named(
     database = _Database(view, tables, sql, check, dict.fromkeys(tables, words), (), {}, False, None)
     try:
         with database.connect(engine) as connection:
-            _prepare(engine, connection, sql, bindings)
+            headers = _prepare(engine, connection, sql, bindings)
     except engine.SQLError:
         return {}
     except engine.Error as error:
         raise _refusal(engine, error, database) from error
+    # A header shows the stored spelling, so that must not be guessed. SQLite numbers a repeated one, as a:1.
+    shown = {fold(name) for header in headers for name in (header, header.rpartition(":")[0])}
     known: dict[str, list[str]] = {}
     for table in database.declared:
         read = database.reads.get(table, set())
         if _STAR not in read:
             folds = {*map(fold, read), *joined} - {*FIXED, "", *map(fold_of, models.get(table, ()))}
-            fields = find_fields(view, table, folds, read, check)
+            guesses = [column for column in read if fold(column) not in shown]
+            fields = find_fields(view, table, folds, guesses, check)
             if fields is None:
                 return {}
             known[table] = fields
@@ -508,12 +511,20 @@ class _Database:
         return False
 
 
-def _prepare(engine: Any, connection: apsw.Connection, sql: str, bindings: Any) -> None:
-    """Plan the statement without running it."""
+def _prepare(engine: Any, connection: apsw.Connection, sql: str, bindings: Any) -> list[str]:
+    """Plan the statement without running it, and return the headers of its result."""
+    headers: list[str] = []
+
+    def begin(cursor: apsw.Cursor, *_: object) -> bool:
+        if cursor.has_vdbe:
+            headers.extend(column[0] for column in cursor.get_description())
+        return not cursor.has_vdbe
+
     cursor = connection.cursor()
-    cursor.exec_trace = lambda cursor, *_: not cursor.has_vdbe
+    cursor.exec_trace = begin
     with suppress(engine.ExecTraceAbort):
         cursor.execute(sql, bindings, can_cache=False)
+    return headers
 
 
 def _as_written(text: str) -> str:

@@ -93,3 +93,15 @@ def test_a_row_that_is_not_read_decides_no_type(tmp_path, last):
     assert rows_of(view, "SELECT n = '7' FROM t WHERE key = 'b'") == [(1,)]
     assert rows_of(view, "SELECT n = '7' FROM t WHERE key = 'c'") == [(0,)]
     assert rows_of(view, "SELECT '7' IN (SELECT 7 UNION SELECT n FROM t WHERE key = 'a')") == [(None,)]
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "header"),
+    [({"Größe": 1}, "größe", "Größe"), ({"Time": 1}, "_time", "_Time"), (1, "Value", "value")],
+)
+def test_the_header_of_an_added_field_has_its_first_spelling(tmp_path, first, last, header):
+    state = State()
+    for n, value in enumerate([*[{"old": 0}] * 900, first, {last: 2}]):
+        state.put("t", f"{n:04}", value)
+    result = run_with(state.view(tmp_path), f"SELECT {last} FROM t WHERE key >= '0900'")
+    assert (result.columns, result.rows) == ([header], [(1,), (2,)])
