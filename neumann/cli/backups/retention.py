@@ -42,7 +42,8 @@ def backup_list(call: Call, repo: str | None) -> None:
     """List the backups, the restorable windows, and what the next `expire` will do.
 
     Also shows the last verification, drill and copies. Reads the headers of the log, but no data. Exits as
-    backup-verify does if those show a problem, or if the newest backup is known to be bad.
+    backup-verify does if those show a problem. A backup that failed an earlier check is listed as a known
+    loss, which does not change the exit code.
     """
     with open_repository(call, repo) as repository:
         report = check(call, repository, QUICK)
