@@ -246,11 +246,12 @@ def _execute(
 
 
 def _remove_probe_caches(repository: RepositoryFiles, contents: Contents, going: set[str]) -> None:
-    """Each timeline leaves a cache (protection/probe.py), which is deleted with the last of its log."""
-    expiring = {segment.timeline for segment in contents.segments if segment.name in going}
-    staying = {segment.timeline for segment in contents.segments if segment.name not in going}
-    for timeline in sorted(expiring - staying):
-        repository.remove_record(LOG, f"seals-{timeline}")
+    """Each timeline leaves a cache (protection/probe.py), which is deleted with the end of its log. Otherwise
+    a restore would take the segments that it names for lost."""
+    last_files = {segment.timeline: segment.name for segment in sorted(contents.segments)}
+    for timeline, name in last_files.items():
+        if name in going:
+            repository.remove_record(LOG, f"seals-{timeline}")
 
 
 def _awaits_repair(repository: RepositoryFiles, paths: list[str]) -> bool:

@@ -188,6 +188,23 @@ def test_expired_log_and_a_copy_without_log_refuse_nothing(months):
     assert Repository(months.root / "weekly").restore(months.root / "restored", until="latest").rows
 
 
+def test_the_expired_end_of_an_abandoned_branch_refuses_nothing(months):
+    """Bug: while the log before the fork stayed, so did the leader's record of the segments after it."""
+    fork = months.cluster.archived_end.last
+    months.pass_days(1)
+    repository, pinned = months.repository(), months.repository().find("latest")
+    timeline, log = str(pinned.manifest.history.timeline), segments(months)
+    Repository(months.path).pin(pinned.id)
+    for record in RECORDERS:
+        record(repository)
+    months.restore(fork)
+    months.pass_days(4, every=7)
+    for day in (10, 11, 13):
+        expire(repository, Keep(1, 1, 1), lambda day=day: T0 + day * DAY, confirm=True)
+        assert restore(months, timeline=timeline, dry_run=True).index == pinned.published.index
+    assert any(segment.exists() for segment in log) and not log[-1].exists()
+
+
 def test_a_record_that_is_newer_than_the_listing_is_not_a_loss(months):
     repository = months.repository()
     log = verify(repository, QUICK).log
