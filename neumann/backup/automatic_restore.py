@@ -6,9 +6,7 @@ from collections.abc import Callable
 
 from neumann.backends import activity
 from neumann.backends.location import resolve
-from neumann.backup.archive.compressed import (
-    COMPRESSED,
-)
+from neumann.backup.archive.compressed import COMPRESSED
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import opened_in
 from neumann.backup.planning import planned_restore

@@ -22,9 +22,7 @@ from neumann.backup import upload
 from neumann.backup.archive import claim
 from neumann.backup.archive.backups_only import start as start_backups_only
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.archive.compressed import (
-    explain,
-)
+from neumann.backup.archive.compressed import explain
 from neumann.backup.archive.ownership import require_own
 from neumann.backup.archive.push import PushResult, push
 from neumann.backup.archive.writer import read_intact

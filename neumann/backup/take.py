@@ -12,9 +12,7 @@ from typing import NamedTuple, Protocol
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup import admission, upload
-from neumann.backup.archive.compressed import (
-    compressed_files,
-)
+from neumann.backup.archive.compressed import compressed_files
 from neumann.backup.files.extent import note_log
 from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import BACKUP, CLUSTER, RepositoryFiles

@@ -16,9 +16,7 @@ import click
 from neumann.backends.router import Backends
 from neumann.backup.archive import search as search_engine
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.archive.compressed import (
-    compressed_error,
-)
+from neumann.backup.archive.compressed import compressed_error
 from neumann.backup.archive.log_check import exit_code_of
 from neumann.backup.archive.ownership import require_own
 from neumann.backup.archive.read_back import read_back

@@ -18,9 +18,7 @@ from typing import NamedTuple
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import find_cold, is_cold, parallel_reads, require_warm
 from neumann.backup.archive import backups_only
-from neumann.backup.archive.compressed import (
-    refuse_compressed_content,
-)
+from neumann.backup.archive.compressed import refuse_compressed_content
 from neumann.backup.archive.parts import part_key
 from neumann.backup.archive.reader import KnownSegment, LogReader, SegmentFile, SegmentKey
 from neumann.backup.archive.tail import reconcile

@@ -8,9 +8,7 @@ from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import is_plain_file
-from neumann.backup.archive.compressed import (
-    refuse_compressed_content,
-)
+from neumann.backup.archive.compressed import refuse_compressed_content
 from neumann.backup.archive.parts import list_with_parts, part_key, vanished_error
 from neumann.env.interfaces import Files
 from neumann.env.scratch import Spool

@@ -18,11 +18,7 @@ from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import parallel_reads
 from neumann.backup.archive import backups_only, claim, sources, timelines
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.archive.compressed import (
-    MISSING_LOG,
-    compressed_error,
-    compressed_files,
-)
+from neumann.backup.archive.compressed import MISSING_LOG, compressed_error, compressed_files
 from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.restore import lost_end, newest_backup
