@@ -93,9 +93,11 @@ def test_the_page(site: Site) -> None:
     deleted = site.cluster["n1"].must_request("POST", "/kv", {"ops": deletes})
     site.replaced["1254378"] = str(deleted["revision"])
     site.replaced["1254377"] = str(deleted["revision"] - 1)
+    writer = site.replaced["http/curl@10.0.0.7"] = "http/unknown@127.0.0.1"  # The test sends no User-Agent.
     site.put("new", "written since")
-    offered = rf"--to {deleted['revision']} --table cities --writer \S+ --only deleted"
-    assert re.search(offered, site.section("Undo a mistake"))
+    bounds = f"--from {deleted['revision'] - 1} --to {deleted['revision']}"
+    offered = f"    neumann-admin revert {bounds} --table cities --writer {writer} --only deleted"
+    assert offered in site.section("Undo a mistake").splitlines()
     assert site.rows(site.cluster) == {**before, "new": "written since"}
     site.section("Restore to a point in time")
     assert site.rows(site.cluster) == before
