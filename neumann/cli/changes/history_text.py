@@ -84,7 +84,7 @@ def _omitted_lines(summary: Summary) -> Iterator[str]:
 def _hints(summary: Summary) -> Iterator[str]:
     fields = {name for group in summary.groups for name in group.likeness.fields}
     if len(fields.union(*(one.fields for one in summary.omitted))) > 1:
-        yield "A command puts back every field of its line. If only one is wrong, see history --field NAME."
+        yield "A command puts back all fields of its line. If only one is wrong, run history TABLE --field F."
     if any(group.includes_others for group in summary.groups):
         yield "Only the most frequent values that --where can name have a line; --limit N allows more."
     if any(":" not in name and name != UNNAMED for name in summary.filter.writers):
