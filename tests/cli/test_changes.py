@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import re
 import shlex
 import signal
 import subprocess
@@ -345,3 +346,17 @@ def test_a_preview_counts_its_fields_and_lists_the_rarest_conflicts_first(run, d
     assert run(*revert, "--format=json").json["planned_by_field"] == {"staff": {"role": 4, "at": 1}}
     preview = run(*revert).out
     assert 'staff/z  role: "owner"' in preview and "--field" in preview
+
+
+def test_the_command_for_a_value_survives_the_shell_and_reverts_only_its_line(admin, db, root, tmp_path):
+    table, field = "-it's", "--a\n$field"
+    values = ["$HOME's\t!"] * 3 + ["good"] * 2
+    db.batch([neumann.Put(table, str(key), {field: "old", "edit": 0}) for key in range(len(values))])
+    with neumann.sync.open(root / "data", writer="-a *'é") as site:
+        site.batch([neumann.Put(table, str(key), {field: new, "edit": 1}) for key, new in enumerate(values)])
+    summary = admin("history", "--data-dir", root / "data", "--field", field, "--", table)
+    count, command = re.search(r"Z +(\d+) .*\n +neumann-admin (.*)", summary.out).groups()
+    words = subprocess.check_output(["bash", "-c", f"printf '%s\\0' {command}"]).decode().split("\0")[:-1]
+    assert admin(*words, "--confirm", "--undo-file", tmp_path / "undo.jsonl").code == 0
+    expected = ["old"] * int(count) + ["good"] * 2
+    assert [row.value for row in db.scan(table)] == [{field: value, "edit": 1} for value in expected]

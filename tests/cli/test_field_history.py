@@ -29,6 +29,7 @@ ALIKE = [
     [[True]],
     [{"a": 1, "b": [2]}, {"b": [2.0], "a": 1}],
     [{1: "a", "b": None}],
+    [{1: "a"}, {1.0: "a"}, {True: "a"}],
     [{"$bytes": "text"}],
 ]
 """One --where matches the values of each list."""
@@ -59,7 +60,7 @@ def test_values_have_one_key_if_and_only_if_one_condition_matches_them():
 
 def test_each_value_has_a_line_whose_command_selects_what_it_counts(log, history):
     news = [{"x": value, "other": number} for alike in ALIKE for value in alike for number in (0, 1)]
-    news += [{"x": "once"}, *[{"x": "long" * 5000}, {}, "not a map"] * 2]
+    news += [{"x": "once"}, *[{"x": "long" * 5000}, {"x": "3." + "0" * 5000}, {}, "not a map"] * 2]
     random.Random(1).shuffle(news)
     update(log, log.open("site"), {"x": "old", "other": 0}, [*news, {"x": "old", "other": 1}])
     lines = lines_of(history("t", "--field=x", "--limit=99"))

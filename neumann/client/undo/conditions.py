@@ -10,6 +10,7 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
+from neumann.client.undo.fields import has_fields
 from neumann.errors import BadInput
 from neumann.format import values
 from neumann.format.command import pack_value
@@ -121,6 +122,8 @@ def _normalized(value: Any) -> Any:
     """Remove the differences that `values.are_equal` ignores."""
     kind = type(value)
     if kind is dict:
+        if not has_fields(value):  # As keys, even true and 1 are equal.
+            value = {int(key) if type(key) is bool else _normalized(key): item for key, item in value.items()}
         ordered = {}
         for key in sorted(value, key=repr):
             item = value[key]
@@ -137,8 +140,8 @@ def _normalized(value: Any) -> Any:
 
 
 def can_name(field: str, value: object) -> bool:
-    """Whether --where has a text that selects this value of this field."""
-    if not is_field_name(field):
+    """Whether --where has a text of practical length that selects this value of this field."""
+    if not is_field_name(field) or (isinstance(value, str) and len(value) > _NAMED_BYTES_MAX):
         return False
     parsed = parse_conditions([condition_text(field, values.plain(value))])
     return parsed is not None and matches(value, wanted_value(parsed[field]))
