@@ -241,10 +241,10 @@ class Rivals:
         short_page = max(_NAMES_MIN, _NAMES_PER_ANCESTOR * (len(self._history.records) - 1))
         known = self._others.file_names()
         listed: dict[str, Entry] = {}
-        is_in_unknown_log = False
+        is_in_unknown_files = False
         while True:
             expected = sum(name > after for name in known) if after else 0
-            limit = PAGE if after >= own_end or is_in_unknown_log else min(PAGE, expected + short_page)
+            limit = PAGE if after >= own_end or is_in_unknown_files else min(PAGE, expected + short_page)
             page = backend.list(names.WAL, after=after, limit=limit)
             listed |= page
             if len(page) < limit:
@@ -252,5 +252,7 @@ class Rivals:
             after = max(page)
             if (last := parse_name(after)) is not None:
                 end = self._end_of_old_log(last.timeline, pushed)
-                is_in_unknown_log = end < after and after not in known
+                is_in_unknown_files = end < after and after not in known
                 after = max(after, end)
+            elif not (names.parse_history(after) or names.parse_retired(after)):
+                is_in_unknown_files = True

@@ -108,3 +108,20 @@ async def test_a_probe_finds_another_cluster_whose_names_sort_first(it):
     for _ in range(2):
         await it.world.write()
         assert not await steps(host, await step(host), 2)
+
+
+@simulated
+async def test_files_that_are_not_log_take_few_listings(it):
+    """Bug: a probe listed them two at a time, such as those that an earlier `archive_command` compressed."""
+    storage = await it.start()
+    await it.segments(3)
+    storage.requests.clear()
+    await it.ask()
+    usual = storage.requests["list"]
+    first = it.keys(".wal")[0]
+    for number in range(200):
+        storage.objects[f"{first}.{number}.gz"] = b""
+    await asyncio.sleep(4)
+    storage.requests.clear()
+    await it.ask()
+    assert 0 < storage.requests["list"] <= usual + 1
