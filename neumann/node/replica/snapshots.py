@@ -138,6 +138,7 @@ class Snapshots:
             # 2. Write the frozen rows as a table file, and then a manifest that names all table files.
             pieces = context.wal.locate(frozen.first.index, index)
             self.checkpointer.submit(marker, frozen, state, pieces, self._flush_delay_s(marker))
+        del frozen, state  # The publication may wait for long, and must not keep the rows in memory.
         manifest, digest = await snapshot.written()
         async with self._publish_order:
             # 3. Link the files into snapshots/, and prune older snapshots.
@@ -204,6 +205,9 @@ class Snapshots:
             except Exception as error:
                 self._metrics.snapshot_failures += 1
                 if not is_full(error):
+                    # Fail before the next snapshot gets the lock. If that one finished, callers would
+                    # conclude that this one is published.
+                    self._context.fail(error)
                     raise
                 log.warning("a snapshot waits to be published: %s", error)
             await asyncio.sleep(DISK_FULL_RETRY_S)
@@ -219,7 +223,7 @@ class Snapshots:
             self.pruner.apply_policy()
 
     async def audit(self) -> None:
-        """Link files again that users deleted from the newest published snapshot, and renew the pair.
+        """Link files again that users deleted from the newest published snapshot, and call `renew_pair`.
 
         This runs in the I/O thread that publishes and prunes. Otherwise one could take the unfinished work of
         the other for leftovers.
@@ -238,7 +242,8 @@ class Snapshots:
             log.warning("%d files of snapshot %s were linked again", missing, published.snapshot_id)
 
     def renew_pair(self) -> None:
-        """Give store/ and raft/ a new common token (store/pair.py). On a full disk, the old one stays."""
+        """Give store/ and raft/ a new common token, by which a start notices that they were copied at
+        different times (store/pair.py). On a full disk, the old token stays."""
         if self._renewal is not None:
             self._renewal.cancel()
             self._renewal = None
@@ -275,6 +280,7 @@ class Snapshots:
         return self._recent.get(index)
 
     def _compare(self, index: int, reported: bytes) -> None:
+        """Compare the majority's digest with this node's, or keep it until this node has that snapshot."""
         own = self._recent.get(index)
         if own is None:
             if index > self.newest.last_index:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
 import os
 import shutil
 import threading
@@ -18,11 +19,14 @@ from neumann.config import Config
 from neumann.env.disk import RealDisk
 from neumann.format import names
 from neumann.format.command import encode_put, pack_value
+from neumann.format.special import Publish
 from neumann.node.lifecycle import host
 from neumann.node.node import Node
 from neumann.node.replica.proposer import BACKLOG_HOLDS_PROPOSALS
+from neumann.node.replica.replica import Replica
 from neumann.runtime import real_env
 from neumann.storage.snapshot import publish
+from neumann.storage.store.memtable import FrozenMemtable
 from tests.support.nodes import config_of, one_node, put, rounds, until
 
 
@@ -95,11 +99,12 @@ class _FullDisk(RealDisk):
 
     is_full = False
     refused = 0
+    code = errno.ENOSPC
 
     def make_dirs(self, path: str) -> None:
         if self.is_full and path.endswith(names.TEMPORARY):
             self.refused += 1
-            raise OSError(errno.ENOSPC, "No space left on device", path)
+            raise OSError(self.code, os.strerror(self.code), path)
         super().make_dirs(path)
 
 
@@ -177,6 +182,47 @@ async def test_a_snapshot_that_waits_for_space_keeps_its_tables(tmp_path: Path) 
         assert not node.failed.done()
     finally:
         await node.stop()
+
+
+async def _queue_snapshots(node: Node, disk: _FullDisk) -> Replica:
+    """Write three snapshots, of which the first cannot be published and the others wait behind it."""
+    await node.snapshot()
+    replica = node.replica
+    assert replica is not None
+    disk.is_full = True
+    for how in (Publish.REQUESTED, Publish.NO, Publish.NO):
+        await node.write(put("a"))
+        index = replica.duties.propose_marker(snapshot=True, publish=how)
+        replica.pump()
+        await until(lambda index=index: replica.snapshots.manifest.point.index == index, "it is written")
+    await replica.snapshots.checkpointer.drain()
+    return replica
+
+
+async def test_snapshots_that_wait_for_space_release_their_memtables(tmp_path: Path) -> None:
+    def memtables() -> set[FrozenMemtable]:
+        return {each for each in gc.get_objects() if type(each) is FrozenMemtable}
+
+    env = real_env()
+    env.disk = disk = _FullDisk()
+    of_other_tests = memtables()
+    async with one_node(_config(tmp_path), env) as node:
+        replica = await _queue_snapshots(node, disk)
+        gc.collect()
+        assert replica.snapshots.in_progress
+        assert len(memtables() - of_other_tests) < 3  # The view of a background read may still hold one.
+
+
+async def test_no_snapshot_finishes_after_a_failed_publication(tmp_path: Path) -> None:
+    """A finished snapshot tells the callers that wait for earlier ones that those are published."""
+    env = real_env()
+    env.disk = disk = _FullDisk()
+    async with one_node(_config(tmp_path), env) as node:
+        replica = await _queue_snapshots(node, disk)
+        finished = replica.snapshots.newest
+        disk.code = errno.EIO
+        await until(lambda: replica.failure is not None, "the replica has failed")
+        assert replica.snapshots.newest == finished
 
 
 async def test_writes_continue_after_a_flush_while_a_snapshot_waits_for_space(
