@@ -63,8 +63,8 @@ def _summary(catalog: Catalog, segment: SegmentFile, header: FrameHeader, index:
             what = (
                 describe_command(commands[position]) if commands and position < len(commands) else _NO_EFFECT
             )
-        except CorruptFrame as error:  # an entry after the target may be corrupt
-            what = f"unreadable: {error.message}"
+        except CorruptFrame:  # an entry after the target may be corrupt
+            what = f"unreadable: its frame in {segment.path} is corrupt"
     return EntrySummary(index, header.time_ns, what)
 
 

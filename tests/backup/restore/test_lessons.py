@@ -10,9 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import Target, TargetKind, parse_target
 from neumann.backup.restore.destination import RestorePlan
+from neumann.backup.restore.entries import entries_around
 from neumann.backup.restore.execute import RestoreReport
 from neumann.backup.restore.path import survey
 from neumann.env.disk import RealDisk, RealFile
@@ -139,6 +141,19 @@ def test_an_unreadable_segment_stops_only_the_restores_that_need_it(cluster: Clu
     with pytest.raises(OSError) as refused:
         plan(cluster, parse_target(until_index=1), disk)
     assert refused.value.errno == errno.EIO
+
+
+def test_a_corrupt_entry_after_the_target_is_described_by_its_file(cluster: Cluster) -> None:
+    cluster.put("wanted", 1)
+    target = at(cluster.frames[-1].time_ns)
+    cluster.put("unwanted", 1)
+    cluster.seal()
+    path = segment_files(cluster.archive)[-1]
+    planned = plan(cluster, target)
+    path.write_bytes(path.read_bytes().replace(b"unwanted", b"Unwanted"))
+    last, first = entries_around(Catalog(DISK, cluster.archive), planned.path.cut)
+    assert last is not None and last.what.endswith("/wanted")
+    assert first is not None and path.name in first.what
 
 
 @pytest.mark.parametrize("kept", [0, 100])
