@@ -27,7 +27,7 @@ GROUPS: dict[str, Groups] = {
         "Connection": f"--data-dir --connect {_CONNECTION}",
     },
     "history": {
-        "Which changes": "--writer --from --to --where --changed --only --key-json",
+        "Which changes": "--writer --from --to --field --where --changed --only --key-json",
         "Where to read them": _LOG,
         "Connection": f"--data-dir {_CONNECTION}",
     },
