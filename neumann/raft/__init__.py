@@ -1,6 +1,6 @@
-"""PURE: consensus (Ongaro's Raft), with the frame as its unit. Values go in, values come out.
+"""Consensus (Ongaro's Raft) without I/O. The unit of replication is the frame.
 
-`Raft` is one node's part. It has no clock, disk, socket or thread. The embedder (replica/) calls its inputs
+`Raft` is one node's part. It has no clock, disk, socket or thread. Its driver, such as a replica, calls it
 from one thread, then calls `ready()`, and does what the Ready says, in the order of its fields. Every output
 comes out exactly once; there is no "advance". This is the whole driver:
 
@@ -22,7 +22,7 @@ comes out exactly once; there is no "advance". This is the whole driver:
 
 (tests/raft/test_contract.py runs a cluster on exactly these lines.)
 
-Rules for the embedder:
+Rules for the driver:
 
 * The `messages_after_sync` of a Ready wait until its own vote and frames, and those of all earlier Readys,
   are durable. If nothing is outstanding, send them at once. Send them before you tell the core that the vote

@@ -19,7 +19,7 @@ class Random(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """The node and its settings. Time is counted in ticks of `tick_ms`; the embedder calls `tick`.
+    """The node and its settings. Time is counted in ticks of `tick_ms`; the driver calls `tick`.
 
     An election begins after a silence of [election_ticks, 2 * election_ticks). The flow limits hold for each
     follower: the leader sends one more frame while both are below their limit, so at most one message goes

@@ -1,4 +1,4 @@
-"""Raft as a pure state machine: the one class that an embedder calls (see the package's docstring).
+"""Raft as a pure state machine: the one class that a driver calls (see the package's docstring).
 
 Inputs change the state and collect outputs; `ready` hands out the outputs. Nothing here reads a clock or does
 I/O, and all randomness comes from outside. Only this file changes the node's role.
@@ -79,7 +79,7 @@ class Raft:
 
     @property
     def applied_index(self) -> int:
-        """Everything up to this index is applied, as the embedder reported."""
+        """Everything up to this index is applied, as the driver reported."""
         return self._state.applied_index
 
     @property
@@ -94,7 +94,7 @@ class Raft:
 
     @property
     def log(self) -> FrameLog:
-        """The frame ends of the local log; read only."""
+        """The index, term and checksum at which each frame of the local log ends; read only."""
         return self._state.log
 
     @property
@@ -246,8 +246,8 @@ class Raft:
             self._leadership.send_held()
 
     def persisted(self, index: int, term: int, truncations: int) -> None:
-        """The local log is durable up to the end of the frame (index, term), which came out in a Ready with
-        these `truncations`. Ignored if the log was cut since then."""
+        """The local log is durable up to the end of the frame (index, term). Pass the `truncations` of the
+        Ready that had this frame: if the log was truncated again since then, the report is ignored."""
         state = self._state
         if state.persisted(index, term, truncations) and self._leadership is not None:
             if index > state.commit_index:
@@ -344,7 +344,7 @@ class Raft:
         self._election.is_deferred = is_deferred
 
     def diverge(self, reason: str) -> None:
-        """The embedder found that this node's data differs from the others' (R5): stop permanently."""
+        """The driver found that this node's data differs from the others' (R5): stop permanently."""
         self._state.diverge(reason)
         if self._leadership is not None:
             self._follow(self._state.term, "", reason)

@@ -3,7 +3,7 @@
 * A pre-vote changes no term or vote. Only the winner of a pre-vote enters a new term.
 * A voter that heard from a leader within the shortest election timeout replies to no request, except in a
   leadership transfer. So a node that was cut off disturbs no other node when it comes back.
-* If the embedder finds that the leader's process is gone, the voters do not wait for that timeout. They
+* If the driver finds that the leader's process is gone, the voters do not wait for that timeout. They
   pre-vote one tick apart, in the order of their ids.
 * An election takes two durable votes in a row, which on slow disks outlasts the timeout. So the timeout
   doubles with each term that had no leader, up to a cap. A pre-vote writes nothing, and keeps the short one.

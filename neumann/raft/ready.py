@@ -47,7 +47,7 @@ class Ready(NamedTuple):
 
 
 class Outbox:
-    """Collects a Ready. `stored_index` is where the embedder's log ends once it has done all that it was
+    """Collects a Ready. `stored_index` is where the driver's log ends once it has done all that it was
     told. Each Ready carries `truncations`, and the report that its frames are durable gives it back
     (State.persisted)."""
 
@@ -89,7 +89,7 @@ class Outbox:
             self.truncate_after = self.stored_index = index
 
     def restart(self, index: int) -> None:
-        """The embedder itself replaced the log with an empty one at `index`."""
+        """The driver itself replaced the log with an empty one at `index`."""
         self.frames = []
         self.truncate_after = None
         self.truncations += 1

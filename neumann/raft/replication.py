@@ -75,7 +75,7 @@ class Leadership:
         self._work = True
 
     def propose(self, frame: Frame) -> None:
-        """Append a frame that the embedder made."""
+        """Append a frame that the driver made."""
         state = self._state
         assert frame.header.term == state.term and not self.transferring
         is_configuration = frame.header.kind is Kind.CONFIGURATION
@@ -114,8 +114,8 @@ class Leadership:
         return True
 
     def skip_tick(self) -> bool:
-        """Count the next tick in advance, if it would only count, and the whole log was committed a tick
-        ago."""
+        """Let an idle leader sleep through the next tick: advance the timers now, and return True. That is
+        possible if no timer would expire, and the whole log was already committed a tick ago."""
         state = self._state
         if (
             self.transferring
@@ -129,7 +129,7 @@ class Leadership:
         return True
 
     def _has_quorum(self) -> bool:
-        """Whether a majority acknowledged a round that began in this window."""
+        """Whether a majority acknowledged a round that began since the last check."""
         return self._state.is_sole_voter or self._majority_of_rounds() >= self._window_round
 
     def on_reply(self, sender: str, reply: AppendReply, incarnation: Incarnation) -> None:
@@ -170,7 +170,7 @@ class Leadership:
         return incarnation.start_number <= self._retired.get(incarnation.storage_id, -1)
 
     def _in_own_log(self, reply: AppendReply) -> bool:
-        """Whether the acknowledged frame is in this log. One before the base is, because it is committed."""
+        """Whether the acknowledged frame is in this log. A dropped frame counts, because it is committed."""
         log = self._state.log
         if reply.match_index < log.base.index:
             return True
@@ -264,6 +264,7 @@ class Leadership:
                 self._state.send(self.transferring, TimeoutNow(self._state.term))
 
     def _begin_round(self) -> None:
+        """Begin a round of heartbeats. If only reads need it, the `_spared` members get it later."""
         self._round += 1
         self._spared = [] if self._round_due else [one for one in self.progress if self._may_spare(one)]
         self._round_due = False
@@ -278,6 +279,7 @@ class Leadership:
         return not is_needed and self.progress[node_id].commit_sent == self._state.commit_index
 
     def _confirm_reads(self) -> None:
+        """Release the reads of every round that a majority has acknowledged."""
         confirmed = self._majority_of_rounds()
         if confirmed > self._round_confirmed:
             self._round_confirmed = confirmed
@@ -302,6 +304,7 @@ class Leadership:
         )
 
     def _serve(self, node_id: str, progress: Progress, heartbeat: bool) -> None:
+        """Send one member what it needs next: a snapshot offer, a probe, frames or a heartbeat."""
         state = self._state
         log = state.log
         if progress.next_index <= log.base.index:

@@ -56,7 +56,7 @@ _GUARDED_COPY = re.compile(
     r"""(?:.*&&)?\s*(?:cp|mv)\s[^|;&]*\s(?P=destination)\s*""",
     re.DOTALL,
 )
-"""A command that refuses a file that is there, and else puts it there as its last step."""
+"""Matches commands like `test ! -f DIR/%f && cp %p DIR/%f`, which refuse to overwrite a file."""
 _PLACEHOLDER = re.compile("%([pf%])")
 _SEE_LOG = "; see the leader's log"
 _DIGEST = "sha256:"
@@ -290,9 +290,12 @@ class Archiver:
         return failure is None
 
     async def _begin(self, dropped: int) -> None:
-        """Switch archiving on. If entries were dropped while it was off, declare them first, so that they
-        never count as archived. Entries that were dropped before archiving was ever on are left out; the log
-        says so only after the history file is archived, because that file is due until entries are."""
+        """Switch archiving on. Entries that were dropped while it was off are first recorded as a gap, so
+        that they never count as archived.
+
+        Entries that were dropped before archiving was ever on are no gap. They are skipped later, once the
+        history file is archived, because any recorded progress would make that file look archived too.
+        """
         through, base_index = self._log.archiving().through, self._log.history().base.index
         if base_index < through < dropped:
             await self._break(through + 1, dropped, "archiving was off, and the log is gone")
@@ -454,7 +457,7 @@ class Archiver:
         return None
 
     def _read_note(self, command: str) -> list[str]:
-        """The files that this command has archived, and of which the log may not say so yet."""
+        """The files that this command has archived, but whose `archived` entry may not be committed yet."""
         lines = self._note_lines()
         return lines[1:] if lines and lines[0] in (_digest(command), command) else []
 

@@ -1,5 +1,8 @@
 """Finds the path from an archive to a target: a snapshot, and the log from there to the cut. Changes nothing.
 
+The *cut* is the last entry that is restored. A *lineage* is a timeline with its ancestors, and a *stretch* is
+the range of the log that one of them contributes, up to the *fork* at which the next one begins.
+
 `find_path` chooses the newest snapshot that is not after the target, or the empty state if the archive has
 the log from its start. It follows the log to the cut, across forks, and checks every byte of it. `plan.py`
 checks the snapshot's tables. If the target can't be reached, an error reports what can be. A restore never
@@ -273,7 +276,7 @@ def find_path(
         reach = follow_log(catalog, stretches, snapshot, stop, bodies=bodies)
         if not reach.complete:
             raise _refusal(catalog, snapshots, stretches, target, reach)
-    except ColdObject:  # a thaw takes hours, so one command must cover the log and the snapshot
+    except ColdObject:  # Retrieval from cold storage takes hours, so name the log and the snapshot.
         refs = snapshot.manifest.tables if snapshot.directory else ()
         tables = [table_path(catalog.disk, snapshot.directory, ref.digest) for ref in refs]
         catalog.require_warm(_likely_segments(catalog, stretches, snapshot, stop), tables)
@@ -554,7 +557,7 @@ def _add_all_frames(segment: SegmentFile, scan: SegmentScan, reach: Reach) -> No
 
 
 def _add_part(catalog: Catalog, segment: SegmentFile, last_index: int, stop: Stop, reach: Reach) -> None:
-    """Add the frames of one segment after the cursor, up to an index or a time."""
+    """Advance `reach` through a segment of which only some frames are needed, up to an index or a time."""
     headers = catalog.reader.headers(segment)
     after = reach.cursor
     if segment.first_index == after.index + 1:

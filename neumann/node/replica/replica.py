@@ -1,4 +1,4 @@
-"""One replica: a running node with a vote. It joins the parts and passes events between them.
+"""One running member of a cluster. It connects the Raft core to the log, the store and the network.
 
 Writes go through `Replica._handle_ready`, which keeps the order of durability:
 
@@ -81,7 +81,7 @@ because every restore takes longer."""
 
 
 class Replica(Context):
-    """The parts see it as their Context (context.py), which documents its events and questions."""
+    """Its components call it through the interface `Context` (context.py), which documents those methods."""
 
     def __init__(
         self,
@@ -341,7 +341,7 @@ class Replica(Context):
                     raise
 
     def fail(self, error: BaseException) -> None:
-        """The node reports the first failure."""
+        """End this replica. Only the first error is kept and reported."""
         if self.failure is not None or self.has_ended:
             return
         cause = error if isinstance(error, Exception) else f"it was interrupted by {type(error).__name__}"
@@ -502,8 +502,8 @@ class Replica(Context):
             self.page.set_linearizable(self.reads_alone and not self.config.node.others)
 
     def diverged(self, text: str) -> None:
-        """A file under raft/ records it, so that later starts neither serve nor vote. `rejoin`
-        moves it aside with all of raft/."""
+        """End this replica, because its data differs from the cluster's. A file under raft/ records that, so
+        that later starts neither serve nor vote. `rejoin` moves it aside with all of raft/."""
         self.metrics.divergence += 1
         data = node_files.encode_diverged(Diverged(text, self.env.clock.wall_ns()))
 
@@ -523,7 +523,7 @@ class Replica(Context):
 
     @property
     def incarnation(self) -> Incarnation:
-        """This storage, and the number of its present start."""
+        """The id of this data directory, and how often a node has started on it."""
         return Incarnation(self.identity.storage_id, self.durability.vote.start_number)
 
     @property
@@ -549,7 +549,8 @@ class Replica(Context):
 
     @property
     def has_stalled(self) -> bool:
-        """A node without peers cannot be replaced while it is stalled."""
+        """Whether this process was suspended for so long that a restore elsewhere may have replaced its
+        cluster. That does not apply to a node without peers."""
         if self.state.feature_level < FENCING_LEVEL or not self.config.node.peers:
             return False
         return self._has_missed_ticks

@@ -75,7 +75,7 @@ _BULK_OPERATIONS_MIN = 8
 """A smaller batch, such as a typical transaction, is checked faster row by row than by its columns."""
 
 _Decide = Callable[[int, list[Step]], int]
-"""(index, operations) -> Outcome."""
+"""Takes the index and the operations of an entry, and returns its Outcome: whether it takes effect."""
 
 
 def unusual(commands: Commands | None) -> Commands:
@@ -178,7 +178,7 @@ def _run(
     decide: _Decide,
     sessions: Sessions | None,
 ) -> Result:
-    """Write what the commands say. Where necessary, ask the command's session and `decide` first.
+    """Write the rows of the commands, except for resent ones and those that `decide` rejects.
 
     Without `sessions`, `decide` alone knows which commands are repeats.
     """
@@ -282,7 +282,7 @@ def _is_session(session: object, serial: object) -> bool:
 
 
 def _plain_puts(command: Any) -> tuple[Sequence[str], Sequence[str], Sequence[bytes]] | None:
-    """HOT PATH. Tables, keys and values of a batch that only puts, without conditions, as a bulk load does.
+    """The tables, keys and values of a batch that only puts, without conditions, as a bulk load does.
 
     None for any other batch, which `_steps` must take apart. Where this raises one of _MALFORMED, `_steps`
     would too; a test compares the two. It looks at whole columns, because C does that for all rows at once.
@@ -341,7 +341,7 @@ def _condition(plain: object) -> tuple[int, int | bytes | None]:
     match plain:
         case (1,):
             return ABSENT, None
-        case (2, revision) if isinstance(revision, int):  # HOT PATH: a class pattern is much slower
+        case (2, revision) if isinstance(revision, int):  # A class pattern would be much slower.
             return REVISION, revision
         case (3, bytes() as value):
             return VALUE, value

@@ -20,11 +20,11 @@ from neumann.storage.store.merge import BLOCKS_PER_READ, merge, without_tombston
 from neumann.storage.store.table_reader import Reading, WouldBlock
 
 _SHORT_SCAN_ROWS = 1000
-"""Up to this limit a scan reads single blocks; above it, as many at once as a merge."""
+"""A scan for at most this many rows reads one block at a time. A longer one reads ahead, as a merge does."""
 _CACHED_BLOCKS = 4
-"""So many blocks at the start of a scan use the cache. Many scans with a high limit have a short range."""
+"""The first blocks of a scan use the cache, because many scans end early despite a high limit."""
 _NONBLOCKING_ROWS_MAX = 4096
-"""With tombstones. So many rows take a millisecond or two."""
+"""A scan on the event loop may pass this many rows, including tombstones. That takes 1 to 2 ms."""
 
 
 class SortedRows(Protocol):

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 
 class Verdict(Enum):
-    """What to do with the log. Nothing is cut without a copy.
+    """What to do with the log. Bytes that are cut off are always saved in a copy first.
 
     INTACT    continue
     TORN      cut what follows the end; it was never acknowledged
