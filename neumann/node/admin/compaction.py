@@ -110,7 +110,8 @@ class _Request:
         await self._check_may_merge()
         self._check_members_support_level()
         duties = self._replica.duties
-        await self._wait_for_snapshot(duties.propose_marker(snapshot=True, level_max=FULL_MERGE_LEVEL))
+        index = duties.propose_marker(snapshot=True, publish=Publish.NO, level_max=FULL_MERGE_LEVEL)
+        await self._wait_for_snapshot(index)
 
     async def _order(self) -> None:
         await self._check_may_merge()

@@ -10,6 +10,7 @@ A full merge takes these snapshots. While writes continue, the regular ones serv
 3. store/ keeps the files of the newest published snapshot, and those of the previous manifest. So the inputs
    are released by a published snapshot and one more after it.
 
+No earlier step publishes its snapshot, because that would pin the inputs for days.
 admin/compaction.py takes the same steps on request.
 """
 

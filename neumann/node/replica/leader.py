@@ -109,14 +109,14 @@ class Duties:
         snapshot: bool = False,
         seal: bool = False,
         name: str = "",
-        publish: Publish = Publish.NO,
+        publish: Publish | None = None,
         orders_merge: bool = False,
         level_max: int = AUTOMATIC_LEVEL_MAX,
     ) -> int:
         """Create a marker's frame now, and return its index. Without `publish`, a snapshot is published only
-        if a periodic one is due. One that orders a full merge is not, because it would pin the inputs."""
-        if snapshot and publish is Publish.NO and not orders_merge and self._publication_due():
-            publish = Publish.PERIODIC
+        if a periodic one is due."""
+        if publish is None:
+            publish = Publish.PERIODIC if snapshot and self._publication_due() else Publish.NO
         compaction = 0
         if orders_merge:
             compaction = self._raft.last.index + 1  # the marker's own index

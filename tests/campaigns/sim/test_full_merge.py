@@ -141,6 +141,15 @@ async def test_a_member_without_room_holds_the_merge_back_and_is_named(world, ro
     assert copies(world) == {1} and not (await status(world)).notes
 
 
+@pytest.mark.usefixtures("level_3")
+@simulated
+async def test_a_request_does_not_pin_its_inputs_when_a_publication_is_due(world):
+    await ask(world, lambda node: node.snapshot())  # Otherwise the first table file would be published.
+    await write(world, "tt")
+    await asyncio.sleep(world.leader().config.snapshot.publish_interval_s)
+    assert (await merges.compact(world.leading(), upgrade=True))["pinned_bytes"] == 0
+
+
 @simulated
 async def test_a_member_that_is_down_does_not_hold_it_back(world):
     away = follower(world)
