@@ -11,7 +11,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any
 
-from neumann.errors import NeumannError, Paused, RefusedByState
+from neumann.errors import DiskFull, NeumannError, Paused, RefusedByState
 from neumann.format.compact_result import CompactResult
 from neumann.format.limits import FULL_MERGE_LEVEL
 from neumann.format.special import Publish
@@ -21,6 +21,10 @@ from neumann.node.replica.full_merge import UPGRADE_REMEDY
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.waiters import Condition
 from neumann.remedy import admin_command
+
+_PRECISE_ROUNDS = 32
+"""One round of samples has a margin of 2 to 13% of the table files, which a nearly full disk cannot spare.
+So a request takes this many before it is refused."""
 
 
 async def compact(replica: Replica, *, upgrade: bool) -> dict[str, Any]:
@@ -101,6 +105,8 @@ class _Request:
 
     async def _check_may_merge(self) -> None:
         estimate = await self._merges.sample()
+        if isinstance(self._merges.obstacle(estimate), DiskFull):
+            estimate = await self._merges.sample(_PRECISE_ROUNDS)
         await self._wait(self._replica.peers.has_all_reports)
         if not self._is_merged():
             _raise_if(self._merges.obstacle(estimate))

@@ -235,11 +235,13 @@ class FullMerges:
 
     # --- sampling --------------------------------------------------------------------------------
 
-    async def sample(self) -> Estimate:
-        """Estimate the dead bytes of the current table files."""
-        read = partial(self._context.io_threads.sample.run, self._sampling())
-        estimate: Estimate = await self._repair.read_with_repair(read)
-        return estimate
+    async def sample(self, rounds: int = 1) -> Estimate:
+        """Estimate the dead bytes of the current table files. More rounds narrow the margin of error."""
+        run = self._context.io_threads.sample.run
+        reads = [partial(run, self._sampling()) for _ in range(rounds)]  # all of the same files
+        estimates: list[Estimate] = [await self._repair.read_with_repair(read) for read in reads]
+        dead_samples = sum(estimate.dead_samples for estimate in estimates)
+        return estimates[0]._replace(dead_samples=dead_samples, samples=rounds * dead_bytes.SAMPLES)
 
     def _sampling(self) -> Callable[[], Estimate]:
         return partial(

@@ -29,17 +29,18 @@ class Estimate(NamedTuple):
     tables: frozenset[TableRef] = frozenset()
     total_bytes: int = 0
     dead_samples: int = 0
+    samples: int = SAMPLES
 
     @property
     def dead_bytes(self) -> int:
         """What a merge of these files is expected to free."""
-        return self.total_bytes * self.dead_samples // SAMPLES
+        return self.total_bytes * self.dead_samples // self.samples
 
     @property
     def dead_bytes_min(self) -> int:
         """What it frees even if the sample was unlucky."""
-        error = math.sqrt(1 + self.dead_samples * (SAMPLES - self.dead_samples) / SAMPLES)
-        return max(0, int(self.total_bytes * (self.dead_samples - _MARGIN_ERRORS * error) / SAMPLES))
+        error = math.sqrt(1 + self.dead_samples * (self.samples - self.dead_samples) / self.samples)
+        return max(0, int(self.total_bytes * (self.dead_samples - _MARGIN_ERRORS * error) / self.samples))
 
 
 def draw_points(entropy: Entropy) -> list[float]:

@@ -151,6 +151,14 @@ async def test_a_request_does_not_pin_its_inputs_when_a_publication_is_due(world
 
 
 @simulated
+async def test_a_request_needs_little_more_room_than_the_live_rows(world):
+    await leave_free(follower(world), RESERVE + int(1.25 * LIVE_BYTES))
+    await write(world, "ttttt")
+    await merges.compact(world.leading(), upgrade=False)
+    assert [ref.rows for ref in world.leader().manifest.tables] == [ROWS]
+
+
+@simulated
 async def test_a_member_that_is_down_does_not_hold_it_back(world):
     away = follower(world)
     await leave_free(away, RESERVE)
