@@ -16,7 +16,7 @@ from neumann.cli.commands import group
 def test_the_usual_option_comes_first_and_each_is_listed_once(name, first):
     text = CliRunner().invoke(group, [name, "--help"], catch_exceptions=False).output
     _, *sections = re.split(r"(?m)^\w.*:$", text)
-    groups = [re.findall(r"(?m)^  (--[\w-]+)", section) for section in sections]
+    groups = [re.findall(r"(?m)^  (?!--help)(--[\w-]+)", section) for section in sections]
     declared = [one.opts[0] for one in group.commands[name].params if isinstance(one, click.Option)]
     assert sorted(option for options in groups for option in options) == sorted(declared)
     assert groups[0][0] == first and max(map(len, groups)) <= 10
