@@ -218,16 +218,20 @@ async def test_find_merges_own_writes_across_pages(db, is_pinned):
 
 
 async def test_a_scan_does_not_copy_the_writes_outside_its_range(db):
-    async def function(tx):
-        for n in range(9000):
-            tx.put("t", str(n), n)
-        await keys(tx, prefix="new")
+    async def peak_bytes_of_a_scan(tx):
         tracemalloc.start()
         try:
             await keys(tx, prefix="new")
             return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
+
+    async def function(tx):
+        for n in range(9000):
+            tx.put("t", str(n), n)
+        await keys(tx, prefix="new")
+        # The peak is that of the whole process, and the node's own work can coincide with a scan.
+        return min([await peak_bytes_of_a_scan(tx) for _ in range(5)])
 
     assert await db.transact(function) < 100_000
 
