@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from neumann.backup.restore import execute
 from neumann.backup.restore.init_cluster import InitRequest, init_cluster
+from neumann.backup.restore.peers import query_peers
 from neumann.cli.certificates import create_certificates
 from neumann.config import SecurityConfig
 from neumann.env.net import RealNet
@@ -43,7 +43,7 @@ def tls(tmp_path_factory):
 async def replies_of(address, tls=None):
     net = RealNet(tls)
     try:
-        return await execute.query_peers(net, {"n1": address}, b"another cluster")
+        return await query_peers(net, {"n1": address}, b"another cluster")
     finally:
         await net.close()
 
@@ -112,7 +112,7 @@ async def test_an_invalid_response_blocks_a_restore(tls, reply, monkeypatch):
             self.transport.write(reply)
 
     if b"incomplete" in reply:
-        monkeypatch.setattr(execute, "_QUERY_TIMEOUT_S", 1.0)
+        monkeypatch.setattr("neumann.backup.restore.peers._QUERY_TIMEOUT_S", 1.0)
     address = f"127.0.0.1:{free_ports(1)[0]}"
     async with listening(address, Other, tls("off")):
         replies = await replies_of(address)
@@ -122,7 +122,7 @@ async def test_an_invalid_response_blocks_a_restore(tls, reply, monkeypatch):
 
 @pytest.mark.parametrize("mode", ["off", "require"])
 async def test_a_closed_port_and_a_suspended_process_are_silent(tls, mode, monkeypatch):
-    monkeypatch.setattr(execute, "_QUERY_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("neumann.backup.restore.peers._QUERY_TIMEOUT_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as never_accepts:
         for port in (free_ports(1)[0], never_accepts.getsockname()[1]):
             replies = await replies_of(f"127.0.0.1:{port}", tls(mode))
