@@ -35,7 +35,7 @@ def test_the_functions_of_the_reading_path_exist() -> None:
 
 
 def test_the_reading_path_names_a_test_for_every_rule_of_figures_2_and_13() -> None:
-    links = re.findall(r"\| \[([^]]+)\]\(\.\./\.\./tests/(\S+)\) \|", READING_PATH.read_text())
+    links = re.findall(r"\| \[([^]]+)\]\(\.\./\.\./tests/(\S+\.py)\) \|", READING_PATH.read_text())
     named = {f"{file}::test_{words.replace(' ', '_')}" for words, file in links}
     assert named <= {test for rule in RULES for test in rule.tests}
     required = [rule for rule in RULES if rule.place.startswith(("figure 2,", "figure 13,"))]
