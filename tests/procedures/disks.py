@@ -47,11 +47,15 @@ class Compared(NamedTuple):
     manifest: str
 
 
+def _newest_manifest(member: Member) -> Path:
+    return max((member.data / "store").glob("*.manifest"), key=lambda path: int(path.name.partition("-")[0]))
+
+
 def read_disk(member: Member) -> Disk:
     """Every file that replicas share."""
     *sealed, last = sorted((member.data / "raft/wal").glob("*.wal"))
     store = member.data / "store"
-    newest = max(store.glob("*.manifest"), key=lambda path: int(path.name.partition("-")[0]))
+    newest = _newest_manifest(member)
     named = {path.name for path in store.glob("*.table") if bytes.fromhex(path.stem) in newest.read_bytes()}
     published = [path for path in (member.data / "raft/snapshots").iterdir() if not path.is_symlink()]
     frames = last.read_bytes().rstrip(b"\0")
@@ -70,6 +74,10 @@ def compare_disks(cluster: Cluster) -> Compared:
     leader = cluster.leader()
     assert leader.request("POST", "/admin/snapshot").status == 200
     leader.must_admin("pause-writes", "--max", "5m")
+    # A member that has just restarted may still be taking the snapshots of the markers that it missed.
+    cluster.wait_for(
+        lambda _: len({_newest_manifest(member).name for member in cluster.members}) == 1, "the same snapshot"
+    )
     found = assert_same_disks(cluster.members)
     leader.must_admin("resume-writes")
     return found
