@@ -7,6 +7,9 @@ import pytest
 
 import neumann.sync
 from neumann import Repository
+from neumann.backends.router import Backends
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.expire import expire
 from neumann.backup.files.check_records import DRILL, Check, write_check
@@ -14,17 +17,21 @@ from neumann.backup.files.evidence import require_end
 from neumann.backup.files.extent import note_log
 from neumann.backup.files.header_cache import open_log, remember_log
 from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
+from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.planning import planned
 from neumann.backup.restore.plan import Request
 from neumann.backup.retention.policy import Keep
 from neumann.backup.verify import LOG, QUICK, verify
+from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt
+from neumann.format import names, special
 from neumann.runtime import file_env
-from neumann.storage.wal.segment_file import intact_frames
+from neumann.storage.wal.segment_file import intact_frames, scan_part
 from tests.backup.corrupting import zero_seal
 from tests.backup.months import DAY, Months
 from tests.support.cli import run_admin
 from tests.support.histories import T0, segment_files
+from tests.support.many_starts import put, write_log, write_starts
 
 
 @pytest.fixture
@@ -168,6 +175,20 @@ def test_a_backup_does_not_hide_the_loss_of_its_timelines_log(months, record, ha
     assert Repository(months.path).list().problems
     assert restore(months, until=None, until_name=backup.id, dry_run=True).index == backup.published.index
     assert refused_after(months) == backup.published.index
+
+
+def test_a_cached_part_with_a_seal_is_not_a_lost_segment(tmp_path):
+    """Bug: no segment began where that part did, so `latest` was refused in an intact repository."""
+    root, seal = tmp_path / "repo", special.encode(special.Marker(seal=True))
+    [state] = write_starts(root, 1)
+    end = write_log(root, state, [put(2), seal])
+    write_log(root, write_log(root, state, [put(2)], names.PART), [seal], names.PART)
+    part = max((root / "wal").glob("*.part"))
+    known = {part.name: KnownSegment(part.stat().st_size, scan_part(part.read_bytes(), part.name))}
+    repository = RepositoryFiles(Backends(RealDisk()), str(root), b"test")
+    catalog = Catalog(repository.files, f"{root}/wal", known=known)
+    with planned(file_env(repository.files), Request(LATEST), repository, catalog=catalog) as plan:
+        assert plan.path.cut.index == end.point.index
 
 
 def test_expired_log_and_a_copy_without_log_refuse_nothing(months):

@@ -75,8 +75,10 @@ def recorded_evidence(
 def _from_headers(repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath) -> Iterator[Evidence]:
     timeline, source = path.cut.history.timeline, "the cache of log headers"
     scans = catalog.reader.known_scans(timeline)
-    yield from (Evidence(scan.last.index, source, scan.last_time_ns) for scan in scans)
-    index = max((scan.header.first_index for scan in scans if scan.seal is not None), default=0)
+    yield from (Evidence(scan.last.index, source, scan.last_time_ns) for scan in scans.values())
+    # The last part of a segment has its seal too, but does not begin where that segment does.
+    sealed = [scan for file, scan in scans.items() if file.endswith(names.SEGMENT)]
+    index = max((scan.header.first_index for scan in sealed), default=0)
     if 0 < index <= path.cut.index and is_gone_from(catalog, timeline, index):
         # Unlike the other records, this cache names expired segments until the next expiry. So do the marks.
         segment = f"{names.WAL}/{names.segment_name(timeline, index)}"
