@@ -119,7 +119,8 @@ SEEDS_BY_BUG = {
         (trust_missing_history, "not serializable"),
         (skip_the_round_of_the_first_get, "not serializable"),
         (trust_stale_gets, "not serializable"),
-        (trust_refusal_of_resent_commit, "applied twice"),
+        # If the second run only reads, its caller is told that nothing was written.
+        (trust_refusal_of_resent_commit, "applied twice|read; log"),
     ],
 )
 def test_a_planted_bug_is_found(monkeypatch, plant, symptom):
