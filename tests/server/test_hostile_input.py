@@ -112,15 +112,26 @@ def mutated(rng, valid, parts):
 
 
 @contextmanager
-def linear_cost(size):
+def linear_memory(size):
     tracemalloc.start()
-    started_s = time.process_time()
     try:
         yield
         assert tracemalloc.get_traced_memory()[1] < 4_000_000 + 100 * size
-        assert time.process_time() - started_s < 5
     finally:
         tracemalloc.stop()
+
+
+@contextmanager
+def bounded_time():
+    started_s = time.process_time()
+    yield
+    assert time.process_time() - started_s < 5
+
+
+@contextmanager
+def linear_cost(size):
+    with linear_memory(size), bounded_time():
+        yield
 
 
 def read_stream(data):
@@ -177,8 +188,10 @@ def test_a_flood_has_a_linear_cost(parsers, name):
     for part in parts:
         flood = part * (FLOOD_BYTES // len(part))
         for data in (flood, valid[-1][:-1] + flood + valid[-1][-1:]):
-            with linear_cost(len(data)), suppress(NeumannError):
-                parse(data)
+            # One run for each, because tracing the allocations takes several times as long as the parser.
+            for limit in (bounded_time(), linear_memory(len(data))):
+                with limit, suppress(NeumannError):
+                    parse(data)
 
 
 def test_a_ruler_comment_after_a_parenthesis(parsers):
