@@ -94,6 +94,7 @@ def restart(cluster: Cluster, member: Member, release: Release) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("old", "new"), [*((version, THIS) for version in RELEASED), (THIS, NEXT)])
 def test_upgrade_node_by_node_under_load(tmp_path, release_of, old, new):
     with Cluster(tmp_path, sections={"snapshot": {"interval_entries": 60}}) as cluster:
