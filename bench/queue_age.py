@@ -25,7 +25,7 @@ def measure(stage: Stage) -> Measured:
 
 
 async def _run(stage: Stage, jobs: int) -> dict[str, float]:
-    """The queue of the HTTP guide: a job leaves a row in `jobs` and a tombstone in `waiting`. Each batch is
+    """A queue of plain rows: a job leaves a row in `jobs` and a tombstone in `waiting`. Each batch is
     deleted after the next one was added. The queue is polled after each, as its workers would.
 
     The first poll after a batch also pays for that batch, so it is reported separately.
