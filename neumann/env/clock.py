@@ -22,7 +22,7 @@ def _is_frozen(function: Callable[[], float]) -> bool:
 def _unfrozen(name: str) -> Callable[[], int]:
     """Return a function of `time`, and the original one even if this module is imported under freezegun.
 
-    freezegun's clock stands still in some threads and runs in others, so no timeout or lease works on it."""
+    freezegun's clock is stopped in some threads and runs in others, so no timeout or lease works on it."""
     function = getattr(time, name)
     if _is_frozen(function):
         function = getattr(sys.modules[function.__module__], f"real_{name}")
