@@ -226,6 +226,49 @@ def test_the_expired_end_of_an_abandoned_branch_refuses_nothing(months):
     assert any(segment.exists() for segment in log) and not log[-1].exists()
 
 
+def abandon_branch(months):
+    """Undo two segments, the second of which the leader has recorded. Returns the fork and those segments."""
+    fork, earlier = months.cluster.archived_end.last, set(segments(months))
+    for key in ("first", "second"):
+        months.cluster.put(key, 1)
+        months.cluster.seal()
+    record_probe(months.repository())
+    undone = sorted(set(segments(months)) - earlier)
+    months.restore(fork)
+    months.pass_days(5, every=7)
+    return fork, undone
+
+
+@pytest.mark.parametrize("keeps_probe_cache", [False, True], ids=["this release", "0.7.0"])
+def test_no_cache_makes_an_expired_branch_look_lost(months, keeps_probe_cache):
+    """Bug: the cache of headers named its segments until the next expiry, and the leader's cache forever."""
+    repository, timeline = months.repository(), months.cluster.manifest.history.timeline
+    fork, undone = abandon_branch(months)
+    note_log(repository)
+    cache = ProbeCache.read(repository, timeline)
+    expire(repository, Keep(1, 1, 1), lambda: T0 + 10 * DAY, confirm=True)
+    for day in (11, 13):
+        expire(repository, Keep(1, 1, 1), lambda day=day: T0 + day * DAY, confirm=True)
+        assert not any(segment.exists() for segment in undone)
+        if keeps_probe_cache:
+            cache.write(repository, timeline)
+        assert restore(months, timeline=str(timeline), dry_run=True).index == fork
+
+
+@pytest.mark.parametrize("steps", ["record lose lose", "lose record", "lose lose"])
+def test_the_lost_end_of_an_abandoned_branch_is_refused(months, steps):
+    timeline = str(months.cluster.manifest.history.timeline)
+    _, undone = abandon_branch(months)
+    for step in steps.split():
+        if step == "lose":
+            undone.pop().unlink()
+        else:
+            note_log(months.repository())
+    with pytest.raises(ArchiveGap) as refused:
+        restore(months, timeline=timeline)
+    assert refused.value.detail["reason"] == "lost_end"
+
+
 def test_a_record_that_is_newer_than_the_listing_is_not_a_loss(months):
     repository = months.repository()
     log = verify(repository, QUICK).log
