@@ -15,12 +15,13 @@ from neumann.backup.restore.path import RecoveryPath
 from neumann.format import names
 from neumann.format.history import History
 
-_CANDIDATES = 3
+CANDIDATES = 3
 """The nearest backup may be incomplete or corrupt."""
 
 
-def unlikely_backups(catalog: Catalog, listed: Sequence[str], target: Target) -> dict[str, int]:
-    """The index of each listed backup that can probably be skipped, by name.
+def unlikely_backups(catalog: Catalog, listed: Sequence[str], target: Target, count: int) -> dict[str, int]:
+    """The index of each listed backup that can probably be skipped, by name. The `count` newest backups
+    are never skipped, nor are as many before the target.
 
     Only backups of the newest lineage are skipped. Any other may be the only trace of its timeline.
     """
@@ -35,12 +36,12 @@ def unlikely_backups(catalog: Catalog, listed: Sequence[str], target: Target) ->
             number = bisect_right(bases, point[0]) - 1
             if number >= 0 and point[0] <= forks[number]:
                 indexes[name] = point[0]
-    if len(indexes) <= _CANDIDATES:
+    if len(indexes) <= count:
         return {}
     newest_first = sorted(indexes, key=indexes.__getitem__, reverse=True)
     last_index = _last_index(catalog, history, target)
     before_target = [name for name in newest_first if indexes[name] <= last_index]
-    likely = {*newest_first[:_CANDIDATES], *before_target[:_CANDIDATES]}
+    likely = {*newest_first[:count], *before_target[:count]}
     return {name: index for name, index in indexes.items() if name not in likely}
 
 

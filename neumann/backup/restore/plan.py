@@ -23,7 +23,7 @@ from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.restore import lost_end, newest_backup
 from neumann.backup.restore.base_tables import check_tables, find_tables
-from neumann.backup.restore.bases import has_nearer_base, unlikely_backups
+from neumann.backup.restore.bases import CANDIDATES, has_nearer_base, unlikely_backups
 from neumann.backup.restore.clock_errors import refuse_unreliable_time
 from neumann.backup.restore.notes import notes_on_missing_log, notes_on_path
 from neumann.backup.restore.path import (
@@ -161,6 +161,10 @@ class PathFinder:
         except MISSING_LOG:
             _refuse_compressed(archive.catalog)
             raise
+        except ColdObject:  # It may be the manifest of an older backup, which the target does not need.
+            if (nearest := guess_base(env, request, archive, check, count=1)) is None:
+                raise
+            choice = nearest
         choice = self._avoid_suspects(request, archive, check, choice)
         catalog, path = archive.catalog, choice.path
         notes = choice.notes + _check_target(request, archive, choice)
@@ -255,11 +259,13 @@ def _means_newest_backup(request: Request, catalog: Catalog) -> bool:
     return request.target.kind is TargetKind.LATEST and not catalog.tail and backups_only.is_on(catalog.names)
 
 
-def guess_base(env: Env, request: Request, archive: Archive, check: BaseCheck) -> Choice | None:
+def guess_base(
+    env: Env, request: Request, archive: Archive, check: BaseCheck, count: int = CANDIDATES
+) -> Choice | None:
     """A shortcut for a repository with many backups: `choose_base` among the few that the target probably
     needs. None if the others might change the result."""
     catalog = archive.catalog
-    if not (skipped := unlikely_backups(catalog, archive.listed, request.target)):
+    if not (skipped := unlikely_backups(catalog, archive.listed, request.target, count)):
         return None
     known, likely = set(catalog.histories), [name for name in archive.listed if name not in skipped]
     try:
