@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from neumann.backup import damage
 from neumann.backup.archive.ownership import require_own
+from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import BEGUN, RepositoryFiles
 from neumann.backup.repair import Original, repair
 from neumann.backup.tables import copy_table
@@ -85,16 +86,21 @@ def create(
 
 def check_owner(repository: RepositoryFiles, manifest: Manifest) -> list[Manifest]:
     """WrongHistory if there are backups of another cluster, or another backup under this id. Every backup has
-    passed this check, so the oldest and the newest one stand for those between them. Returns the manifests
-    that it has read."""
+    passed this check, so the oldest and the newest one stand for those between them. If one of those is in
+    cold storage, the log must show the owner. Returns the manifests that it has read."""
     own = manifest.history.cluster_id
     listed = repository.files.list(repository.snapshots)
     points = {name: point for name in listed if (point := names.parse_snapshot(name))}
     between = set(sorted(points, key=points.__getitem__)[1:-1]) - {manifest.snapshot_id}
     sample = [name for name in listed if name not in between]
-    backups = list_published(repository.files, repository.snapshots, sample)
-    if between and not any(backup.manifest for backup in backups):
-        backups = list_published(repository.files, repository.snapshots)
+    try:
+        backups = list_published(repository.files, repository.snapshots, sample)
+        if between and not any(backup.manifest for backup in backups):
+            backups = list_published(repository.files, repository.snapshots)
+    except ColdObject:
+        if open_log(repository).cluster_ids() != {own}:
+            raise
+        backups = list_published(repository.files, repository.snapshots, [manifest.snapshot_id])
     for backup in backups:
         other = backup.manifest
         if other is None:

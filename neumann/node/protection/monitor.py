@@ -210,6 +210,11 @@ class Monitor:
     def corruption(self, view: View) -> str:
         """Why `latest` cannot be restored from the repository, or ""."""
         base = view.findings.base
+        if cold := view.findings.cold_backup:
+            return (
+                f"a lifecycle rule of the bucket has moved the manifest of backup {cold} in {self._location} "
+                "to cold storage"
+            )
         if base is None:
             return f"{self._location} has no complete backup of timeline {self._history.timeline}"
         if base.cold:

@@ -66,6 +66,7 @@ class Findings:
     check_names   the records of all checks when `losses` was read
     higher        backups with an index above this timeline's, which another timeline has stored
     uses_parent   the timeline has had no backup since its restore, and the files of its ancestors reach it
+    cold_backup   the newest backup, if its manifest is in cold storage; there is no base then
     is_complete   False if there were too many unknown segments for one probe
     read_files    how many log files this leader's probes had to read
     """
@@ -81,6 +82,7 @@ class Findings:
     check_names: list[tuple[str, str]] = field(default_factory=list)
     higher: tuple[str, ...] = ()
     uses_parent: bool = False
+    cold_backup: str = ""
     is_complete: bool = True
     read_files: int = 0
     cache: ProbeCache = field(default_factory=ProbeCache)
@@ -97,7 +99,7 @@ class Findings:
     @property
     def is_base_cold(self) -> bool:
         """Whether a restore would have to wait for files of the base in cold storage."""
-        return self.base is not None and bool(self.base.cold)
+        return bool(self.cold_backup if self.base is None else self.base.cold)
 
     def verdict(self, backup: str) -> Verdict:
         """What the records that were read say about a complete backup."""
@@ -138,7 +140,11 @@ def probe(
         backups=losses.backups & {names.snapshot_name(*one) for one in backups}
     )
     run.findings.higher = tuple(names.snapshot_name(*one) for one in backups if one[0] >= highest)
-    if before.uses_parent and run.findings.base is None and not run.findings.checks:
+    if (
+        before.uses_parent
+        and run.findings.base is None
+        and not (run.findings.checks or run.findings.cold_backup)
+    ):
         run.findings.uses_parent = _ancestors_reach(repository, history, backups)
     if run.findings.unsaved > _UNSAVED_MAX:
         run.findings.cache.write(repository, history.timeline)
@@ -160,7 +166,7 @@ def _ancestors_reach(repository: RepositoryFiles, history: History, backups: lis
         except ColdObject:  # the first backup of this timeline does not need those files
             return False
         run.read_log(fork_index)
-        if run.end_of_parts() < fork_index:
+        if run.findings.cold_backup or run.end_of_parts() < fork_index:
             return False
         if (base := run.findings.base) is not None:
             return run.findings.verdict(base.backup).is_usable and not base.cold
@@ -193,6 +199,9 @@ class _Probe:
                 manifest = manifest_format.decode(stored.data, directory) if stored else None
             except Corrupt:
                 continue
+            except ColdObject:
+                self.findings.cold_backup = backup
+                break
             if manifest is None or manifest.history != history:
                 continue
             wanted = [names.table_name(ref.digest) for ref in manifest.tables]
@@ -207,7 +216,7 @@ class _Probe:
                 is_changed = not cold and self._have_changed(backup, check, tables)
                 self.findings.base = Base(backup, manifest.point, manifest.time_ns, is_changed, cold)
                 return
-        if not history.base.index:
+        if not history.base.index and not self.findings.cold_backup:
             self.findings.base = Base("", history.base, 0)
         self._read_checks(backups, "")
 

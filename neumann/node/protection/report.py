@@ -155,7 +155,7 @@ class Report:
     def _remedy(self, error: NeumannError) -> str:
         if "in_repository" in error.detail:
             return free_repository(self._location, self._node.config.backup.encryption_key_file)
-        if isinstance(error, ColdObject):  # a manifest or record: a new backup would have to read it too
+        if isinstance(error, ColdObject):  # a record, or a manifest that expiry needs
             return f"change the bucket's lifecycle rule so that it moves only old log, and {error.remedy}"
         return error.remedy or _CHECK_STORAGE
 

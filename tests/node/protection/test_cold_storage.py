@@ -4,8 +4,15 @@ import asyncio
 
 import pytest
 
+from neumann.backup.automatic_restore import restore_latest
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.upload import check_owner
+from neumann.errors import ColdObject
+from neumann.format.names import Paths
+from neumann.storage.store.manifests import load_newest
 from tests.campaigns.protection.scenario import new_key_file
-from tests.node.protection.simulated import simulated
+from tests.campaigns.sim.disk import SimDisk
+from tests.node.protection.simulated import new_history, simulated
 
 
 async def start_with_table_files(it, **settings):
@@ -48,11 +55,50 @@ async def test_a_rule_that_moves_every_new_backup_does_not_fill_the_bucket(it):
     assert len(it.keys("manifest")) < 15 and "restore" in await it.steps()
 
 
+@pytest.mark.parametrize("variant", ["all", "encrypted", "oldest"])
 @simulated
-async def test_a_cold_manifest_is_reported_until_it_is_thawed(it):
-    storage = await start_with_table_files(it)
-    storage.cold.update(it.keys("manifest"))
-    [problem] = (await it.ask()).protection.problems
-    assert problem.step == "probe" and "lifecycle rule" in problem.remedy
+async def test_backups_continue_beside_cold_manifests(it, tmp_path, variant):
+    """Bug: every probe and backup failed on them."""
+    world, settings = it.world, {}
+    if variant == "encrypted":
+        settings["encryption_key_file"] = world.key_file = new_key_file(tmp_path)
+    storage = await start_with_table_files(it, **settings)
+    before = it.keys("manifest")
+    if variant == "oldest":
+        storage.cold.add(next(key for key in storage.objects if key in before))
+    else:
+        storage.cold.update(before)
+        protection = (await it.ask()).protection
+        assert protection.window is None and [problem.step for problem in protection.problems] == ["restore"]
+        with pytest.raises(ColdObject):
+            restore_latest(world.file_env(SimDisk()), world.hosts[0].config)
+        await asyncio.sleep(60)
+        assert len(it.keys("manifest")) == len(before) + 1
+    count = len(it.keys("manifest"))
+    await world.write()
+    it.suspend(1)
+    await asyncio.sleep(60)
+    assert len(it.keys("manifest")) == count + 1 and set(before) < set(it.keys("manifest"))
+    status = await it.ask()
+    assert status.protection.window is not None and status.protection.damage is None
+    assert await it.steps() <= {"expire"}
+    await world.hosts[0].stop()
+    world.hosts[0].disk = SimDisk()
+    restore_latest(world.file_env(world.hosts[0].disk), world.hosts[0].config)
+    history = load_newest(world.hosts[0].disk, Paths(world.hosts[0].config.node.data_dir).store).history
+    assert history.records[-1].fork_index >= world.acknowledged[-1][1]
+    await world.hosts[0].boot()
+    await asyncio.sleep(60)
+    assert await it.steps() <= {"expire"}
     storage.cold.clear()
     await it.until_safe()
+
+
+@simulated
+async def test_cold_manifests_do_not_admit_another_cluster(it):
+    storage = await start_with_table_files(it)
+    storage.cold.update(it.keys("manifest"))
+    repository = RepositoryFiles(it.world.file_env(SimDisk()).backends, it.world.location, b"test")
+    own = it.world.leader().node.replica.manifest
+    with pytest.raises(ColdObject):
+        check_owner(repository, own._replace(history=new_history(1), point=own.history.base))
