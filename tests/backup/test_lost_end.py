@@ -239,23 +239,19 @@ def abandon_branch(months):
     return fork, undone
 
 
-@pytest.mark.parametrize("keeps_probe_cache", [False, True], ids=["this release", "0.7.0"])
-def test_no_cache_makes_an_expired_branch_look_lost(months, keeps_probe_cache):
-    """Bug: the cache of headers named its segments until the next expiry, and the leader's cache forever."""
+def test_the_cache_of_headers_does_not_make_an_expired_branch_look_lost(months):
+    """Bug: it named the segments of the branch until the next expiry."""
     repository, timeline = months.repository(), months.cluster.manifest.history.timeline
     fork, undone = abandon_branch(months)
     note_log(repository)
-    cache = ProbeCache.read(repository, timeline)
     expire(repository, Keep(1, 1, 1), lambda: T0 + 10 * DAY, confirm=True)
     for day in (11, 13):
         expire(repository, Keep(1, 1, 1), lambda day=day: T0 + day * DAY, confirm=True)
         assert not any(segment.exists() for segment in undone)
-        if keeps_probe_cache:
-            cache.write(repository, timeline)
         assert restore(months, timeline=str(timeline), dry_run=True).index == fork
 
 
-@pytest.mark.parametrize("steps", ["record lose lose", "lose record", "lose lose"])
+@pytest.mark.parametrize("steps", ["record lose lose", "lose record", "lose lose", "lose lose record"])
 def test_the_lost_end_of_an_abandoned_branch_is_refused(months, steps):
     timeline = str(months.cluster.manifest.history.timeline)
     _, undone = abandon_branch(months)

@@ -12,10 +12,10 @@ from functools import partial
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.files.check_records import check_names, read_check
-from neumann.backup.files.extent import EXTENT, last_segment
+from neumann.backup.files.extent import last_segment
 from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.probe_cache import ProbeCache
-from neumann.backup.files.repository import BACKUP, LOG, RepositoryFiles
+from neumann.backup.files.repository import BACKUP, RepositoryFiles
 from neumann.backup.restore.lost_end import Evidence, evidence_beyond, refusal
 from neumann.backup.restore.path import RecoveryPath, Snapshot, empty_snapshots, outline_latest, snapshots_in
 from neumann.errors import AccessDenied, Corrupt, RefusedByState
@@ -63,7 +63,7 @@ def recorded_evidence(
     for source in (
         _from_headers(repository, catalog, path),
         _from_extent(repository, catalog, timeline),
-        _from_probe(repository, catalog, path),
+        _from_probe(repository, timeline),
         _from_backups(repository, path, foreign),
         _from_checks(repository, catalog, path, foreign),
     ):
@@ -108,43 +108,13 @@ def _from_extent(repository: RepositoryFiles, catalog: Catalog, timeline: Timeli
     yield Evidence(key[1], "the record of the log's extent", is_segment=True)
 
 
-def _from_probe(repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath) -> Iterator[Evidence]:
-    timeline, evidence = path.cut.history.timeline, []
+def _from_probe(repository: RepositoryFiles, timeline: Timeline) -> Iterator[Evidence]:
     for name, end in ProbeCache.read(repository, timeline).ends.items():
         key = names.parse_segment(name) or names.parse_part(name)
         if end.point is not None and key is not None and key[0] == timeline:
-            evidence.append(Evidence(end.point.index, f"the leader's record of {name}", end.time_ns))
+            yield Evidence(end.point.index, f"the leader's record of {name}", end.time_ns)
             if name.endswith(names.SEGMENT):
-                evidence.append(Evidence(key[1], "the leader's record", end.time_ns, is_segment=True))
-    losses = [one for one in evidence if one.shows_loss(catalog, path)]
-    if losses and _is_expired_branch(repository, catalog, path, max(one.time_ns for one in losses)):
-        _log.warning(
-            "abandoned timeline %s ends at index %d: its later log is gone, and is assumed to have expired",
-            timeline,
-            path.cut.index,
-        )
-    else:
-        yield from losses
-
-
-def _is_expired_branch(
-    repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath, written_ns: int
-) -> bool:
-    """Whether an operator abandoned the path's timeline after `written_ns`, and its log ends with the file
-    that has the fork, as retention leaves it. Releases before 0.8.0 then kept the leader's record.
-
-    The record of the extent must have been written since the fork, so that it shows a later loss."""
-    timeline = path.cut.history.timeline
-    last_start = max(catalog.first_indexes(timeline), default=0)
-    return any(
-        fork.parent == timeline
-        and not fork.follows_latest
-        and fork.timeline not in catalog.retired
-        and written_ns <= fork.time_ns
-        and 0 < last_start <= fork.fork_index <= path.cut.index
-        and str(fork.timeline) in repository.read_cache(LOG, EXTENT)
-        for fork in (history.records[-1] for history in catalog.histories.values())
-    )
+                yield Evidence(key[1], "the leader's record", end.time_ns, is_segment=True)
 
 
 def _from_backups(
