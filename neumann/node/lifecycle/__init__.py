@@ -13,4 +13,5 @@ failover.py        starts an election when the leader's process is gone
 state_check.py     whether a cluster could be bootstrapped from this node's state
 recovery_watch.py  follows the restore or catch-up of every member
 readiness.py       whether a rollout may continue past this node
+overdue_merge.py   before a stop, finishes a merge for which earlier runs were too short
 """

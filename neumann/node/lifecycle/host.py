@@ -35,6 +35,7 @@ from neumann.node.discovery.decision import (
 )
 from neumann.node.discovery.formation import Formation
 from neumann.node.discovery.split_brain import TimelineGuard
+from neumann.node.lifecycle import overdue_merge
 from neumann.node.lifecycle.directory import DataDirectory, DirectoryWatch, explaining_errors
 from neumann.node.replica import opening
 from neumann.node.replica.archiving import Protector
@@ -167,6 +168,7 @@ class Host:
         async def flush() -> None:
             had_failed = replica.failure is not None
             await replica.archiving.flush()
+            await overdue_merge.finish(replica)
             if replica.failure is not None and not had_failed:
                 raise replica.failure
 

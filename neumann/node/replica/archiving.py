@@ -212,7 +212,12 @@ class LeaderArchiving:
         if (protector := self._log.protector()) is not None and protector.needs_overtime():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(protector.flush(), OVERTIME_S)
-            self._deadline_s = asyncio.get_running_loop().time() + _FINISH_S
+            self.leave_time_to_finish()
+
+    def leave_time_to_finish(self) -> None:
+        """After a wait that followed `flush`: make sure that `finish` still has time for the last upload."""
+        assert self._deadline_s is not None
+        self._deadline_s = max(self._deadline_s, asyncio.get_running_loop().time() + _FINISH_S)
 
     async def _seal_and_wait(self) -> None:
         if self._log.client_entries(self._log.archiving().through) and self._context.state.pause is None:

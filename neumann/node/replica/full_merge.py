@@ -45,9 +45,6 @@ UPGRADE_REMEDY = (
     f"run {admin_command('compact', '--upgrade')}, or call compact(upgrade=True); after that, release 0.7.0 "
     "and earlier can neither open this store nor restore its new backups"
 )
-_MERGED_BYTES_PER_S = 100_000_000
-_MERGED_ROWS_PER_S = 250_000
-"""About half the speed of a merge on an idle core."""
 _RESAMPLE_NS = 3_000_000_000
 _RESAMPLE_SHARE = 0.1
 """A busy store takes many snapshots a second. So the next sample waits for that time, unless at least this
@@ -169,11 +166,8 @@ class FullMerges:
         """`close` cancels a merge, and a pending one blocks all others. A program that only ever runs briefly
         would start a large one again and again, while its table files pile up."""
         tables = self._store.manifest.tables
-        expected_s = sum(
-            ref.raw_bytes / _MERGED_BYTES_PER_S + ref.rows / _MERGED_ROWS_PER_S for ref in tables
-        )
         uptime_s = (self._clock.monotonic_ns() - self._started_ns) / 1e9
-        return compaction.is_small(tables) or uptime_s > expected_s
+        return compaction.is_small(tables) or uptime_s > compaction.expected_s(tables)
 
     def _should_install(self) -> bool:
         """A merge without an order waits for the next regular snapshot, unless it blocks a full merge.

@@ -113,14 +113,20 @@ class Checkpointer:
         return compaction.chosen_index if compaction and is_done and not self._has_ended else 0
 
     @property
+    def inherited_compaction(self) -> int:
+        """The marker that chose the compaction in progress, if an earlier run has left it; else 0."""
+        compaction = self._store.manifest.compaction
+        is_inherited = compaction == self._inherited and not self._has_ended
+        return compaction.chosen_index if compaction and is_inherited else 0
+
+    @property
     def installable_compaction(self) -> int:
         """The compaction that the leader's next marker names, or 0. A small one that an earlier run has left
         need not be finished: a short run takes its only snapshot too early, and would never install any.
         Waiting for a large one would eventually stall writes."""
-        manifest = self._store.manifest
-        if self._inherited is None or self._inherited != manifest.compaction or self._has_ended:
-            return self.finished_compaction
-        return self._inherited.chosen_index if is_small(inputs_of(manifest)) else self.finished_compaction
+        if self.inherited_compaction and is_small(inputs_of(self._store.manifest)):
+            return self.inherited_compaction
+        return self.finished_compaction
 
     async def start(self) -> None:
         """Remove what a crash left, and continue the compaction that is in progress."""

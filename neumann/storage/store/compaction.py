@@ -14,7 +14,8 @@ These rules cannot tell how many rows were replaced. So, from feature level 4, a
 merge, which has all tables as its inputs. The leader decides when (`node/replica/full_merge.py`).
 
 A short run may end before a marker installs its compaction. The next run then finishes it: at its first
-snapshot (`Checkpointer.installable_compaction`), or in its automatic restore (`restore/merging.py`).
+snapshot (`Checkpointer.installable_compaction`), or in its automatic restore (`restore/merging.py`). If
+it is too large for that, a later run finishes it before it stops (`node/lifecycle/overdue_merge.py`).
 """
 
 from __future__ import annotations
@@ -36,6 +37,9 @@ PURGE_BYTES_PER_TOMBSTONE = 8 * 1024
 """Bounds the write amplification of a delete. Otherwise a busy queue beside a few large rows would rewrite
 them at every snapshot."""
 SMALL_MERGE_BYTES_MAX = 64 * 1024 * 1024
+_MERGED_BYTES_PER_S = 100_000_000
+_MERGED_ROWS_PER_S = 250_000
+"""About half the speed of a merge on an idle core."""
 
 
 def choose(manifest: Manifest, *, is_ordered: bool = False) -> Compaction | None:
@@ -97,6 +101,11 @@ def inputs_of(manifest: Manifest) -> list[TableRef]:
 def is_small(inputs: Iterable[TableRef]) -> bool:
     """Whether a merge of these tables is so short that a snapshot or a restore may wait for it."""
     return sum(table.raw_bytes for table in inputs) <= SMALL_MERGE_BYTES_MAX
+
+
+def expected_s(inputs: Iterable[TableRef]) -> float:
+    """How long a merge of these tables should take."""
+    return sum(table.raw_bytes / _MERGED_BYTES_PER_S + table.rows / _MERGED_ROWS_PER_S for table in inputs)
 
 
 def is_optional(manifest: Manifest) -> bool:

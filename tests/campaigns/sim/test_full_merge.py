@@ -187,7 +187,7 @@ async def test_none_is_ordered_during_a_pause(world):
 @simulated
 async def test_a_large_merge_waits_until_the_node_has_run_for_as_long(world, monkeypatch):
     monkeypatch.setattr(compaction, "SMALL_MERGE_BYTES_MAX", LIVE_BYTES)
-    monkeypatch.setattr(full_merge, "_MERGED_BYTES_PER_S", LIVE_BYTES / SETTLE_S)
+    monkeypatch.setattr(compaction, "_MERGED_BYTES_PER_S", LIVE_BYTES / SETTLE_S)
     await write(world)
     await asyncio.sleep(SETTLE_S)
     assert copies(world) == {3}

@@ -1,0 +1,66 @@
+"""Finishes a large merge before a single node stops, if its runs have been too short for that merge.
+
+A stop cancels a merge, the next run starts it over, and meanwhile no other merge can begin. So a program
+that always ends too early would add table files forever. The wait is at the stop, because a snapshot that
+waited for a large merge would stall the writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from neumann.format.special import Publish
+from neumann.node.replica.replica import Replica
+from neumann.remedy import admin_command
+from neumann.storage.store import compaction
+
+log = logging.getLogger("neumann.replica.snapshots")
+
+WAIT_S_MAX = 15.0
+"""Together with the last upload and backup, this fits into the minute that `close` allows."""
+
+
+async def finish(replica: Replica) -> None:
+    """Wait for an overdue merge and install it, or warn that it takes too long. Call it after the log has
+    been archived, which is more urgent."""
+    if not _is_overdue(replica):
+        return
+    if compaction.expected_s(compaction.inputs_of(replica.store.manifest)) > WAIT_S_MAX:
+        _warn(replica)
+        return
+    log.info("waiting up to %g s for a merge that earlier runs did not finish", WAIT_S_MAX)
+    try:
+        await asyncio.wait_for(_install(replica), WAIT_S_MAX)
+    except TimeoutError:
+        _warn(replica)
+    replica.archiving.leave_time_to_finish()
+
+
+def _is_overdue(replica: Replica) -> bool:
+    """Whether a large merge of an earlier run holds back enough newer files for another merge."""
+    may_install = replica.leads and len(replica.raft.voters) == 1 and replica.write_gate() is None
+    if not may_install or not replica.snapshots.checkpointer.inherited_compaction:
+        return False
+    manifest = replica.store.manifest
+    inputs = compaction.inputs_of(manifest)
+    newer_files = manifest.tables.index(inputs[0])
+    return newer_files >= compaction.FAN and not compaction.is_small(inputs)
+
+
+async def _install(replica: Replica) -> None:
+    checkpointer = replica.snapshots.checkpointer
+    await replica.waiters.until(lambda: checkpointer.finished_compaction or not _is_overdue(replica))
+    if _is_overdue(replica):
+        replica.duties.propose_marker(snapshot=True, publish=Publish.NO)
+        replica.pump()
+        await replica.waiters.until(lambda: not _is_overdue(replica))
+
+
+def _warn(replica: Replica) -> None:
+    log.warning(
+        "%s has %d table files, because its last runs were too short for a merge; call compact(), or run %s",
+        replica.paths.store,
+        len(replica.store.manifest.tables),
+        admin_command("compact"),
+    )
