@@ -26,15 +26,19 @@ async def finish(replica: Replica) -> None:
     been archived, which is more urgent."""
     if not _is_overdue(replica):
         return
-    if compaction.expected_s(compaction.inputs_of(replica.store.manifest)) > WAIT_S_MAX:
+    expected_s = compaction.expected_s(compaction.inputs_of(replica.store.manifest))
+    if expected_s > WAIT_S_MAX and not replica.snapshots.checkpointer.finished_compaction:
         _warn(replica)
         return
     log.info("waiting up to %g s for a merge that earlier runs did not finish", WAIT_S_MAX)
+    loop = asyncio.get_running_loop()
+    began_s = loop.time()
     try:
         await asyncio.wait_for(_install(replica), WAIT_S_MAX)
     except TimeoutError:
         _warn(replica)
-    replica.archiving.leave_time_to_finish()
+    finally:
+        replica.archiving.extend_deadline(loop.time() - began_s)
 
 
 def _is_overdue(replica: Replica) -> bool:

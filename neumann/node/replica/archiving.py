@@ -4,6 +4,7 @@ A clean shutdown archives the committed tail in two steps, within `SHUTDOWN_S` i
 node still leads, and seals the open segment. `finish` runs when the node acknowledges nothing more. It covers
 writes that arrived in between, and nodes that stop together, where no quorum is left to commit a seal.
 An embedded job without a volume may get `OVERTIME_S` more between the two, once its log is uploaded.
+A single node may also wait for a merge there (lifecycle/overdue_merge.py).
 
 The other functions here let a leader fetch segments that its own log lacks from other members.
 """
@@ -212,12 +213,12 @@ class LeaderArchiving:
         if (protector := self._log.protector()) is not None and protector.needs_overtime():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(protector.flush(), OVERTIME_S)
-            self.leave_time_to_finish()
+            self._deadline_s = asyncio.get_running_loop().time() + _FINISH_S
 
-    def leave_time_to_finish(self) -> None:
-        """After a wait that followed `flush`: make sure that `finish` still has time for the last upload."""
+    def extend_deadline(self, waited_s: float) -> None:
+        """Do not count a wait between `flush` and `finish` against the time for the last upload."""
         assert self._deadline_s is not None
-        self._deadline_s = max(self._deadline_s, asyncio.get_running_loop().time() + _FINISH_S)
+        self._deadline_s += waited_s
 
     async def _seal_and_wait(self) -> None:
         if self._log.client_entries(self._log.archiving().through) and self._context.state.pause is None:

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from neumann.node.lifecycle.overdue_merge import WAIT_S_MAX
+from neumann.node.protection.leadership import Leadership
 from neumann.node.replica.archiving import SHUTDOWN_S
 from neumann.storage.store import compaction
 from neumann.storage.store.checkpoint import Checkpointer
@@ -13,7 +14,7 @@ from tests.node.protection.simulated import simulated
 RUNS = 4 * compaction.FAN
 
 
-async def short_runs(it, monkeypatch, merge_s):
+async def short_runs(it, monkeypatch, merge_s, runs=RUNS):
     """A first run orders a large merge, and each later one adds a table file. Returns the number of table
     files in each run, and the duration of each stop."""
     world, merge = it.world, Checkpointer._merging
@@ -28,7 +29,7 @@ async def short_runs(it, monkeypatch, merge_s):
     [host], counts, stops_s = world.hosts, [], []
     await world.write()
     host.process.run(host.node.replica.full_merges.order)
-    for _ in range(RUNS):
+    for _ in range(runs):
         await world.write()
         await it.call("snapshot")
         counts.append(len(host.node.replica.manifest.tables))
@@ -63,3 +64,38 @@ async def test_a_stop_warns_of_a_merge_that_takes_too_long(it, monkeypatch, capl
     _, stops_s = await short_runs(it, monkeypatch, merge_s=600)
     assert max(stops_s) < SHUTDOWN_S + (0 if is_expected else WAIT_S_MAX)
     assert warnings_of(caplog) == {"overdue_merge"}
+
+
+async def overdue_run(it, monkeypatch):
+    """Returns the host in the first run whose stop would wait."""
+    await short_runs(it, monkeypatch, merge_s=WAIT_S_MAX - 1, runs=compaction.FAN - 1)
+    await it.call("snapshot")
+    return it.world.hosts[0]
+
+
+@simulated
+async def test_a_stop_installs_a_finished_merge_of_any_size(it, monkeypatch, caplog):
+    """Bug: it discarded the result, and warned that the run was too short."""
+    monkeypatch.setattr(compaction, "expected_s", lambda inputs: 600)
+    monkeypatch.setattr(compaction, "is_optional", lambda manifest: False)  # so it waits for a snapshot
+    host = await overdue_run(it, monkeypatch)
+    await asyncio.sleep(WAIT_S_MAX)
+    store = host.node.replica.store
+    pending = store.manifest.compaction
+    await host.stop()
+    assert store.manifest.compaction != pending and not warnings_of(caplog)
+
+
+@simulated
+async def test_the_wait_takes_no_time_from_the_last_upload(it, monkeypatch, caplog):
+    """Bug: only 2 s were left for the upload and its confirmation."""
+    host, finish = await overdue_run(it, monkeypatch), Leadership.finish
+
+    async def slow_finish(self, through):
+        await asyncio.sleep(SHUTDOWN_S / 2)
+        await finish(self, through)
+
+    monkeypatch.setattr(Leadership, "finish", slow_finish)
+    began_s = it.world.loop.time()
+    await host.stop()
+    assert it.world.loop.time() - began_s > SHUTDOWN_S and not warnings_of(caplog)
