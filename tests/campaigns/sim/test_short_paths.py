@@ -52,7 +52,8 @@ def test_a_read_without_a_round_before_the_log_is_applied(monkeypatch):
 @pytest.mark.timeout(1800)
 def test_a_read_without_a_round_after_the_growth(monkeypatch):
     monkeypatch.setattr(Context, "reads_alone", property(lambda self: self.leads))
-    with pytest.raises(Violation, match=r"read revision|never so"):
+    # After a restore, the deposed leader may return a value that the new timeline did not write.
+    with pytest.raises(Violation, match=r"read revision|never so|did not write"):
         for kind in ("partition", "one-way", "stall"):  # few seeds read from a deposed leader in time
             run_all(kind)
 
