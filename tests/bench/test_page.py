@@ -17,7 +17,7 @@ PAGE = DOCS / "internals/performance.md"
 
 
 def test_every_question_has_its_figures() -> None:
-    named = re.findall(r"^\| (\w+) \|", PAGE.read_text(), re.MULTILINE)
+    named = re.findall(r"^\| (\w+)(?: †)? \|", PAGE.read_text(), re.MULTILINE)
     assert sorted(name for name in named if name != "name") == sorted(questions())
 
 
