@@ -2,12 +2,14 @@
 
 import shlex
 import shutil
+from unittest import mock
 
 import pytest
 
 import neumann.sync
 from neumann import Repository
 from neumann.backends.router import Backends
+from neumann.backup.archive import backups_only
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.targets import LATEST
@@ -29,6 +31,7 @@ from neumann.runtime import file_env
 from neumann.storage.wal.segment_file import intact_frames, scan_part
 from tests.backup.corrupting import zero_seal
 from tests.backup.months import DAY, Months
+from tests.support.aged_repository import write_aged
 from tests.support.cli import run_admin
 from tests.support.histories import T0, segment_files
 from tests.support.many_starts import put, write_log, write_starts
@@ -224,6 +227,17 @@ def test_the_expired_end_of_an_abandoned_branch_refuses_nothing(months):
         expire(repository, Keep(1, 1, 1), lambda day=day: T0 + day * DAY, confirm=True)
         assert restore(months, timeline=timeline, dry_run=True).index == pinned.published.index
     assert any(segment.exists() for segment in log) and not log[-1].exists()
+
+
+def test_the_listing_is_not_searched_once_for_each_recorded_segment(tmp_path):
+    """Bug: that made the time of a restore quadratic in the age of the repository."""
+    searches = []
+    for count in (20, 60):
+        write_aged(repository := tmp_path / str(count), count, 10)
+        with mock.patch.object(backups_only, "is_on", wraps=backups_only.is_on) as search:
+            Repository(repository).restore(tmp_path / "restored", until="latest", dry_run=True)
+        searches.append(search.call_count)
+    assert searches[0] == searches[1]
 
 
 def abandon_branch(months):

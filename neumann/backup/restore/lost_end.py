@@ -42,11 +42,11 @@ class Evidence(NamedTuple):
             # Time never decreases along a log, so a later entry with an earlier time is from a copy of the
             # cluster.
             return not 0 < self.time_ns < cut.time_ns
-        expects_log = path.snapshot.manifest.archiving.on and not backups_only.is_on(catalog.names)
         return (
             self.is_segment
-            and expects_log
+            and path.snapshot.manifest.archiving.on
             and is_gone_from(catalog, cut.history.timeline, self.reached_index)
+            and not backups_only.is_on(catalog.names)  # last, because it passes over every name
         )
 
 
