@@ -8,8 +8,6 @@ import os
 import shutil
 import signal
 import threading
-from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
@@ -20,6 +18,7 @@ from neumann.env.io_thread import RealIoThread
 from neumann.errors import BadInput, InUse
 from tests.embedded.driving import run
 from tests.support.apps import node_pid, until
+from tests.support.process import command_line, open_files
 
 
 @pytest.mark.parametrize("shared", [False, True])
@@ -83,14 +82,8 @@ async def test_a_cancelled_open_leaves_no_file_open(tmp_path, monkeypatch, is_ne
             break
         async with neumann.open(path) as db:
             assert [row.key async for row in db.scan("t")] == ([] if is_new else ["old"])
-        assert not [file for file in open_files() if file.startswith(f"{path}/")], step
+        assert not [file for file in open_files(os.getpid()) if file.startswith(f"{path}/")], step
     assert step > 1
-
-
-def open_files():
-    for fd in os.listdir("/proc/self/fd"):
-        with suppress(FileNotFoundError):  # closed since the listing
-            yield os.readlink(f"/proc/self/fd/{fd}")
 
 
 def test_an_empty_path_is_refused(tmp_path, monkeypatch):
@@ -160,14 +153,7 @@ def test_the_node_process_of_a_deleted_directory_leaves_its_successor_alone(tmp_
     finally:
         os.kill(old, signal.SIGCONT)
     with db:
-        until(lambda: not _runs(old), "the old node process has ended")
+        until(lambda: not command_line(old), "the old node process has ended")
         assert local.socket_address(data)
     with neumann.sync.open(data) as db:
         assert db.get("t", "k").value == 1
-
-
-def _runs(pid):
-    try:
-        return bool(Path(f"/proc/{pid}/cmdline").read_bytes())
-    except (FileNotFoundError, ProcessLookupError):
-        return False

@@ -16,6 +16,7 @@ import neumann.sync
 from neumann.errors import NeumannError, RefusedByState, Unavailable, WrongHistory
 from tests.embedded.driving import admin, keys, run
 from tests.support.apps import cluster_settings, node_pid, until
+from tests.support.process import open_files
 
 
 def test_a_short_program_gets_its_rows_back_on_each_new_disk(tmp_path):
@@ -35,7 +36,7 @@ def test_an_empty_directory_beside_backups_is_refused(tmp_path):
     with neumann.sync.open(tmp_path / "first", protect=backups) as db:
         db.put("t", "k", 1)
         until(lambda: db.status().protection.last_verification, "the first backup is verified")
-        sockets = {os.readlink(fd.path) for fd in os.scandir(f"/proc/{node_pid(tmp_path / 'first')}/fd")}
+        sockets = open_files(node_pid(tmp_path / "first"))
         with open("/proc/net/tcp") as ports:
             assert not sockets & {f"socket:[{line.split()[9]}]" for line in ports}
     with pytest.raises(RefusedByState, match="restore_if_missing=True"):

@@ -14,6 +14,7 @@ from pathlib import Path
 from tests.support.apps import until
 from tests.support.pages import DOCS
 from tests.support.ports import free_ports
+from tests.support.process import command_line
 
 
 class Instance:
@@ -54,11 +55,7 @@ class Instance:
     def workers(self):
         pid = self.process.pid
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        return [
-            int(one)
-            for one in children
-            if b"resource_tracker" not in Path(f"/proc/{one}/cmdline").read_bytes()
-        ]
+        return [child for child in map(int, children) if "resource_tracker" not in command_line(child)]
 
     def request(self, method, path):
         """The body of a successful response, or None."""

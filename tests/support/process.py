@@ -11,6 +11,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 STOP_TIMEOUT_S = 15.0
@@ -108,9 +109,24 @@ def process_tree(pid: int) -> list[int]:
     """A process and its descendants."""
     pids = [pid]
     for parent in pids:
-        for children in Path(f"/proc/{parent}/task").glob("*/children"):
-            pids += [int(child) for child in _read(children).split()]
+        with suppress(FileNotFoundError, ProcessLookupError):  # it ended meanwhile
+            for thread in Path(f"/proc/{parent}/task").iterdir():
+                pids += [int(child) for child in _read(thread / "children").split()]
     return pids
+
+
+def open_files(pid: int) -> set[str]:
+    """The paths, sockets and pipes that a running process has open."""
+    targets = set()
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):  # it was closed after the listing
+            targets.add(os.readlink(descriptor))
+    return targets
+
+
+def command_line(pid: int) -> str:
+    """The arguments of a process, separated by NUL. It is empty once the process has ended."""
+    return _read(Path(f"/proc/{pid}/cmdline"))
 
 
 def _own_seconds(pid: int) -> float:

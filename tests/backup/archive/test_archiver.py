@@ -15,6 +15,7 @@ from neumann.format.names import Paths
 from neumann.format.node_files import encode_note
 from neumann.format.special import Break
 from tests.backup.archive.archiving import HISTORY, HISTORY_NAME, Log, World
+from tests.support.process import command_line
 
 ADMIN = Path(sys.executable).parent / "neumann-admin"
 
@@ -126,11 +127,10 @@ async def test_every_end_but_zero_is_a_failure(world: World, command: str, reaso
 async def test_a_command_that_hangs_is_killed_with_all_it_started(world: World) -> None:
     world.log.add()
     started = world.root / "started"
-    world.settings = Settings(f"sleep 600 & echo $! > {started}; wait # %p", 0.5)
+    world.settings = Settings(f"sleep 600 & echo $! >> {started}; wait # %p", 0.5)
     async with world.leading():
         await world.until(lambda: world.archiver.status.failures["timeout"] >= 1)
-    process = Path("/proc", started.read_text().strip(), "cmdline")
-    await world.until(lambda: not process.exists() or not process.read_bytes())  # a zombie has no words
+    await world.until(lambda: not any(command_line(int(pid)) for pid in started.read_text().split()))
 
 
 async def test_stepping_down_kills_the_command_and_the_next_leader_continues(world: World) -> None:
