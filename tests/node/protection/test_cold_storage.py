@@ -70,6 +70,7 @@ async def test_backups_continue_beside_cold_manifests(it, tmp_path, variant):
         storage.cold.update(before)
         protection = (await it.ask()).protection
         assert protection.window is None and [problem.step for problem in protection.problems] == ["restore"]
+        assert "lifecycle rule" in protection.problems[0].remedy
         with pytest.raises(ColdObject):
             restore_latest(world.file_env(SimDisk()), world.hosts[0].config)
         await asyncio.sleep(60)
