@@ -2,15 +2,15 @@
 
 import shlex
 import shutil
-from unittest import mock
 
 import pytest
 
 import neumann.sync
 from neumann import Repository
 from neumann.backends.router import Backends
-from neumann.backup.archive import backups_only
+from neumann.backup.archive import reader
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.parts import list_with_parts
 from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.expire import expire
@@ -229,15 +229,26 @@ def test_the_expired_end_of_an_abandoned_branch_refuses_nothing(months):
     assert any(segment.exists() for segment in log) and not log[-1].exists()
 
 
-def test_the_listing_is_not_searched_once_for_each_recorded_segment(tmp_path):
-    """Bug: that made the time of a restore quadratic in the age of the repository."""
-    searches = []
-    for count in (20, 60):
-        write_aged(repository := tmp_path / str(count), count, 10)
-        with mock.patch.object(backups_only, "is_on", wraps=backups_only.is_on) as search:
-            Repository(repository).restore(tmp_path / "restored", until="latest", dry_run=True)
-        searches.append(search.call_count)
-    assert searches[0] == searches[1]
+def test_the_listing_is_not_searched_name_by_name(tmp_path, monkeypatch):
+    """Bug: one search for each recorded segment made a restore quadratic in the age of the repository."""
+    mismatches = []
+
+    class Name(str):
+        __hash__ = str.__hash__
+
+        def __eq__(self, other):
+            if not (equal := super().__eq__(other)):
+                mismatches.append(other)
+            return equal
+
+    def listing(*arguments):
+        listed, parts = list_with_parts(*arguments)
+        return list(map(Name, listed)), parts
+
+    write_aged(tmp_path / "repo", 200, 10)
+    monkeypatch.setattr(reader, "list_with_parts", listing)
+    Repository(tmp_path / "repo").restore(tmp_path / "restored", until="latest", dry_run=True)
+    assert len(mismatches) < 200
 
 
 def abandon_branch(months):

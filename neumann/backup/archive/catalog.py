@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher
@@ -101,7 +101,7 @@ class Catalog:
         self.disk = disk
         prefetcher = prefetcher or Prefetcher(disk, parallel_reads(disk, directory))
         self.reader = LogReader(disk, directory, tail, prefetcher, known or {}, for_replay=for_replay)
-        self.names = self.reader.names
+        self.names: Collection[str] = dict.fromkeys(self.reader.names)  # sorted, with fast lookups
         self._paths: dict[SegmentKey, list[str]] = {}  # the files that may hold a segment, best first
         self._indexes: dict[Timeline, list[int]] = {}
         self._loaded: dict[SegmentKey, SegmentFile | None] = {}

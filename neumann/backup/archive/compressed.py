@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection
 from typing import NamedTuple
 
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, NeumannError, NotFound
@@ -29,7 +29,7 @@ _FORMATS = {
 }
 
 
-def compressed_files(listed: Sequence[str]) -> dict[str, str]:
+def compressed_files(listed: Collection[str]) -> dict[str, str]:
     """The suffix of each log file that is there only in compressed form, by its original name."""
     present = set(listed)
     return {
@@ -41,7 +41,7 @@ def compressed_files(listed: Sequence[str]) -> dict[str, str]:
     }
 
 
-def compressed_error(directory: str, listed: Sequence[str]) -> NotFound | None:
+def compressed_error(directory: str, listed: Collection[str]) -> NotFound | None:
     """One error for all `compressed_files` of an archive, or None if it has none."""
     if not (files := compressed_files(listed)):
         return None
@@ -56,7 +56,7 @@ def compressed_error(directory: str, listed: Sequence[str]) -> NotFound | None:
     )
 
 
-def explain(directory: str, listed: Sequence[str], problems: list[NeumannError]) -> list[NeumannError]:
+def explain(directory: str, listed: Collection[str], problems: list[NeumannError]) -> list[NeumannError]:
     """The problems of a check. While files are compressed, it cannot tell whether any log is missing."""
     error = compressed_error(directory, listed)
     return (

@@ -37,7 +37,7 @@ def track_expired(target: RepositoryFiles) -> Expired:
     return Expired(frozenset(record["backups"]), record["log"])
 
 
-def note_expired(repository: RepositoryFiles, listed: Sequence[str], going: Sequence[str]) -> None:
+def note_expired(repository: RepositoryFiles, listed: Collection[str], going: Sequence[str]) -> None:
     """The paths in `going` are about to be deleted. `listed` has the sorted names in wal/."""
     if not (record := repository.read_unless_corrupt(LOG, _RECORD)):
         return

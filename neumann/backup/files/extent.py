@@ -6,7 +6,7 @@ rewritten after log files were added or deleted on purpose, and after a check th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 
 from neumann.backup.files.repository import LOG, RepositoryFiles
 from neumann.errors import ArchiveGap, Corrupt
@@ -43,7 +43,7 @@ def last_segment(repository: RepositoryFiles, timeline: Timeline) -> str:
     return recorded.get(str(timeline), [""])[-1]
 
 
-def forget_log(repository: RepositoryFiles, listed: Sequence[str], going: Collection[str]) -> None:
+def forget_log(repository: RepositoryFiles, listed: Collection[str], going: Collection[str]) -> None:
     """These segments are about to be deleted on purpose, and a check must not miss them. One that was gone
     before is still missing."""
     known: _Extents = repository.read_unless_corrupt(LOG, EXTENT)
@@ -58,7 +58,7 @@ def forget_log(repository: RepositoryFiles, listed: Sequence[str], going: Collec
         repository.write_record(LOG, EXTENT, ends)
 
 
-def missing_log(repository: RepositoryFiles, listed: Sequence[str]) -> list[ArchiveGap | Corrupt]:
+def missing_log(repository: RepositoryFiles, listed: Collection[str]) -> list[ArchiveGap | Corrupt]:
     """An error for each end of a log that was lost since `note_log`, or one for an unreadable record.
     `listed` has the names in wal/."""
     try:
@@ -86,7 +86,7 @@ def _lost_ends(where: str, recorded: _Extents, present: _Extents) -> Iterator[Ar
             yield ArchiveGap(text, remedy=_REMEDY, detail=end | {"path": f"{where}/{last}"})
 
 
-def _extents(listed: Sequence[str], without: Collection[str] = ()) -> _Extents:
+def _extents(listed: Collection[str], without: Collection[str] = ()) -> _Extents:
     """The names of the first and the last segment of each timeline in a sorted listing."""
     extents: _Extents = {}
     for name in listed:

@@ -46,7 +46,7 @@ class Evidence(NamedTuple):
             self.is_segment
             and path.snapshot.manifest.archiving.on
             and is_gone_from(catalog, cut.history.timeline, self.reached_index)
-            and not backups_only.is_on(catalog.names)  # last, because it passes over every name
+            and not backups_only.is_on(catalog.names)
         )
 
 
