@@ -32,3 +32,8 @@ def test_an_entry_selects_exactly_what_it_names():
     assert is_quick("tests/backends/test_contract.py::test_deleting[directory]")
     assert not is_quick("tests/backends/test_contract.py::test_deleting[ssh]")
     assert not is_quick("tests/backup/restore/test_mount_point.py::test_one")
+
+
+def test_the_name_of_a_test_covers_all_its_parameters():
+    """Bug: the exclusion of a parametrized test had no effect."""
+    assert not [entry for entry in EXCLUDED if "::" in entry and is_quick(f"{entry}[1]")]

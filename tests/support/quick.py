@@ -9,7 +9,7 @@ EXCLUDED = [line[1:] for line in _LINES if line.startswith("!")]
 
 
 def _pattern(entries: list[str]) -> re.Pattern[str]:
-    return re.compile("|".join(re.escape(entry).replace(r"\*", ".*") + "($|/|::)" for entry in entries))
+    return re.compile("|".join(re.escape(entry).replace(r"\*", ".*") + r"($|/|::|\[)" for entry in entries))
 
 
 _IS_INCLUDED, _IS_EXCLUDED = _pattern(INCLUDED).match, _pattern(EXCLUDED).match
