@@ -23,6 +23,7 @@ RELEASED = {
     "0.5.0": ("b1704de", 3),
     "0.6.0": ("e6b82dc", 3),
     "0.7.0": ("68a62f5", 3),
+    "0.8.0": ("4162ec1", 4),
 }
 """Version -> its commit and its feature level."""
 VERSION_PATTERN = r'(?m)^__version__ = ".*"$'
