@@ -42,7 +42,7 @@ from neumann.storage.query.columns import (
     fold_of,
 )
 from neumann.storage.query.lookup import IndexCopy
-from neumann.storage.query.virtual import COMPARISONS, EQUALITIES, NotUnique, VirtualTable
+from neumann.storage.query.virtual import COMPARISONS, EQUALITIES, InMode, KeyNotText, NotUnique, VirtualTable
 from neumann.storage.store.view import View
 
 if TYPE_CHECKING:
@@ -60,6 +60,8 @@ _OUT_OF_MEMORY = "the running queries need more memory than SQL may use"
 _NAMES_SHOWN = 20
 _STAR = "*"
 _MISSING_COLUMN = ("no such column", "cannot join using column")
+_EMPTY_IN = "<NULL>"
+"""The whole message of the error that `InMode.AS_SET` describes."""
 
 Params = Sequence[object] | Mapping[str, object]
 """The values for `?` in order, or for `:name`."""
@@ -174,12 +176,17 @@ def _run(
             known = database.fields
             schema.not_unique.add(refuted.table)
             schema.affinities.clear()  # Another plan reads other cells.
+        except KeyNotText:
+            known, schema = database.fields, schema.with_in_mode(InMode.NEVER)
         except spelling.SameName as clash:
             is_collected = True
             marked.update(clash.columns)
         except engine.Error as error:
             if database.scratch is not None and _is_of_temporary_file(engine, error):
                 may_index = False  # scans need no file, and are fast enough for a small join
+                continue
+            if _message(error) == _EMPTY_IN and schema.in_mode is InMode.AS_SET:
+                known, schema = database.fields, schema.with_in_mode(InMode.ONE_BY_ONE)
                 continue
             if _message(error).startswith(_MISSING_COLUMN) and schema.models != models:
                 schema = schema._replace(models=models)
@@ -327,6 +334,10 @@ class _Schema(NamedTuple):
     affinities: dict[tuple[str, str], Affinity]
     indexes: Sequence[IndexCopy]
     not_unique: set[str]
+    in_mode: InMode = InMode.AS_SET
+
+    def with_in_mode(self, in_mode: InMode) -> _Schema:
+        return self._replace(in_mode=in_mode, affinities={})  # Another plan reads other cells.
 
 
 class _Database:
@@ -482,6 +493,7 @@ class _Database:
             version,
             indexes,
             may_be_unique,
+            self._schema.in_mode if self._schema else InMode.NEVER,
         )
         self._virtual.append(table)
         return table.declare(), table

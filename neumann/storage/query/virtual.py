@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from enum import Enum, auto
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -78,6 +79,22 @@ class NotUnique(Exception):
         self.table = table
 
 
+class InMode(Enum):
+    """How a table takes the values of IN. A statement starts with the first mode, and may fall back."""
+
+    AS_SET = auto()
+    """All in one call. apsw 3.54 and 3.55 fail if there are none."""
+    ONE_BY_ONE = auto()
+    """One call for each key, so an empty IN still reads no row. SQLite then compares without the affinity of
+    the subquery, which is only correct for text. Any other value raises KeyNotText."""
+    NEVER = auto()
+    """SQLite evaluates IN during a scan."""
+
+
+class KeyNotText(Exception):
+    """See `InMode.ONE_BY_ONE`."""
+
+
 class _Constraint(NamedTuple):
     column: int
     operator: str
@@ -120,6 +137,7 @@ class VirtualTable:
         sqlite_version: int,
         indexes: Sequence[IndexCopy],
         may_be_unique: bool,
+        in_mode: InMode,
     ) -> None:
         self.view = view
         self.name = name
@@ -152,9 +170,10 @@ class VirtualTable:
         self.may_skip = all(len(words) < 2 for words in self.spellings)
         """Whether a Prefilter may skip rows. Otherwise any row may raise SameName, which changes columns."""
         words = Counter(word for word, _ in words_of(sql))
-        self._takes_in = not (words["collate"] and words["or"]) or sqlite_version >= 3_053_002
-        """Earlier versions offer `a = 'x' COLLATE NOCASE OR a = 'y'` as an IN without that collation."""
-        self._takes_lists = words["select"] == 1
+        # Earlier versions offer `a = 'x' COLLATE NOCASE OR a = 'y'` as an IN without that collation.
+        loses_collation = words["collate"] and words["or"] and sqlite_version < 3_053_002
+        self._in_mode = InMode.NEVER if loses_collation else in_mode
+        self._takes_lists = words["select"] == 1 and in_mode is InMode.AS_SET
         """Python copies the values of IN for each scan: too costly in a subquery, or for the rows of one."""
         self.mixes_affinities = syntax.mixes_affinities(words)
         indexable = {
@@ -242,7 +261,7 @@ class VirtualTable:
         for number in range(min(info.nConstraint, _CONSTRAINTS_MAX)):
             if operator := self._operators.get(info.get_aConstraint_op(number)):
                 operator = "in" if info.get_aConstraintUsage_in(number) else operator
-                if operator == "in" and not self._takes_in:
+                if operator == "in" and self._in_mode is InMode.NEVER:
                     continue
                 collation = info.get_aConstraint_collation(number).upper()
                 one = _Constraint(info.get_aConstraint_iColumn(number), operator, collation)
@@ -271,7 +290,7 @@ class VirtualTable:
             taken |= lists  # only for a scan: beside an equality, this may be a lookup for each row of a join
         for position, (number, one) in enumerate(taken.items(), 1):
             info.set_aConstraintUsage_argvIndex(number, position)
-            if one.operator == "in":
+            if one.operator == "in" and self._in_mode is InMode.AS_SET:
                 info.set_aConstraintUsage_in(number, True)
         self.plans.append(tuple(taken.values()))
         if info.nOrderBy and info.get_aOrderBy_iColumn(0) == _KEY:
@@ -367,7 +386,7 @@ class Cursor:
 
     def Filter(self, reverse: int, plan: str, arguments: Sequence[SqlValue | set[SqlValue]]) -> None:
         """Begin to read the rows that match the constraints of BestIndexObject. The argument of "in" is a
-        set."""
+        set or a single key, as `InMode` describes."""
         name, view = self._table.name, self._table.view
         self._reverse, self._runs, self._positions, self._prefilters = bool(reverse), iter(()), iter(()), []
         low, high = row_key(name, ""), table_end(name)
@@ -376,6 +395,8 @@ class Cursor:
         searched: list[tuple[set[SqlValue], str]] = []
         for constraint, argument in zip(self._table.plans[int(plan)], arguments, strict=True):
             operator = constraint.operator
+            if operator == "in" and not isinstance(argument, set | str | None):
+                raise KeyNotText
             if argument is None and operator == "eq":
                 points = set()
             elif constraint.is_equality and (constraint.column != _KEY or argument not in _INFINITIES):

@@ -19,6 +19,7 @@ from neumann.format.values import plain
 from neumann.storage.query.lookup import IndexCopy
 from neumann.storage.query.statement import warnings_of
 from neumann.storage.store.view import View
+from tests.storage.query.counting import Counting
 from tests.support.query_state import SECOND_NS, State, index_of, rows_of, run_query, run_with
 
 FIELDS = ("a", "b", "c", "Long name")
@@ -94,7 +95,7 @@ def condition(rng: random.Random, alias: str, depth: int = 0) -> str:
     right = operand(rng, alias) if rng.random() < 0.3 else literal(rng)
     if rng.random() < 0.2:
         left, right = right, left
-    some = ", ".join(literal(rng) for _ in range(rng.randrange(1, 5)))
+    some = ", ".join(literal(rng) for _ in range(rng.randrange(5)))
     comparison = rng.choice(["=", "=", "<", "<=", ">", ">=", "<>", "IS", "IS NOT"])
     return rng.choice(
         [
@@ -254,6 +255,47 @@ def test_joins_and_subqueries(tmp_path, seed):
         assert repr(run_query(view, sql).rows) == repr(expected), sql
         nonempty += bool(expected)
     assert nonempty > 50
+
+
+def emptiness(rng):
+    """A condition on `x` with a list, a subquery or a table that is empty, always or for some rows."""
+    left, selected = rng.choice(["x.key", "x.key", term(rng, "x")]), term(rng, "s")
+    values = rng.choice(
+        [
+            "",
+            "VALUES (1) EXCEPT VALUES (1)",
+            "SELECT value FROM json_each('[]')",
+            f"SELECT {selected} FROM vacant s",
+            f"SELECT {selected} FROM other s WHERE s.a = 'absent'",
+            f"SELECT {selected} FROM other s WHERE {link(rng, 'y', 's')}",
+        ]
+    )
+    return f"{left} {rng.choice(['IN', 'IN', 'IN', 'NOT IN'])} ({values})"
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_empty_tables_subqueries_and_lists(tmp_path, seed):
+    rng = random.Random(seed)
+    view, peer = both(rng, tmp_path, rows=12, indexed=False)
+    peer.execute("CREATE TABLE vacant AS SELECT * FROM other WHERE 0")
+    nonempty = 0
+    for _ in range(40):
+        outer, inner = rng.choices([*TABLES, "vacant"], [3, 3, 1], k=2)
+        kind = rng.choice(["", "LEFT", "LEFT", "CROSS", "FULL"])
+        sql = f"SELECT y.key, x.key FROM {outer} y {kind} JOIN {inner} x ON {emptiness(rng)}"
+        if rng.random() < 0.5:  # An empty IN changes how the other ones of its statement run.
+            sql += f" UNION ALL SELECT key, 1 FROM cities WHERE key IN (SELECT {term(rng, 's')} FROM other s)"
+        sql += f" ORDER BY 1 {rng.choice(['', 'DESC'])}, 2"
+        expected = list(peer.execute(sql))
+        assert run_with(view, sql, models={"vacant": FIELDS}).rows == expected, sql
+        nonempty += bool(expected)
+    assert nonempty > 10
+
+
+def test_an_empty_subquery_causes_no_scan(tmp_path):
+    view = Counting(both(random.Random(1), tmp_path, rows=500)[0])
+    assert rows_of(view, "SELECT key FROM cities WHERE key IN (SELECT value FROM json_each('[]'))") == []
+    assert view.rows < 100
 
 
 @pytest.mark.parametrize(
