@@ -21,6 +21,8 @@ from neumann.format.rpc import error_from_wire
 DEFAULT_PORT = 9090
 _GRACE_S = 5.0
 _PARTIAL = 206
+_RPC_RESPONSE = "\x94\x01"
+"""The first bytes of a MessagePack-RPC response, as http.client decodes them."""
 _CERTIFICATE_EXPIRED = 10  # X509_V_ERR_CERT_HAS_EXPIRED
 _READ_ONLY = ("/query", "/admin/verify")
 _SHOWN = {
@@ -186,6 +188,11 @@ class Endpoint:
         return connection
 
     def _lost(self, method: str, path: str, error: Exception) -> NeumannError:
+        if isinstance(error, http.client.BadStatusLine) and str(error).startswith(_RPC_RESPONSE):
+            return Unavailable(
+                f"{self.url} is a node's RPC port, not its HTTP port",
+                remedy=f"give --admin the port of [node] admin_listen, {DEFAULT_PORT} by default",
+            )
         what = f"{self.url} did not respond to {method} {path}"
         why = (
             f"within {self._timeout_s + _GRACE_S:g} s"

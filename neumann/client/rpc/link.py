@@ -17,7 +17,7 @@ class Link(asyncio.Protocol):
     """Sends requests, and resolves each one's future with its response. `transport` is None while down.
 
     `leader` is the leader that the server reported, and `leads` whether that is the server itself.
-    `capabilities` are the extensions that it has announced.
+    `capabilities` are the extensions that it has announced. `is_http` is set if it responded in HTTP.
     """
 
     def __init__(self, address: str = "") -> None:
@@ -25,6 +25,7 @@ class Link(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self.leads = False
         self.leader = ""
+        self.is_http = False
         self.capabilities: Sequence[str] = ()
         self._unpacker = rpc.new_unpacker()
         self._calls: dict[int, asyncio.Future[Any]] = {}
@@ -60,6 +61,7 @@ class Link(asyncio.Protocol):
             if self._is_retired:
                 self.retire()
         except (ValueError, TypeError, msgpack.UnpackException):
+            self.is_http = data.startswith(b"HTTP/")
             self._fail(OutcomeUnknown("the server sent invalid MessagePack-RPC"))
             self.close()
 
