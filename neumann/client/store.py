@@ -51,6 +51,17 @@ class Store:
         self._opened = opened or OpenedTables()
         self.transport = transport
 
+    if not TYPE_CHECKING:  # A type checker should still reject a plain `with`.
+
+        def __enter__(self):
+            raise TypeError(
+                'this store is asynchronous: use "async with", '
+                'or a plain "with" on neumann.sync.open(...) or neumann.sync.connect(...)'
+            )
+
+        def __exit__(self, *_):
+            """Python calls `__enter__` only if this method exists too."""
+
     async def __aexit__(self, _kind: object = None, raised: BaseException | None = None, *_: object) -> None:
         with keeping(raised):
             await self.close()

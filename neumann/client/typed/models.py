@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 import msgpack
 
 from neumann.client.arguments import call_plain, text
 from neumann.client.find import build_search
-from neumann.client.rows import Row
+from neumann.client.rows import Row, row_item
 from neumann.client.typed import compare, convert, evolution, failures, schema, search, stored_values
 from neumann.client.warnings import Warnings
 from neumann.errors import BadInput, ModelMismatch
@@ -40,6 +40,10 @@ class TypedRow(NamedTuple, Generic[M]):
     value: M
     revision: int
     time_ns: int
+
+
+if not TYPE_CHECKING:
+    TypedRow.__getitem__ = row_item
 
 
 class FoundRow(TypedRow[M]):
