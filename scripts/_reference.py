@@ -205,6 +205,7 @@ def _names(inputs: Iterable[Input]) -> str:
 
 def keys() -> Iterator[str]:
     yield 'The file is TOML, in UTF-8 or UTF-16. A size is an integer or text such as `"64 MiB"`.'
+    yield 'A time in seconds is a number or text such as `"90s"`, `"5m"`, `"12h"` or `"1d"`.'
     yield "`NEUMANN_<SECTION>__<KEY>` in the environment wins over the file. An unknown key is refused, and"
     yield "the error names the nearest known one. A change takes effect at a restart. For a key with"
     yield "*reload*, `neumann-admin reload` or SIGHUP is enough."

@@ -115,11 +115,20 @@ def from_names(node_id: str, settings: Mapping[str, object], where: str) -> Conf
     tree: dict[str, dict[str, object]] = {"node": {"id": node_id, "listen": "", "admin_listen": ""}}
     for name, value in settings.items():
         if name not in sections:
-            close = difflib.get_close_matches(name, list(sections), 1)
-            remedy = f"did you mean {close[0]}?" if close else "docs/reference/config.md lists the keys"
+            meant = " or ".join(_meant_settings(name, sections))
+            remedy = f"did you mean {meant}?" if meant else "docs/reference/config.md lists the keys"
             raise ConfigError(f"{where} has no setting {name}", remedy=remedy)
         tree.setdefault(sections[name], {})[name] = value
     return _build(_from_tree(tree, where, {}), needs_ports=False)
+
+
+def _meant_settings(name: str, sections: Mapping[str, str]) -> list[str]:
+    """The keys that resemble an unknown name. It may start with its section, as `snapshot_interval` does."""
+    qualified = {f"{section}_{key}": key for key, section in sections.items()}
+    if completions := [key for full, key in qualified.items() if f"{full}_".startswith(f"{name}_")]:
+        return completions
+    spellings = qualified | {key: key for key in sections}
+    return [spellings[close] for close in difflib.get_close_matches(name, spellings, 1)]
 
 
 def parse_size(value: object) -> int:
@@ -314,11 +323,13 @@ def _to_int(value: object, is_text: bool) -> int:
     return value
 
 
-def _to_float(value: object, is_text: bool) -> float:
+def _to_seconds(value: object, is_text: bool) -> float:
     if is_text and re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", str(value)):
         return float(str(value))
+    if isinstance(value, str) and _DURATION.fullmatch(value.strip()):
+        return parse_duration(value)
     if not isinstance(value, int | float) or isinstance(value, bool) or math.isnan(value):
-        raise ValueError("a number of seconds")
+        raise ValueError('a number of seconds, or a duration such as "60s" or "5m"')
     return float(value)
 
 
@@ -344,7 +355,7 @@ _CONVERTERS: dict[str, Callable[[object, bool], Any]] = {
     "str": _to_str,
     "bool": _to_bool,
     "int": _to_int,
-    "float": _to_float,
+    "float": _to_seconds,
     "size": _to_size,
     "duration": _to_duration,
     "dict": _to_peers,

@@ -149,7 +149,7 @@ REFUSED = {
         "line 4: [backup] protect archives the log automatically, and [wal] archive_command is set too",
         "remove archive_command",
     ),
-    "text for seconds": ("[wal]\narchive_timeout = '1 min'", "must be a number of seconds, not '1 min'", ""),
+    "text for seconds": ("[wal]\narchive_timeout = '1 min'", "must be a number of seconds", ""),
     "bad size": (
         "[wal]\nsegment_bytes_max = '64 MB'",
         'must be a size in bytes such as 65536 or "64 KiB"',
