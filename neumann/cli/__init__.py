@@ -5,7 +5,7 @@ admin.py        the entry point of `neumann-admin`
 healthcheck.py  the HEALTHCHECK of the image
 commands.py     its commands, and the module of each
 call.py         the options that all commands share
-option_groups.py  the headings in the help of commands with many options
+option_groups.py  the order and the headings of the options in a command's help
 options.py      --repo, --data-dir and recovery targets
 row_keys.py     --key-json, and how tuple keys are shown
 settings.py     finds and reads the configuration file

@@ -264,6 +264,9 @@ _NODE_DIR = click.option(
 _PATHS = frozenset({"DIR", "FILE", "PATH", "DEST", "SRC", "D", "R", "R2", "S", "W"})
 """The metavars of paths and locations."""
 
+_OPTION_SYNONYMS = {"--since": "--from", "--from": "--since", "--until": "--to"}
+"""The bounds of a range have different names in Python and in some commands."""
+
 
 def _refuse_empty(ctx: click.Context, param: click.Parameter) -> None:
     """An empty path is usually an unset shell variable, and must not select the default. For an option such
@@ -297,7 +300,16 @@ class _Command(click.Command):
             _KEPT + word if _NEGATIVE.match(word) and previous not in options else word
             for previous, word in zip(before, args, strict=False)
         ]
-        rest = super().parse_args(ctx, kept)
+        try:
+            rest = super().parse_args(ctx, kept)
+        except click.NoSuchOption as error:
+            meant = _OPTION_SYNONYMS.get(error.option_name)
+            has_range = "--from" in options or "--since" in options  # Otherwise --to is a destination.
+            if has_range and meant in options:
+                raise BadInput(
+                    f"{self.name} has no option {error.option_name}", remedy=f"did you mean {meant}?"
+                ) from error
+            raise
         for name, value in ctx.params.items():
             if isinstance(value, str):
                 ctx.params[name] = value.removeprefix(_KEPT)

@@ -152,8 +152,20 @@ COMMON = {
 }
 """What `neumann-admin --help` lists."""
 
-_NOT_SUGGESTED = ("backup-restore", "restore")
-"""They replace a node's state, so they are not suggested for a misspelled command."""
+_SYNONYMS = {"undo": "revert", "rollback": "revert"}
+"""Words that users try, and that resemble no command."""
+
+
+def _meant_commands(word: str) -> list[str]:
+    """A restore replaces a node's state, so it is suggested only for a misspelling of `restore` itself."""
+    import difflib  # only after a mistake
+
+    if word in _SYNONYMS:
+        return [_SYNONYMS[word]]
+    close = difflib.get_close_matches(word, _BY_NAME)
+    if close[:1] == ["restore"]:
+        return ["restore"]
+    return [name for name in close if name not in ("backup-restore", "restore")]
 
 
 def example_of(name: str) -> str:
@@ -221,12 +233,11 @@ class _Group(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        try:
-            return super().resolve_command(ctx, args)
-        except click.UsageError as error:
-            suggested = getattr(error, "possibilities", None) or []
-            suggested[:] = [name for name in suggested if name not in _NOT_SUGGESTED]
-            raise
+        if args[0] not in _BY_NAME and not ctx.resilient_parsing:
+            meant = " or ".join(_meant_commands(args[0]))
+            remedy = f"did you mean {meant}?" if meant else f"see {PROGRAM} --help-all"
+            raise BadInput(f"no such command {args[0]!r}", remedy=remedy)
+        return super().resolve_command(ctx, args)
 
 
 def _help_all(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:

@@ -1,4 +1,4 @@
-"""The headings in the `--help` of commands that have many options. The usual options come first."""
+"""The order and the headings of the options in `--help`. A command's own options come first."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import click
 Groups = dict[str, str]
 """A heading -> its options, separated by spaces."""
 
-_CONNECTION = "--admin --config --token-file --ca-file --timeout"
+_COMMON = "--admin --config --token-file --ca-file --timeout --format --quiet --help"
 _LOG = "--repo --encryption-key-file --timeline"
 
 GROUPS: dict[str, Groups] = {
@@ -18,31 +18,36 @@ GROUPS: dict[str, Groups] = {
         "Preview and confirmation": "--dry-run --yes --again --if-log-end",
         "The restored store": "--make-latest --start-paused --as-new-cluster --index-jump",
         "Speed": "--delta --jobs",
-        "Connection": _CONNECTION,
     },
     "revert": {
         "Which changes": "--writer --from --to --table --where --changed --only --prefix --prefix-json",
         "How to undo them": "--confirm --field --skip-conflicts --merge --by-value --undo-file",
         "Where to read them": f"{_LOG} --input --encoding",
-        "Connection": f"--data-dir --connect {_CONNECTION}",
+        "Where to write": "--data-dir --connect",
     },
     "history": {
         "Which changes": "--writer --from --to --field --where --changed --only --key-json",
-        "Where to read them": _LOG,
-        "Connection": f"--data-dir {_CONNECTION}",
+        "Where to read them": f"{_LOG} --data-dir",
     },
 }
 
 
 def write_options(groups: Groups, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-    """Write each group under its heading, and then the options that are in no group."""
-    records = {
-        param.opts[0]: record
-        for param in ctx.command.get_params(ctx)
-        if isinstance(param, click.Option) and (record := param.get_help_record(ctx))
+    """Write the command's groups, then its other options, and last those that every command has."""
+    options = {
+        param.opts[0]: param for param in ctx.command.get_params(ctx) if isinstance(param, click.Option)
     }
-    for heading, options in groups.items():
-        with formatter.section(heading):
-            formatter.write_dl([records.pop(option) for option in options.split()])
-    with formatter.section("Other options" if groups else "Options"):
-        formatter.write_dl(list(records.values()))
+    sections = {heading: [options.pop(name) for name in names.split()] for heading, names in groups.items()}
+    sections["Other options" if groups else "Options"] = [
+        option for option in options.values() if not _is_common(option)
+    ]
+    sections["Common options"] = [option for option in options.values() if _is_common(option)]
+    for heading, listed in sections.items():
+        if records := [record for option in listed if (record := option.get_help_record(ctx))]:
+            with formatter.section(heading):
+                formatter.write_dl(records)
+
+
+def _is_common(option: click.Option) -> bool:
+    """--data-dir is a common option only where it selects the node to connect to."""
+    return option.name == "node_dir" or any(name in _COMMON.split() for name in option.opts)

@@ -1,0 +1,116 @@
+"""The error for a newcomer's mistake names what was meant, in the commands and in Python."""
+
+import pickle
+import re
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.cli.commands import group
+from neumann.client.typed.models import FoundRow, TypedRow
+from neumann.config import from_names, load
+from neumann.errors import BadInput, ConfigError, Unavailable
+from tests.support.cli import run_admin
+from tests.support.cluster import Cluster
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_the_wrong_port_names_the_other_one(tmp_path, monkeypatch, has_tls):
+    with Cluster(tmp_path, ids=("n1",), is_closed=has_tls) as cluster:
+        cluster.start("--bootstrap")
+        node = cluster["n1"]
+        scheme, _, http_address = node.admin_url.partition("://")
+        with (
+            pytest.raises(Unavailable) as caught,
+            neumann.sync.connect(http_address, timeout_s=2, **node.access),
+        ):
+            pass
+        assert "[node] listen" in caught.value.remedy and "ca_file" not in str(caught.value)
+        options = "--admin", f"{scheme}://{node.address}", "--format", "json"
+        for words in (["status"], ["put", "t", "k", "1"], ["watch", "t"]):
+            error = run_admin([*words, *options], node.environ, monkeypatch).error
+            assert error["code"] == Unavailable.code and "admin_listen" in error["remedy"]
+
+
+@pytest.mark.parametrize(
+    ("line", "meant"),
+    [
+        ("undo", "revert"),
+        ("restor", "restore"),
+        ("histroy", "history"),
+        ("history --since 5", "--from"),
+        ("revert --since=5", "--from"),
+        ("diff --until 5", "--to"),
+        ("watch t --from 5", "--since"),
+    ],
+)
+def test_a_wrong_command_or_option(admin, line, meant):
+    ended = admin(*line.split(), "--format", "json")
+    assert (ended.code, ended.error["remedy"]) == (BadInput.exit_code, f"did you mean {meant}?")
+
+
+@pytest.mark.parametrize("line", ["status --since 5", "leader-transfer --until 5"])
+def test_no_bound_is_suggested_for_a_command_without_a_range(admin, line):
+    ended = admin(*line.split())
+    assert ended.code == BadInput.exit_code and not re.search(r"--(from|to)\b", ended.err)
+
+
+@pytest.mark.parametrize("name", group.commands)
+def test_help_lists_the_own_options_first(admin, name):
+    def options(command):
+        _description, sections = re.split(r"\n\w.*:\n", admin(command, "--help").out, maxsplit=1)
+        return re.findall(r"^  (?:-\w, )?(--[\w-]+)", sections, re.MULTILINE)
+
+    listed, common = options(name), options("completion")
+    assert len(listed) == len(set(listed))
+    is_common = [option in common for option in listed if option != "--data-dir"]
+    assert any(is_common) and is_common == sorted(is_common)
+
+
+@pytest.mark.parametrize(
+    ("name", "meant"),
+    [
+        ("snapshot_interval", "interval_entries or interval_bytes or interval_s"),
+        ("snapshot_intervall", "interval_s"),
+        ("wal_archive_timeout", "archive_timeout"),
+        ("upload_intervall", "upload_interval"),
+        ("backup_evry", "backup_every"),
+    ],
+)
+def test_an_unknown_setting_is_matched_with_its_section(tmp_path, name, meant):
+    with pytest.raises(ConfigError) as caught:
+        neumann.open(tmp_path, **{name: 100})
+    assert caught.value.remedy == f"did you mean {meant}?"
+
+
+def test_a_key_in_seconds_takes_a_duration():
+    text = '[node]\nid = "n1"\n[wal]\narchive_timeout = "90s"'
+    config = load(text, environ={"NEUMANN_SNAPSHOT__INTERVAL_S": "2h"})
+    assert (config.wal.archive_timeout, config.snapshot.interval_s) == (90, 7200)
+    assert from_names("n1", {"query_timeout_s": "1.5m"}, "test").limits.query_timeout_s == 90
+    with pytest.raises(ConfigError):  # The key's minimum still applies.
+        from_names("n1", {"query_timeout_s": "5ms"}, "test")
+
+
+def test_a_plain_with_names_both_alternatives_and_creates_nothing(tmp_path):
+    data = tmp_path / "data"
+    for store in (neumann.open(data), neumann.open(data, shared=True), neumann.connect("127.0.0.1:1")):
+        with pytest.raises(TypeError, match=r"async with.*neumann\.sync"), store:
+            pass
+    assert not data.exists()
+
+
+@pytest.mark.parametrize("kind", [neumann.Row, TypedRow, FoundRow])
+def test_a_row_names_its_value_and_stays_a_tuple(kind):
+    fields = "t", "k", {"a": 1}, 7, 9
+    row = kind(*fields)
+    with pytest.raises(TypeError, match=r"row\.value"):
+        row["a"]
+    with pytest.raises(TypeError, match=r"row\.revision"):
+        row["revision"]
+    with pytest.raises(IndexError):
+        row[5]
+    assert (row[2], row[-1], row[:2], row) == ({"a": 1}, 9, ("t", "k"), fields)
+    assert pickle.loads(pickle.dumps(row)) == row
