@@ -2,7 +2,7 @@
 
 The check uses the drill's own record of what was acknowledged and when (record.py), and never what the
 product says about itself. Each procedure of the runbook has a file. The product takes part through its own
-commands, and through curl, tar, rsync and cp, as an operator types them.
+commands and admin requests, and through tar, rsync and cp. terminal.py prints these as it runs them.
 
     RPO   from the last write acknowledged before the loss back to the last one that came back; the loss
           that point-in-time recovery goes back behind is the chosen instant

@@ -53,7 +53,7 @@ FAILURES = (DrillFailed, CommandFailed, StartFailed, NeumannError, OSError, subp
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/drill",
-        description="Back up a real three-node cluster, destroy it and bring it back; check every row.",
+        description="Back up a real three-node cluster, destroy it, restore it, and compare every row.",
     )
     parser.add_argument("--only", choices=PROCEDURES, action="append", help="this procedure; repeat for more")
     parser.add_argument("--rows", type=int, default=1_000_000, metavar="N", help="at most N cities")
@@ -79,6 +79,7 @@ def main() -> int:
             print(f"kept: {root}", file=sys.stderr)
         else:
             shutil.rmtree(root)
+    print(file=sys.stderr)
     print_table(table)
     if options.json:
         options.json.write_text(json.dumps([asdict(row) for row in table], indent=2) + "\n")
@@ -98,17 +99,19 @@ def execute(stage: Stage, names: list[str]) -> list[Row]:
         if not all(member.serves() for member in stage.cluster.members):
             row.problem = "not run: the cluster did not come back"
             continue
-        stage.say(f"{row.procedure}: {first_line(row.procedure)}")
+        print(file=sys.stderr)
+        stage.terminal.say(f"{row.procedure}: {first_line(row.procedure)}")
         try:
             PROCEDURES[row.procedure](stage, row)
         except FAILURES as error:
             row.problem = str(error) or repr(error)
-        stage.say(f"{row.procedure}: {row.problem or 'right'}")
+        outcome = f"FAILED: {row.problem}" if row.problem else f"passed, all {row.rows_found:,} rows match"
+        stage.terminal.say(f"{row.procedure}: {outcome}")
     try:
         archive.check_end(stage)
     except FAILURES as error:
         table[-1].problem = table[-1].problem or str(error)
-        stage.say(str(error))
+        stage.terminal.say(str(error))
     return table
 
 
@@ -119,9 +122,9 @@ def first_line(procedure: str) -> str:
 
 
 def print_table(table: list[Row]) -> None:
-    """One line for each procedure, followed by what is wrong with it."""
+    """Print a line for each procedure with its problem, if any, and then the legend and the result."""
     print(
-        f"{'procedure':13} {'recovered to (index, moment)':34} {'expected':>9} {'found':>9} {'digest':>9}"
+        f"{'procedure':13} {'recovered to (index, time)':34} {'expected':>9} {'found':>9} {'digest':>9}"
         f" {'RPO s':>8} {'RTO s':>8}"
     )
     for row in table:
@@ -132,6 +135,8 @@ def print_table(table: list[Row]) -> None:
         )
         if row.problem:
             print(f"  WRONG: {row.problem}")
+    print("RPO is the span of acknowledged writes that were lost; RTO is the time from restore to service.")
+    print(f"{sum(not row.problem for row in table)} of {len(table)} procedures passed.")
 
 
 if __name__ == "__main__":

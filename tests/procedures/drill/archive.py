@@ -1,17 +1,17 @@
-"""Continuous archiving: no gap in it, nothing claimed that is not there, and all of it replayed."""
+"""Continuous archiving: check the archived log for gaps, and replay it on a spare node."""
 
 from __future__ import annotations
 
 import json
-import time
 from pathlib import Path
 from typing import Any
 
-from tests.procedures.drill.stage import ARCHIVE_TIMEOUT_S, DrillFailed, Row, Stage
-from tests.support.cluster import BIN, copy, must
+from tests.procedures.drill.stage import DrillFailed, Row, Stage, wait_until
+from tests.support.cluster import BIN, must
 from tests.support.cluster import run as run_command
 
 _COPY_ATTEMPTS = 20
+_SEGMENTS = 2
 
 
 def listed(directory: Path) -> dict[str, Any]:
@@ -38,7 +38,10 @@ def check_end(stage: Stage) -> None:
 
 def run(stage: Stage, row: Row) -> None:
     with stage.users.trickle():
-        time.sleep(2.5 * ARCHIVE_TIMEOUT_S)
+        stage.say(f"clients write while archive_command copies {_SEGMENTS} segments to backup/wal")
+        for _ in range(_SEGMENTS):
+            _wait_for_segment(stage)
+        stage.wait_for_writes()  # The site is lost in the middle of a segment.
         claimed = stage.cluster.leader().status()["archive"]["through"]
     lost = stage.record.last()
     rescued = _copy(stage)
@@ -51,13 +54,25 @@ def run(stage: Stage, row: Row) -> None:
         node = machine.members[0]
         with stage.restoring(row):
             words = ["--wal-dir", str(rescued), "--until", "latest", "--as-new-cluster", "--yes"]
-            report = json.loads(node.must_admin("wal-replay", *words, "--format", "json"))["restored"]
-            machine.start()
+            output = stage.terminal.admin(node, "wal-replay", *words, "--format", "json")
+            report = json.loads(output)["restored"]
+            stage.start(machine)
         if report["index"] < claimed:
             raise DrillFailed(
                 f"archived through {claimed}, said the leader; the replay reached {report['index']}"
             )
         stage.check(row, stage.record.state(through=report["index"]), machine.members, lost)
+
+
+def _wait_for_segment(stage: Stage) -> None:
+    """Wait until the leader reports a write as archived that is made after this call."""
+    leader = stage.cluster.leader()
+    stage.wait_for_writes()
+    index = stage.record.last().index
+    wait_until(
+        lambda: leader.must_request("GET", "/admin/status")["archive"]["through"] >= index,
+        f"entry {index} was not archived",
+    )
 
 
 def _copy(stage: Stage) -> Path:
@@ -66,7 +81,7 @@ def _copy(stage: Stage) -> Path:
     for _ in range(_COPY_ATTEMPTS):
         before = must(["ls", "-l", "--full-time", stage.archive])
         must(["rm", "-rf", rescued])
-        copy(stage.archive, rescued)
+        stage.terminal.copy(stage.archive, rescued)
         if must(["ls", "-l", "--full-time", stage.archive]) == before:
             return rescued
     raise DrillFailed("the archive never stood still for the time of a copy")

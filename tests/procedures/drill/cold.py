@@ -1,14 +1,11 @@
-"""Cold full backup: writes paused, snapshot, one tarball, writes resumed; then brought back elsewhere."""
+"""Cold full backup: pause writes, create a tarball, resume, and restore it on a spare node."""
 
 from __future__ import annotations
 
 import json
 import time
 
-from tests.procedures.drill.stage import Backup, DrillFailed, Row, Stage
-from tests.support.cluster import must
-
-_WHILE_PAUSED_S = 0.5
+from tests.procedures.drill.stage import Backup, DrillFailed, Row, Stage, wait_until
 
 
 def make(stage: Stage) -> Backup:
@@ -17,23 +14,23 @@ def make(stage: Stage) -> Backup:
     tarball = stage.backup / f"neumann-backup-{time.strftime('%Y%m%d')}.tar.gz"
     refused_before = stage.users.refused
     with stage.users.trickle():
-        paused = json.loads(node.must_admin("pause-writes", "--reason", "drill", "--format", "json"))
-        node.must_request("POST", "/admin/snapshot")
-        time.sleep(_WHILE_PAUSED_S)
+        paused = json.loads(
+            stage.terminal.admin(node, "pause-writes", "--reason", "drill", "--format", "json")
+        )
+        stage.terminal.request(node, "POST", "/admin/snapshot")
+        wait_until(lambda: stage.users.refused > refused_before, "no write was refused during the pause")
         parts = ["var/lib/neumann/raft/snapshots", "var/lib/neumann/store", "etc/neumann"]
-        must(["tar", "-czf", tarball, "-C", node.directory, *parts])
-        resumed = json.loads(node.must_admin("resume-writes", "--format", "json"))
-        must(["sh", "-c", f"tar -tzf '{tarball}' | head"])
-        time.sleep(_WHILE_PAUSED_S)
+        stage.terminal.run("tar", "-czf", tarball, "-C", node.directory, *parts)
+        resumed = json.loads(stage.terminal.admin(node, "resume-writes", "--format", "json"))
+        stage.terminal.shell(f"tar -tzf {tarball.relative_to(stage.root)} | head")
+        wait_until(
+            lambda: stage.record.last().index > resumed["index"], "no write was accepted after resume-writes"
+        )
     inside = [
         write.index for write in stage.record.since(0) if paused["index"] < write.index < resumed["index"]
     ]
     if inside:
         raise DrillFailed(f"writes were acknowledged while they were paused: {inside[:5]}")
-    if stage.users.refused == refused_before:
-        raise DrillFailed("no write was refused while writes were paused")
-    if stage.record.last().index < resumed["index"]:
-        raise DrillFailed("no write was accepted after resume-writes")
     stage.cold_backup = Backup(tarball, stage.record.state(through=paused["index"]))
     return stage.cold_backup
 
@@ -44,7 +41,7 @@ def run(stage: Stage, row: Row) -> None:
     with stage.alone("cold") as machine:
         node = machine.members[0]
         with stage.restoring(row):
-            must(["tar", "-xzf", backup.path, "-C", node.directory, "var/lib/neumann"])
-            node.must_admin("init-cluster", "--bootstrap", "--yes")
-            machine.start()
+            stage.terminal.run("tar", "-xzf", backup.path, "-C", node.directory, "var/lib/neumann")
+            stage.terminal.admin(node, "init-cluster", "--bootstrap", "--yes")
+            stage.start(machine)
         stage.check(row, backup.state, machine.members, lost)

@@ -1,34 +1,27 @@
-"""Disaster recovery: the site is lost; the tarball comes back on three machines with other addresses."""
+"""Disaster recovery: lose the site, and restore the tarball on nodes with new addresses."""
 
 from __future__ import annotations
 
-import time
-
 from tests.procedures.drill import cold
 from tests.procedures.drill.stage import Row, Stage
-from tests.support.cluster import Cluster, must
-
-_WRITES_SINCE_S = 0.5
+from tests.support.cluster import Cluster
 
 
 def run(stage: Stage, row: Row) -> None:
     backup = stage.cold_backup or cold.make(stage)
-    with stage.users.trickle():
-        time.sleep(_WRITES_SINCE_S)
-    stage.say("disaster: the site is gone")
+    stage.write_more()
     lost = stage.destroy()
 
     stage.cluster = Cluster(stage.root / "site-b", sections=stage.sections)
     first, *others = stage.cluster.members
     with stage.restoring(row):
         into = ["-C", str(first.data), "--strip-components=3", "var/lib/neumann"]
-        must(["tar", "-xzf", backup.path, *into])
-        first.must_admin("init-cluster", "--bootstrap", "--yes")
-        first.start("--bootstrap")
+        stage.terminal.run("tar", "-xzf", backup.path, *into)
+        stage.terminal.admin(first, "init-cluster", "--bootstrap", "--yes")
+        stage.terminal.start([first], "--bootstrap")
         stage.cluster.wait_serving()
-        for member in others:
-            member.start("--bootstrap")
+        stage.terminal.start(others, "--bootstrap")
         stage.cluster.wait_serving()
-        first.must_admin("cluster-status", "--wait", "30", "--for", "voters=3")
+        stage.terminal.admin(first, "cluster-status", "--wait", "30", "--for", "voters=3")
     stage.came_back(backup.state)
     stage.check(row, backup.state, stage.cluster.members, lost)

@@ -1,4 +1,4 @@
-"""All nodes are lost, and come back from an encrypted repository in which no row can be found."""
+"""Encrypted backups: lose all nodes, and restore from a repository that reveals no row."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ def run(stage: Stage, row: Row) -> None:
     protect.change_over(stage)
     key_file, repository = stage.root / "backup.key", stage.root / "encrypted-backup"
     repository.mkdir()
-    stage.follower().must_admin("key-create", key_file)
+    stage.terminal.admin(stage.follower(), "key-create", key_file)
     stage.sections = {"backup": {"protect": str(repository), "encryption_key_file": str(key_file)}}
     stage.current_archive = repository / "encrypted/wal"
     protect.reload(stage)
-    stage.follower().must_admin("backup-create", "--init")  # an empty directory might be an unmounted volume
+    # --init is required because an empty directory might be an unmounted volume.
+    stage.terminal.admin(stage.follower(), "backup-create", "--init")
     stage.cluster.wait_for(
         lambda status: _is_backed_up(status, repository), "an encrypted backup", protect.BACKUP_TIMEOUT_S
     )

@@ -46,7 +46,7 @@ def run(stage: Stage, db: neumann.sync.Store) -> None:
 
 def _line_of(stage: Stage, table: str, symptom: str) -> list[str]:
     """A bug inside the application has no writer of its own, so take the command of its line."""
-    summary = stage.cluster.members[0].must_admin("history", table)
+    summary = stage.terminal.admin(stage.cluster.members[0], "history", table)
     # A machine that stalls splits an incident into several lines.
     lines = [shlex.split(options) for change, options in _BATCH_LINE.findall(summary) if change == symptom]
     if not lines:
@@ -57,7 +57,7 @@ def _line_of(stage: Stage, table: str, symptom: str) -> list[str]:
 
 def _writer_of_deletes(stage: Stage, table: str) -> list[str]:
     """Find the run that only deleted from this table."""
-    writers = stage.cluster.members[0].must_admin("history")
+    writers = stage.terminal.admin(stage.cluster.members[0], "history")
     if found := re.search(rf"^(\S+:\d+) .* {table} +0 +[\d,]+$", writers, re.MULTILINE):
         return ["--writer", found[1]]
     raise DrillFailed(f"the list of writers does not show the incident:\n{writers}")
@@ -67,10 +67,9 @@ def _repair(stage: Stage, table: str, options: list[str]) -> None:
     """Run the preview, and then the revert."""
     member = stage.cluster.members[0]
     revert = ["revert", *options]
-    stage.say(f"neumann-admin {shlex.join(revert)}")
-    if "--skip-conflicts" in member.must_admin(*revert):
+    if "--skip-conflicts" in stage.terminal.admin(member, *revert):
         revert.append("--skip-conflicts")
-    member.must_admin(*revert, "--confirm", "--undo-file", stage.root / f"revert-{table}.jsonl")
+    stage.terminal.admin(member, *revert, "--confirm", "--undo-file", stage.root / f"revert-{table}.jsonl")
 
 
 class Shop:

@@ -1,4 +1,4 @@
-"""A majority is lost, with the leader: the third node goes on with its log and the archive."""
+"""Loss of quorum: lose two nodes, and recover from the third node's log and the archive."""
 
 from __future__ import annotations
 

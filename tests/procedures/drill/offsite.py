@@ -1,4 +1,4 @@
-"""All nodes and their repository are lost, and the newest backup comes back from the off-site copy."""
+"""Off-site copy: lose all nodes and their repository, and restore from the copy."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def run(stage: Stage, row: Row) -> None:
     offsite.mkdir()
     first = stage.cluster.members[0]
     expected = stage.record.state()
-    first.must_admin("backup")
-    first.must_admin("backup-verify")
-    first.must_admin("backup-copy", offsite, "--backups-only")
-    first.must_admin("verify", "--repo", offsite)
+    stage.terminal.admin(first, "backup")
+    stage.terminal.admin(first, "backup-verify")
+    stage.terminal.admin(first, "backup-copy", offsite, "--backups-only")
+    stage.terminal.admin(first, "verify", "--repo", offsite)
     stage.cluster.wait_for(
         lambda status: (status["protection"] or {}).get("copy", {}).get("target") == str(offsite),
         "the copy in the status",
@@ -34,7 +34,7 @@ def run(stage: Stage, row: Row) -> None:
     protect.begin_again(stage, row, first, "--repo", str(offsite))
     stage.came_back(expected)
     stage.check(row, expected, stage.cluster.members, lost)
-    first.must_admin("backup", "--init")  # an empty directory might be an unmounted volume
-    status = json.loads(first.must_admin("status", "--wait", "60", "--format", "json"))
+    stage.terminal.admin(first, "backup", "--init")  # an empty directory might be an unmounted volume
+    status = json.loads(stage.terminal.admin(first, "status", "--wait", "60", "--format", "json"))
     if status["protection"]["window"] is None:
         raise DrillFailed(f"the new repository cannot restore the cluster: {status['reason']}")

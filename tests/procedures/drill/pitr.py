@@ -1,4 +1,4 @@
-"""Point-in-time recovery: to an instant between two known writes, after all data directories are gone."""
+"""Point-in-time recovery: lose all nodes, and restore to a time between two known writes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 
 from tests.procedures.drill import snapshot
 from tests.procedures.drill.stage import Row, Stage
-from tests.support.cluster import must
 
 _APART_S = 0.05
 
@@ -21,19 +20,18 @@ def run(stage: Stage, row: Row) -> None:
     time.sleep(_APART_S)
     stage.users.put("ljubljana", {"mayor": "after the accident"})
     expected = stage.record.state(through=last_good.index)
-    stage.follower().must_admin("archive-flush", "--timeout", "30")
-    stage.say(f"pitr: all three data directories are removed; back to {until}")
+    stage.terminal.admin(stage.follower(), "archive-flush", "--timeout", "30")
     stage.destroy()
 
     first, *others = stage.cluster.members
     with stage.restoring(row):
-        must(["mkdir", "-p", first.data / "raft/snapshots"])
-        must(["sh", "-c", f"cp '{backup.path}'/latest/* '{first.data}/raft/snapshots/'"])
-        first.must_admin("wal-replay", "--wal-dir", stage.archive, "--until", until, "--yes")
-        first.start("--bootstrap")
+        stage.terminal.run("mkdir", "-p", first.data / "raft/snapshots")
+        snapshots, data = backup.path.relative_to(stage.root), first.data.relative_to(stage.root)
+        stage.terminal.shell(f"cp {snapshots}/latest/* {data}/raft/snapshots/")
+        stage.terminal.admin(first, "wal-replay", "--wal-dir", stage.archive, "--until", until, "--yes")
+        stage.terminal.start([first], "--bootstrap")
         stage.cluster.wait_serving()
-        for member in others:
-            member.start("--bootstrap")
+        stage.terminal.start(others, "--bootstrap")
         stage.cluster.wait_serving()
     stage.cluster.wait_voters(3)
     stage.came_back(expected)

@@ -1,4 +1,4 @@
-"""All nodes are lost: one line of configuration had protected them, and one command brings them back."""
+"""Automatic backups: set `protect`, lose all nodes, and restore with one command."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ def reload(stage: Stage) -> None:
     peers = {member.id: member.address for member in stage.cluster.members}
     for member in stage.cluster.members:
         member.write_config(peers, stage.sections)
-        member.must_admin("reload")
+    for key, value in stage.sections["backup"].items():
+        shortened = str(value).removeprefix(f"{stage.root}/")
+        stage.say(f'config.toml: [backup] {key} = "{shortened}"')
+    stage.terminal.admin_on_each(stage.cluster.members, "reload")
 
 
 def change_over(stage: Stage) -> None:
@@ -37,18 +40,19 @@ def change_over(stage: Stage) -> None:
         reload(stage)
     stage.cluster.wait_for(
         lambda status: (status["archive"].get("protect") or {}).get("last_backup"),
-        "a backup by itself",
+        "an automatic backup",
         BACKUP_TIMEOUT_S,
     )
-    with stage.users.trickle():
-        time.sleep(_WRITES_S)
+    stage.write_more()
 
 
 def begin_again(stage: Stage, row: Row, first: Member, *words: str) -> int:
     """Restore the end of the archive on this node, and start all. Returns the index that was reached."""
     with stage.restoring(row):
-        output = first.must_admin("wal-replay", "--until", "latest", *words, "--yes", "--format", "json")
-        stage.cluster.start("--bootstrap")
+        output = stage.terminal.admin(
+            first, "wal-replay", "--until", "latest", *words, "--yes", "--format", "json"
+        )
+        stage.start(stage.cluster, "--bootstrap")
     stage.cluster.wait_voters(3)
     return int(json.loads(output)["restored"]["index"])
 

@@ -1,4 +1,4 @@
-"""A table is lost: its rows are taken from the archive and written back, while the cluster runs."""
+"""Table restore: delete a table, and import its rows from the archive while the cluster runs."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ def run(stage: Stage, row: Row) -> None:
     before = stage.record.state()
     until = datetime.fromtimestamp(time.time(), UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
     node, file = stage.follower(), stage.root / "rows.jsonl"
-    node.must_admin("delete-all", TABLE, "--yes")
+    stage.terminal.admin(node, "delete-all", TABLE, "--yes")
     with stage.restoring(row):
-        node.must_admin("export", TABLE, "--until", until, "--output", file)
-        node.must_admin("import", file)
+        stage.terminal.admin(node, "export", TABLE, "--until", until, "--output", file)
+        stage.terminal.admin(node, "import", file)
     found = stage.users.rows()
     if {key: value for key, (value, _) in found.items()} != {
         key: value for key, (value, _) in before.rows.items()

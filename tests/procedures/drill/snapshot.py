@@ -1,24 +1,19 @@
-"""Hot snapshot backup: taken while clients write, brought back on a machine of its own."""
+"""Hot snapshot backup: take a snapshot while clients write, and restore it on a spare node."""
 
 from __future__ import annotations
 
-import time
-
 from tests.procedures.drill.stage import Backup, DrillFailed, Row, Stage
-from tests.support.cluster import copy, must
-
-_WRITES_BEFORE_S = 0.5
 
 
 def make(stage: Stage) -> Backup:
     """Ask any node for a snapshot and copy what is published to the backup host."""
     node = stage.follower()
     with stage.users.trickle():
-        time.sleep(_WRITES_BEFORE_S)
-        index = int(node.must_request("POST", "/admin/snapshot")["index"])
-        metrics = str(node.must_request("GET", "/metrics"))
-        copy(node.data / "raft/snapshots", stage.snapshots)
-        node.must_admin("cluster-info", "--output", stage.backup / "metadata.json")
+        stage.wait_for_writes()
+        index = int(stage.terminal.request(node, "POST", "/admin/snapshot")["index"])
+        metrics = str(stage.terminal.request(node, "GET", "/metrics"))
+        stage.terminal.copy(node.data / "raft/snapshots", stage.snapshots)
+        stage.terminal.admin(node, "cluster-info", "--output", stage.backup / "metadata.json")
     copied = int((stage.snapshots / "latest").readlink().name.partition("-")[0])
     if copied < index:
         raise DrillFailed(f"snapshot {index} was answered, and the newest one published there is {copied}")
@@ -34,8 +29,8 @@ def run(stage: Stage, row: Row) -> None:
     with stage.alone("snapshot") as machine:
         node = machine.members[0]
         with stage.restoring(row):
-            must(["mkdir", "-p", node.data / "raft"])
-            copy(backup.path, node.data / "raft/snapshots")
-            node.must_admin("init-cluster", "--bootstrap", "--yes")
-            machine.start()
+            stage.terminal.run("mkdir", "-p", node.data / "raft")
+            stage.terminal.copy(backup.path, node.data / "raft/snapshots")
+            stage.terminal.admin(node, "init-cluster", "--bootstrap", "--yes")
+            stage.start(machine)
         stage.check(row, backup.state, machine.members, lost)

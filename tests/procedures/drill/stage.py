@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import shlex
-import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from neumann.cli import output
 from tests.procedures.drill.cities import cities
 from tests.procedures.drill.record import Record, Rows, State, Write
+from tests.procedures.drill.terminal import Terminal
 from tests.procedures.drill.traffic import Traffic
-from tests.support.cluster import BIN, Cluster, Member, Sections, must
+from tests.support.cluster import READY_TIMEOUT_S, Cluster, Member, Sections, must
 
-ARCHIVE_TIMEOUT_S = 2
+_ARCHIVE_TIMEOUT_S = 1
+_WRITES = 20
+_POLL_S = 0.02
 _DIFFERENCES_SHOWN = 3
 
 
@@ -61,31 +62,48 @@ class Stage:
         self.cold_backup: Backup | None = None
         self.hot_backup: Backup | None = None
         self._row_count = row_count
-        self._began = time.monotonic()
+        self.terminal = Terminal(root)
         wal = {
             "archive_command": f"cp %p {shlex.quote(str(self.archive))}/%f",
-            "archive_timeout": ARCHIVE_TIMEOUT_S,
+            "archive_timeout": _ARCHIVE_TIMEOUT_S,
         }
         self.sections: Sections = {"wal": wal}
         self.cluster = Cluster(root / "site-a", sections=self.sections)
         self.traffic: Traffic | None = None
 
     def say(self, text: str) -> None:
-        """A line of progress."""
-        print(f"[{time.monotonic() - self._began:6.1f} s] {text}", file=sys.stderr, flush=True)
+        """Print a step of a procedure that is not a command."""
+        self.terminal.say(f"  # {text}")
 
     def begin(self) -> None:
         """Three nodes, formed by --bootstrap, and the cities in them."""
-        self.say("three nodes start on loopback")
-        self.cluster.start("--bootstrap")
+        self.terminal.say(f"Start three nodes on loopback. The paths below are relative to {self.root}.")
+        self.terminal.start(self.cluster.members, "--bootstrap")
+        rows = cities(self._row_count)
+        self.cluster.wait_serving()
         self.cluster.wait_voters(3)
         self.connect()
-        rows = cities(self._row_count)
-        self.say(f"{len(rows):,} cities are written through the public client")
         began = time.monotonic()
         with output.progress("loading", quiet=False) as advance:
             self.users.load(rows, advance)
-        self.say(f"all acknowledged, {len(rows) / (time.monotonic() - began):,.0f} rows a second")
+        self.say(f"a client wrote {len(rows):,} cities in {time.monotonic() - began:.1f} s")
+
+    def start(self, cluster: Cluster, *flags: str) -> None:
+        """Start the nodes that are not running, and wait until all serve."""
+        self.terminal.start([member for member in cluster.members if not member.is_running()], *flags)
+        cluster.wait_serving()
+
+    def wait_for_writes(self) -> None:
+        """Inside `users.trickle`, wait until it has inserted, updated and deleted some rows."""
+        began_ns = time.time_ns()
+        wait_until(
+            lambda: len(self.record.since(began_ns)) >= _WRITES, "the clients' writes were not acknowledged"
+        )
+
+    def write_more(self) -> None:
+        """Make some writes that no backup has yet."""
+        with self.users.trickle():
+            self.wait_for_writes()
 
     @property
     def users(self) -> Traffic:
@@ -122,6 +140,7 @@ class Stage:
         """All nodes but `keep` die at once, with their data directories. The last acknowledged write."""
         self.disconnect()
         going = [member for member in self.cluster.members if member is not keep]
+        self.say(f"{', '.join(member.id for member in going)} are killed, and their data directories deleted")
         for member in going:
             if member.is_running():
                 member.kill()
@@ -140,7 +159,7 @@ class Stage:
     @contextlib.contextmanager
     def alone(self, name: str) -> Iterator[Cluster]:
         """A machine beside the cluster, where a backup is brought back to be looked at."""
-        with Cluster(self.root / "alone", ids=(name,)) as cluster:
+        with Cluster(self.root / name, ids=("spare",)) as cluster:
             yield cluster
 
     def check(self, row: Row, expected: State, members: Sequence[Member], lost: Write) -> None:
@@ -155,7 +174,7 @@ class Stage:
         finally:
             reader.close()
         digest = expected.digest()
-        stats = [json.loads(member.must_admin("stats", "--format", "json")) for member in members]
+        stats = [member.must_request("GET", "/admin/stats") for member in members]
         row.recovered_to = f"{expected.last.index} {_time_text(expected.last.acked_ns)}"
         row.rows_expected, row.rows_found = len(expected.rows), len(found)
         row.digest_match = all(one["content_digest"] == digest for one in stats)
@@ -164,13 +183,22 @@ class Stage:
             raise DrillFailed(f"{differing[0]} rows differ, such as {'; '.join(differing[1])}")
         if not row.digest_match:
             raise DrillFailed(f"content digest {digest} expected, the nodes say {stats}")
-        for member in members:
-            member.must_admin("verify-checksums")
-            counted = must(["sh", "-c", f"'{BIN}/neumann-admin' stats | grep total_entries"], member.environ)
+        self.terminal.admin_on_each(members, "verify-checksums")
+        counts = self.terminal.admin_on_each(members, "stats | grep total_entries")
+        for member, counted in zip(members, counts, strict=True):
             if counted.split() != ["total_entries", str(len(expected.rows))]:
                 raise DrillFailed(
                     f"{len(expected.rows)} rows expected, `stats` of {member.id} says {counted}"
                 )
+
+
+def wait_until(holds: Callable[[], bool], problem: str) -> None:
+    """Poll a condition. Raises DrillFailed with `problem` if it does not hold in time."""
+    deadline = time.monotonic() + READY_TIMEOUT_S
+    while not holds():
+        if time.monotonic() > deadline:
+            raise DrillFailed(f"{problem} (waited {READY_TIMEOUT_S:g} s)")
+        time.sleep(_POLL_S)
 
 
 def differences(expected: Rows, found: Rows) -> tuple[int, list[str]] | None:

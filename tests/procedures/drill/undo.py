@@ -1,4 +1,4 @@
-"""Mistakes are reverted under write load: two at unknown times, and one while the leader is killed."""
+"""Revert three mistakes under load: two at unknown times, and one while the leader is killed."""
 
 from __future__ import annotations
 
@@ -32,17 +32,14 @@ def run(stage: Stage, row: Row) -> None:
             deployed = _write(db, good)
             rolled_back = _write(db, bad)
             _write(db, later | unselected)
-            stage.say("undo: later writes conflict on purpose, so the revert must warn of split batches")
+            stage.say("later writes conflict on purpose, so the revert must warn of split batches")
             with stage.restoring(row):
                 db.wait_protected(_TIMEOUT_S)
                 changes = neumann.Repository(stage.backup).diff(deployed, rolled_back, [_TABLE])
                 result = _revert_through_failover(stage, db, changes, racing)
         found = {order.key: order.value for order in db.scan(_TABLE)}
         db.delete_all(_TABLE)  # The record knows only the cities.
-    for member in cluster.members:
-        if not member.is_running():
-            member.start()
-    cluster.wait_serving()
+    stage.start(cluster)
     cluster.wait_voters(3)
 
     expected = good | later | racing | unselected
@@ -71,6 +68,7 @@ def _revert_through_failover(
             raise DrillFailed("the revert ended before the leader could be killed")
         else:
             _write(db, racing)
+            stage.say("the leader is killed during db.revert(changes, skip_conflicts=True)")
             kill = pool.submit(stage.cluster.leader().kill)
 
     with ThreadPoolExecutor(1) as pool:
