@@ -187,6 +187,7 @@ class Applier:
             self._count_unsealed(header, entry)
             if isinstance(entry, Pause):
                 self.pause_index = header.first_index
+                self._proposer.wake()
             apply_special(self._state, header, entry)
             self.lag.note(header, self._clock.monotonic_ns())
             self._reply_to_special(header)

@@ -5,6 +5,8 @@
 - A refused command was not framed. A framed command gets its outcome, or "unknown".
 - A command of a session may be a repetition. If it is refused for any reason, but its first copy is already
   applied here, the client gets the response to that first copy.
+- Commands wait while a pause is being committed, and are then refused. In the log they would use up their
+  serials, so that no retry could succeed.
 - A transaction's ranges are checked when its frame is made, because only then its place in the log is known.
 """
 
@@ -83,6 +85,7 @@ class Proposer:
         self._ended: NeumannError | None = None
         self._range_checks = 0
         self._lone_frames = 0
+        self._pause_index = 0
         self.changes: RecentChanges
         self.log_time = log_time
         self.pending: dict[int, PendingFrame] = {}
@@ -129,7 +132,7 @@ class Proposer:
         context = self._context
         if self._unanswered_bytes or self._flush_scheduled or self._ended is not None:
             return None
-        if context.has_stalled or context.write_gate() or context.store.backlog >= BACKLOG_HOLDS_PROPOSALS:
+        if context.has_stalled or context.write_gate() or self._holds_writes():
             return None
         try:
             command = command_format.check(raw, self._own)
@@ -195,13 +198,14 @@ class Proposer:
         return waiting
 
     def wake(self) -> None:
-        """Try again: the store's backlog has become smaller."""
+        """Try again: the store's backlog has become smaller, or a pause has been applied."""
         if self._queue or self._specials:
             self._schedule()
 
     def lost_leadership(self, error: NeumannError, cause: str) -> None:
         """The outcome of framed commands is unknown now. Commands in the queue are refused with `error`."""
         self._outstanding.clear()
+        self._pause_index = 0
         waiting, self.pending = self.pending, {}
         unknown = OutcomeUnknown(
             f"this write was not acknowledged: {cause}",
@@ -258,12 +262,15 @@ class Proposer:
                 self._create_special(entry, future)
         if self._queue and (refused := self._context.write_gate()) is not None:
             self._refuse_queue(refused)
-        store, outstanding = self._context.store, self._outstanding
-        while self._queue and len(outstanding) < _FRAMES_OUTSTANDING_MAX:
-            if store.backlog >= BACKLOG_HOLDS_PROPOSALS:
-                break
+        while self._queue and len(self._outstanding) < _FRAMES_OUTSTANDING_MAX and not self._holds_writes():
             self._create_data()
         self._context.pump()
+
+    def _holds_writes(self) -> bool:
+        """Whether client commands have to stay in the queue until `wake`."""
+        context = self._context
+        is_pausing = self._pause_index > context.state.applied.index
+        return is_pausing or context.store.backlog >= BACKLOG_HOLDS_PROPOSALS
 
     def _refuse_queue(self, error: NeumannError) -> None:
         queue, self._queue = self._queue, deque()
@@ -390,6 +397,8 @@ class Proposer:
         kind, body = special.encode(entry)
         frame = self._frame(kind, [body])
         index = frame.header.first_index
+        if kind is Kind.PAUSE:
+            self._pause_index = index
         if future is not None:
             self.pending_specials[index] = (frame.header.term, future)
         self._raft.propose(frame)

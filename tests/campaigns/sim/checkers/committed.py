@@ -3,13 +3,15 @@
 The first node that commits a frame defines it. All others must have exactly that frame, and so must every
 leader of a term later than the one in which it was committed. Each frame follows the one before, also in
 time. The model applies the committed frames, so it knows what every answer must have been.
+
+No leader lets a write follow its own pause into the log, where that write would use up its serial.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from neumann.format.frame import Frame, check_follows
+from neumann.format.frame import Frame, Kind, check_follows
 from neumann.format.ids import LogPoint
 from neumann.raft.log import FrameLog
 from tests.campaigns.sim.checkers.violation import require
@@ -30,6 +32,7 @@ class Committed:
         self._ends: dict[int, LogPoint] = {base.index: base}
         self._seen: dict[str, int] = {}
         self._ends_by_term: dict[int, LogPoint] = {}
+        self._pause_term: int | None = None
 
     def restored(self, cut_index: int, base: LogPoint) -> Committed:
         """The log of the timeline that begins at `base`, with everything up to `cut_index` of this one."""
@@ -75,10 +78,20 @@ class Committed:
         for frame in read_frames(after, last):
             if self.frames:
                 check_follows(self.frames[-1].header, frame.header)
+            self._check_pause(frame)
             self.frames.append(frame)
             self._ends[frame.header.last_index] = frame.header.end
             self.model.apply(frame)
         require(self.last.index == last, f"{node_id} commits {last}, which is inside a frame")
+
+    def _check_pause(self, frame: Frame) -> None:
+        header = frame.header
+        if header.kind is Kind.PAUSE:
+            self._pause_term = header.term
+        elif header.kind is Kind.RESUME:
+            self._pause_term = None
+        elif header.kind is Kind.DATA:
+            require(header.term != self._pause_term, f"the write at {header.first_index} follows a pause")
 
     def _compare(self, node_id: str, own: LogPoint | None) -> None:
         if own is None or own.index == 0:
