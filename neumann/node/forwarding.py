@@ -26,6 +26,9 @@ FORWARDED_WRITE_IF = "leader.write_if"
 REQUEST_TIMEOUT_S = 10.0
 LEADER_WAIT_S = 5.0
 LEADER_CHECK_S = 0.02
+_DEPOSED_WAIT_S = 1.0
+"""A deposed leader that still runs gets this long to respond, because it may know the outcome."""
+_DEPOSED_CHECK_S = 0.1
 _TASK_BYTES = 4096
 """What a request costs besides its own bytes."""
 _REMEDY = "read the row to see whether it was written"
@@ -39,12 +42,18 @@ class LeaderCalls:
 
     A forwarded request does not name its cluster, and a stale name may lead to the leader of another one. So
     each connection is verified with a probe before its first request.
+
+    A leader that freezes or loses power leaves its connections open. A call to it ends with an unknown
+    outcome soon after this node learns of another leader.
     """
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._verified: tuple[Identity, object] | None = None
         self._verifying: dict[str, asyncio.Future[Problem | None]] = {}
+        self._in_flight: dict[asyncio.Timeout, str] = {}
+        """The id of the leader that each call waits for."""
+        self._is_check_scheduled = False
 
     async def run(
         self,
@@ -71,11 +80,12 @@ class LeaderCalls:
                 except NotLeader:
                     pass
             elif address := replica.leader_elsewhere:
+                leader = replica.raft.leader
                 try:
                     if not self._is_verified(replica, address):
                         await self._verify(replica, address, ends_s - now_s)
                         now_s = loop.time()
-                    return await self._host.env.net.call(address, method, params, ends_s - now_s)
+                    return await self._call(leader, address, method, params, ends_s - now_s)
                 except Unavailable as error:
                     if not isinstance(error, NotLeader):
                         if error.code != "unavailable":
@@ -92,6 +102,38 @@ class LeaderCalls:
             else:
                 await self._host.waiters.until(self._is_worth_a_try, deadline_s - loop.time())
             now_s = loop.time()
+
+    async def _call(
+        self, leader: str, address: str, method: str, params: list[object], timeout_s: float
+    ) -> Any:
+        try:
+            async with asyncio.timeout(None) as limit:
+                self._in_flight[limit] = leader
+                self._schedule_check()
+                return await self._host.env.net.call(address, method, params, timeout_s)
+        except TimeoutError:
+            is_write = method in (FORWARDED_WRITE, FORWARDED_WRITE_IF)
+            raise OutcomeUnknown(
+                f"{leader} at {address} lost the leadership, and has not responded to this request",
+                remedy=_REMEDY if is_write else "check neumann-admin status, then try again",
+            ) from None
+        finally:
+            del self._in_flight[limit]
+
+    def _schedule_check(self) -> None:
+        """All calls share one timer, because a timer or a waiter for each would slow down every write."""
+        if self._in_flight and not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            asyncio.get_running_loop().call_later(_DEPOSED_CHECK_S, self._limit_calls_to_deposed_leaders)
+
+    def _limit_calls_to_deposed_leaders(self) -> None:
+        self._is_check_scheduled = False
+        replica = self._host.replica
+        if replica is not None and replica.raft.leader:
+            for limit, leader in self._in_flight.items():
+                if leader != replica.raft.leader and limit.when() is None:
+                    limit.reschedule(asyncio.get_running_loop().time() + _DEPOSED_WAIT_S)
+        self._schedule_check()
 
     def _is_verified(self, replica: Replica, address: str) -> bool:
         return self._verified == (replica.identity, self._host.env.net.connection(address))

@@ -1,0 +1,60 @@
+"""How long a forwarded request waits for a leader that is frozen, and so keeps its connections open."""
+
+import asyncio
+
+from neumann.errors import OutcomeUnknown
+from neumann.storage.machine.outcome import Outcome
+from tests.campaigns.sim.formed import LIMIT_S, formed, put_command, write
+from tests.campaigns.sim.world import World
+
+
+async def freeze_leader(world):
+    """Return the frozen process and the followers, which have open connections to it."""
+    leading = await formed(world)
+    followers = [machine for machine in world.machines if machine is not leading]
+    for follower in followers:
+        await write(follower, range(1))
+    frozen, _ = leading.running
+    frozen.stall()
+    return frozen, followers
+
+
+def test_the_wait_ends_a_second_after_another_leader_is_known():
+    """One of the two followers becomes that leader itself."""
+    world = World("frozen")
+
+    async def script():
+        frozen, followers = await freeze_leader(world)
+        requests = []
+        for process, node in (follower.running for follower in followers):
+            operations = [node.snapshot(), *(node.write(put_command(key)) for key in range(16))]
+            requests += [asyncio.ensure_future(process.call(operation)) for operation in operations]
+        await world.until(lambda: any(world.replica(one).leads for one in followers), LIMIT_S, "a new leader")
+        await asyncio.sleep(0.7)
+        assert not any(request.done() for request in requests)
+        await asyncio.sleep(0.6)
+        assert all(request.done() and type(request.exception()) is OutcomeUnknown for request in requests)
+        for follower in followers:
+            await write(follower, range(1))
+        frozen.resume()
+
+    with world:
+        world.loop.run(script())
+
+
+def test_the_wait_continues_while_no_other_leader_is_known():
+    world = World("frozen without a successor")
+
+    async def script():
+        frozen, (follower, other) = await freeze_leader(world)
+        world.crash(other)
+        process, node = follower.running
+        request = asyncio.ensure_future(process.call(node.write(put_command(1))))
+        await asyncio.sleep(3.0)
+        assert not request.done()
+        frozen.resume()
+        _, outcome = await request
+        assert outcome == Outcome.APPLIED
+
+    with world:
+        world.loop.run(script())
