@@ -51,3 +51,25 @@ async def test_a_watch_selects_the_rows_that_a_list_does(web, bounds):
             text += await response.content.readuntil(b"\n\n")
     events = [json.loads(line[5:]) for line in text.splitlines() if line.startswith(b"data:")]
     assert [event["key"] for event in events] == listed * 2
+
+
+@pytest.mark.parametrize("stale", ["false", "true"])
+@pytest.mark.integration
+async def test_a_watch_from_the_index_of_a_404_sees_the_row_appear(web, monkeypatch, stale):
+    """The row is written after it was found missing, and before the response."""
+    await web.request("PUT", "/kv/t/k", "earlier")
+    await web.request("DELETE", "/kv/t/k")
+    get = web.node.get
+
+    async def get_and_then_write(*arguments, **options):
+        row = await get(*arguments, **options)
+        await web.request("PUT", "/kv/t/k", "later")
+        return row
+
+    monkeypatch.setattr(web.node, "get", get_and_then_write)
+    missing = await web.request("GET", f"/kv/t/k?stale={stale}")
+    assert (missing.status, missing.body["code"]) == (404, "not_found")
+    url = f"{web.url}/kv/t?watch=true&since={missing.headers['x-neumann-index']}"
+    async with asyncio.timeout(30), web.session.get(url) as response:
+        await response.content.readuntil(b"data: ")
+        assert json.loads(await response.content.readline())["value"] == "later"

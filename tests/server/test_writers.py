@@ -149,3 +149,27 @@ async def test_a_client_that_uses_the_nodes_session_cannot_suppress_a_write(web)
         assert (await web.request("PUT", "/kv/t/k", "mistaken", headers=headers)).status == 409
     await web.request("PUT", "/kv/t/k", "second")
     assert (await web.request("GET", "/kv/t/k")).body == "second"
+
+
+async def test_a_serial_that_a_pause_used_up_does_not_ask_for_a_retry(web, monkeypatch):
+    """A leader of release 0.8.0 lets a write follow a pause into the log."""
+    session = (await web.request("POST", "/sessions", {"writer": "shop"})).body["session"]
+
+    async def put(serial):
+        response = await web.request(
+            "PUT", "/kv/t/k", 1, headers={"X-Neumann-Session": f"{session}/{serial}"}
+        )
+        return response.status, response.body.get("code"), "retry-after" in response.headers
+
+    await web.node.pause_writes()
+    with monkeypatch.context() as patch:
+        patch.setattr(web.node.replica, "write_gate", lambda: None)
+        assert await put(1) == (409, "paused", False)
+        assert (await web.request("PUT", "/kv/t/k", 1)).status == 503, (
+            "without a session, a retry can succeed"
+        )
+    assert await put(2) == (503, "paused", True)
+    await web.node.resume_writes()
+    assert await put(1) == (409, "paused", False)
+    assert (await web.request("GET", "/kv/t/k")).status == 404
+    assert await put(2) == (200, None, False)
