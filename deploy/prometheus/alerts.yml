@@ -79,6 +79,17 @@ groups:
           description: >-
             Then no node and no client connects to it. `neumann-admin cert-create` makes new ones; copy them, and
             `neumann-admin reload`. docs/guides/security.md has the steps. Runbook: "What happened".
+      - alert: NeumannTokenExpires
+        expr: min by (name) (neumann_token_expiry_timestamp_seconds) < time() + 3 * 24 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The token {{ $labels.name }} expires within three days, or has expired"
+          description: >-
+            Requests with an expired token are denied. Create one of the same name with
+            `neumann-admin token-create`, copy the tokens file to every node, run `neumann-admin reload` there, and
+            give the new token to its program. If it is no longer needed, remove its line instead.
+            Runbook: "What happened".
 
       # --- backups -------------------------------------------------------------------------------
       - alert: NeumannArchiveBehind

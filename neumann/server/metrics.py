@@ -45,6 +45,9 @@ METRICS: dict[str, Spec] = {
     "certificate_expiry_timestamp_seconds": Spec(
         "when the first certificate in this node's chain expires, including the authority; 0: no TLS"
     ),
+    "token_expiry_timestamp_seconds": Spec(
+        "when the last token of this name expires; absent if one of them never expires", ("name",)
+    ),
     "access_denied_total": Spec("denied requests and failed TLS handshakes", ("port", "reason")),
     "http_requests_total": Spec("completed HTTP requests", ("route", "code")),
     "http_request_seconds": Spec("time from an HTTP request to its response", ("route",)),

@@ -7,9 +7,11 @@ expires. Lines that start with # are comments.
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import re
 import secrets
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
@@ -67,6 +69,15 @@ def parse_tokens(text: str, path: str) -> dict[str, Token]:
                     remedy=f"neumann-admin token-create writes such a line; roles are {', '.join(ROLES)}",
                 )
     return tokens
+
+
+def latest_expiries(tokens: Iterable[Token]) -> dict[str, float]:
+    """The Unix time at which the last token of each name expires, unless one of them never does."""
+    latest: dict[str, float] = {}
+    for token in tokens:
+        expires_s = token.expires.timestamp() if token.expires else math.inf
+        latest[token.name] = max(expires_s, latest.get(token.name, expires_s))
+    return {name: expires_s for name, expires_s in latest.items() if expires_s != math.inf}
 
 
 def create_token(name: str, role: str, expires: str = "", tokens_file: str = "") -> NewToken:

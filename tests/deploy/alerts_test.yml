@@ -230,3 +230,17 @@ tests:
         exp_samples:
           - {labels: '{instance="n1"}', value: 1}
       - {expr: 'ALERTS{alertname="NeumannIndexesNearLimit"}', eval_time: 90m, exp_samples: []}
+
+  - name: a token alerts three days before it expires, until every node has its successor
+    interval: 5m
+    input_series:
+      - {series: 'neumann_token_expiry_timestamp_seconds{instance="n1",name="app"}', values: 262800x18 9000000x18}
+      - {series: 'neumann_token_expiry_timestamp_seconds{instance="n2",name="app"}', values: 262800x30 9000000x6}
+      - {series: 'neumann_token_expiry_timestamp_seconds{instance="n1",name="other"}', values: 9000000x37}
+    promql_expr_test:
+      - {expr: 'ALERTS{name!=""}', eval_time: 55m, exp_samples: []}
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing",name!=""})
+        eval_time: 2h
+        exp_samples:
+          - {labels: '{alertname="NeumannTokenExpires",name="app"}', value: 1}
+      - {expr: 'ALERTS{name!=""}', eval_time: 3h, exp_samples: []}
