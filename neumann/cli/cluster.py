@@ -17,6 +17,8 @@ from neumann.cli.options import resolve_location
 from neumann.config import unknown_names
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, NeumannError, NotFound
+from neumann.format.peer_list import peers_line
+from neumann.remedy import admin_command
 
 
 @subcommand("cluster-info")
@@ -58,13 +60,13 @@ def member_list(call: Call) -> None:
 @click.argument("member", metavar="ID=HOST:PORT")
 @click.option("--learner", is_flag=True, help="Keep it a learner until member-promote.")
 def member_add(call: Call, member: str, learner: bool) -> None:
-    """Add a node, or re-add a removed one. Start that node with the others in its `peers`."""
+    """Add a node, or re-add a removed one. Then set the printed `peers` on every node, and start it."""
     node_id, equals, address = member.partition("=")
     if not equals:
         raise BadInput(f"{member!r} is not ID=HOST:PORT", remedy="write it like n4=10.0.0.4:7878")
     body = {"id": node_id, "address": address, "learner": learner}
     reply = call.node.post("/admin/members", body).body
-    call.show(reply, lambda: f"{_members_text(reply)}\nnext  start {node_id}: it joins automatically")
+    call.show(reply, lambda: f"{_change_text(reply)}\nnext  start {node_id}: it joins automatically")
 
 
 @subcommand("member-promote")
@@ -79,9 +81,12 @@ def member_promote(call: Call, node_id: str) -> None:
 @subcommand("member-remove")
 @click.argument("node_id", metavar="ID")
 def member_remove(call: Call, node_id: str) -> None:
-    """Remove a member, even the leader. Only member-add lets it join again."""
+    """Remove a member, even the leader. Only member-add lets it join again.
+
+    Then set the printed `peers` on every node.
+    """
     reply = call.node.request("DELETE", f"/admin/members/{quote(node_id, safe='')}").body
-    call.show(reply, lambda: _members_text(reply))
+    call.show(reply, lambda: _change_text(reply))
 
 
 @subcommand("leader-transfer")
@@ -90,6 +95,12 @@ def leader_transfer(call: Call, to: str) -> None:
     """Make another voter the leader, and wait until it is."""
     reply = call.node.post("/admin/leader/transfer", {"to": to}).body
     call.show(reply, lambda: f"{reply['leader']} is the leader in term {reply['term']}")
+
+
+def _change_text(reply: dict[str, Any]) -> str:
+    line = peers_line({member["node_id"]: member["address"] for member in reply["members"]})
+    step = f"set {line} on every node, and run {admin_command('reload')} on those that are running"
+    return f"{_members_text(reply)}\nnext  {step}"
 
 
 def _members_text(reply: dict[str, Any]) -> str:

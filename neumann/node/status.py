@@ -19,6 +19,7 @@ from neumann.format.manifest import Manifest
 from neumann.format.status import CopyStatus, Problem, ProtectionStatus, Status, assess, down
 from neumann.format.times import time_text
 from neumann.node.discovery import diagnosis
+from neumann.node.peers_note import peers_notes
 from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.proposer import BACKLOG_HOLDS_PROPOSALS
 from neumann.node.replica.replica import Replica
@@ -248,9 +249,10 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[s
     """The status as the leader knows it. Without `archiver` it has fewer fields about the archive."""
     protection = protection_status(replica)
     raft, state = replica.raft, replica.state
+    notes = replica.full_merges.notes() + peers_notes(replica, heard_lately(replica)) if replica.leads else []
     return {
         **verdict(replica, archiver, protection),
-        "notes": [asdict(note) for note in replica.full_merges.notes()] if replica.leads else [],
+        "notes": [asdict(note) for note in notes],
         "node_id": replica.identity.node_id,
         "cluster_id": replica.identity.cluster_id.hex(),
         "timeline": str(replica.identity.timeline),

@@ -125,6 +125,7 @@ class PeerReport(NamedTuple):
 
     - `members`: node ids of the committed configuration, and `members_index`: its index. Empty and 0 while a
       change is not committed.
+    - `peer_addresses`: each of its `peers` with the configured address.
     - `spares`: the members that this leader can do without. It still has a majority of voters that are up and
       have caught up.
     - `end`: (term, index) of its last entry. `votes`, `intact`, `given_up` and `log_alone`: as in DiskState.
@@ -172,6 +173,7 @@ class PeerReport(NamedTuple):
     incarnation: Incarnation | None = None
     rolled_back: tuple[Incarnation, ...] = ()
     supported_level: int = 0
+    peer_addresses: tuple[tuple[str, str], ...] = ()
 
 
 class Decision(NamedTuple):

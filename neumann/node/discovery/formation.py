@@ -365,6 +365,7 @@ def _parse_report(response: Mapping[str, Any], own_id: str) -> PeerReport:
         lists_us=own_id in response["peers"] or own_id in members,
         data=_data(response["data"]),
         peers=frozenset(str(peer) for peer in response["peers"]),
+        peer_addresses=tuple((str(peer), str(address)) for peer, address in dict(response["peers"]).items()),
         members=frozenset(str(replica) for replica in members),
         members_index=int(members_index),
         spares=frozenset(str(spare) for spare in response["spares"]),

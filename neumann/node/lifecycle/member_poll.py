@@ -53,6 +53,7 @@ class MemberPoll:
         if isinstance(report, Problem) or self._raft.term != term:
             return
         self._peers.problems[node_id] = list(report.problems)
+        self._peers.configured[node_id] = dict(report.peer_addresses)
         self._peers.rolled_back.pop(node_id, None)
         if known and report.incarnation and proves_rollback(report, term, known, match_index):
             self._peers.rolled_back[node_id] = report.incarnation

@@ -47,6 +47,7 @@ class Peers:
 
     `successors`: node id -> the last report of a storage that may replace the one in the configuration.
     `problems`: node id -> the problems that this member reports; only the leader asks.
+    `configured`: node id -> the `peers` in the configuration file of this member, from the same report.
     `rolled_back`: node id -> its incarnation, if this leader has proof that it runs on an old disk image.
     `unreachable`: node id -> why the node's last probe of that peer failed.
     """
@@ -55,6 +56,7 @@ class Peers:
         self.silence_ns = SILENT_TIMEOUTS * context.config.raft.election_timeout_ms * 1_000_000
         self.successors: dict[str, PeerState] = {}
         self.problems: dict[str, list[Problem]] = {}
+        self.configured: dict[str, Mapping[str, str]] = {}
         self.rolled_back: dict[str, Incarnation] = {}
         self._follower_problem: tuple[int, Problem | None] = (0, None)
         self.unreachable: Mapping[str, Problem] = {}
@@ -236,6 +238,7 @@ class Peers:
         """This node leads now: measure the silence of the others from here."""
         self.successors.clear()
         self.problems.clear()
+        self.configured.clear()
         self.rolled_back.clear()
         self._leads_since_ns = self._clock.monotonic_ns()
 

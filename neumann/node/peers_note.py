@@ -1,0 +1,29 @@
+"""The note in the status about members whose configuration key `peers` is out of date."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from neumann.format.peer_list import describe_difference, expected_peers, update_step
+from neumann.format.status import Problem
+from neumann.node.replica.replica import Replica
+from neumann.remedy import admin_command
+
+
+def peers_notes(replica: Replica, heard: Collection[str]) -> list[Problem]:
+    """The leader's note, if one is due. `heard` are the members that respond to it."""
+    own, configuration = replica.config.node, replica.raft.configuration
+    expected = expected_peers(configuration, own.peers)
+    configured = {**replica.peers.configured, own.id: own.peers}
+    causes = []
+    for member in configuration.members:
+        node_id = member.node_id
+        if node_id in heard and node_id in configured:
+            causes.append(describe_difference(node_id, configured[node_id], expected))
+        elif node_id not in heard and configuration.removed:
+            # It may be silent because it knows only removed nodes. Its error then refers to this note.
+            causes.append(f"`peers` on {node_id} cannot be checked, and may still name removed nodes")
+    if not any(causes):
+        return []
+    remedy = f"{update_step(configuration, expected)}, and run {admin_command('reload')} there"
+    return [Problem("peers", "; ".join(filter(None, causes)), remedy)]
