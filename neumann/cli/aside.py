@@ -9,7 +9,7 @@ from neumann.backup.restore.init_cluster import left_by
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import NodeOptions, changing, find_node
-from neumann.cli.recovery import begin, next_steps
+from neumann.cli.recovery import begin, report_lines
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.env.owner import give_to_owner
@@ -56,7 +56,7 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
         report = begin(config, aside=aside.path)
         replaced = report.adopted.aside_id if report.adopted else ""
         text += f" as timeline {report.base.history.timeline}"
-        steps = [report.text, *next_steps(config)]
+        steps = report_lines(report, config)
     if replaced:
         text += f"; set aside as {replaced}"
     call.show({"returned": aside_id, "aside": replaced}, lambda: "\n".join([text, *steps]))

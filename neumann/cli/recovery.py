@@ -67,8 +67,9 @@ def init_cluster(
         "rows": report.adopted.content.rows if report.adopted else None,
         "content_digest": report.adopted.content.digest.hex() if report.adopted else None,
         "aside": report.adopted.aside_id if report.adopted else "",
+        "notes": list(report.notes),
     }
-    call.show(body, lambda: "\n".join([report.text, *next_steps(config)]))
+    call.show(body, lambda: "\n".join(report_lines(report, config)))
 
 
 def begin(config: Config, **more: Any) -> engine.InitReport:
@@ -100,9 +101,11 @@ async def _init(request: engine.InitRequest, config: Config) -> engine.InitRepor
         await env.jobs.close()
 
 
-def next_steps(config: Config) -> list[str]:
-    """What to do after a cluster was begun with this node."""
+def report_lines(report: engine.InitReport, config: Config) -> list[str]:
+    """How a cluster was begun with this node, and what to do next."""
     return [
+        report.text,
+        *(f"note  {note}" for note in report.notes),
         f"next  {steps_after_bootstrap(config.node.id, config.node.others)}",
         "next  neumann-admin status",
     ]
@@ -122,6 +125,7 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
     paths = Paths(root)
     size = sum(swap.tree_bytes(RealDisk(), directory) for directory in (paths.raft, paths.store))
     call.confirm(f"Set raft/ and store/ of {root} ({output.size(size)}) aside?", yes)
+    notes: list[str] = []
     if _is_running(paths):
         request = {"data_dir": root, "timeout_s": call.timeout_s}
         body = call.node.post("/admin/rejoin", request).body
@@ -129,12 +133,17 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
     else:
         with changing(root):
             aside_id = swap.rejoin(
-                RealDisk(), root, RealClock().wall_ns(), lambda: asyncio.run(_may_rejoin(config))
+                RealDisk(),
+                root,
+                RealClock().wall_ns(),
+                lambda: notes.extend(asyncio.run(_may_rejoin(config))),
             )
             give_to_owner(root)
         body = {"aside": aside_id, "path": f"{paths.aside}/{aside_id}"}
         then = "start the node: it joins as new"
-    call.show(body | {"bytes": size}, lambda: f"set aside as {body['path']} ({output.size(size)}); {then}")
+    lines = [f"set aside as {body['path']} ({output.size(size)}); {then}"]
+    lines += [f"note  {note}" for note in notes]
+    call.show(body | {"bytes": size, "notes": notes}, lambda: "\n".join(lines))
 
 
 def _is_running(paths: Paths) -> bool:
@@ -145,10 +154,10 @@ def _is_running(paths: Paths) -> bool:
     return False
 
 
-async def _may_rejoin(config: Config) -> None:
+async def _may_rejoin(config: Config) -> tuple[str, ...]:
     env = real_env(tls_of(config.security))
     try:
-        await request_consent_offline(env, config)
+        return await request_consent_offline(env, config)
     finally:
         await env.net.close()
         await env.jobs.close()

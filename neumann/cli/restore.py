@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
@@ -18,6 +18,7 @@ from neumann.backup.restore.entries import EntrySummary, entries_around
 from neumann.backup.restore.execute import RestoreReport, execute_plan
 from neumann.backup.restore.peers import PeerReplies, query_peers
 from neumann.backup.restore.plan import Request
+from neumann.backup.restore.roster import Roster, roster_of_restore
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import (
@@ -94,9 +95,9 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
     Stop the server first. The old state of the data directory goes to aside/.
 
     Exits 0 if the target is reached, 3 if it is outside the archive, 4 for a gap, 5 for corruption, 6 for
-    another cluster or timeline, 7 if the directory or the cluster is in use, 8 if a location is unreachable,
-    full or was modified concurrently, 9 if the state forbids it, and 10 if a location is missing, or has no
-    log although the log was archived.
+    another cluster or timeline, 7 if the directory or the cluster is in use or `peers` is out of date, 8 if a
+    location is unreachable, full or was modified concurrently, 9 if the state forbids it, and 10 if a
+    location is missing, or has no log although the log was archived.
     """
     request, destination = _parse(call, dry_run=dry_run, **options)
     with changing(destination.root), open_archive(call, request.repo) as (files, repository):
@@ -164,16 +165,17 @@ def _run(
     ) as plan:
         if make_latest:
             require_repeatable(plan)
-        summary = plan_json(plan)
+        roster = roster_of_restore(env.disk, plan)
+        summary = plan_json(plan, roster.notes)
         if dry_run:
             return summary, None
         for line in plan_lines(summary):
             call.note(line)
         if plan.set_aside_bytes and sys.stdin.isatty():
             call.confirm("Continue?", yes)
-        report = _execute(env, plan, call)
+        report = _execute(env, plan, roster, call)
         if report.plan.corrupt:  # the copy found corruption, so the printed plan is out of date
-            summary = plan_json(report.plan)
+            summary = plan_json(report.plan, roster.notes)
             for line in plan_lines(summary):
                 call.note(line)
         return summary, report
@@ -193,34 +195,34 @@ def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) ->
         call.note(f"the running cluster has the same {output.count(restored.rows)} rows")
 
 
-def _execute(env: Env, plan: RestorePlan, call: Call) -> RestoreReport:
+def _execute(env: Env, plan: RestorePlan, roster: Roster, call: Call) -> RestoreReport:
     """asyncio takes as long to import as a small restore, so it is left out if there are no peers to
     query."""
     gc.disable()  # a replay creates no cycles, and the search for them takes a quarter of its time
     try:
         with output.progress("replaying", quiet=call.quiet) as progress:
-            if not plan.destination.peers or plan.destination.is_restore_test:
+            if not roster.peers and not roster.unlisted:
                 return execute_plan(env, plan, progress)
             import asyncio
 
-            return execute_plan(env, plan, progress, asyncio.run(_query_peers(plan, call)))
+            return execute_plan(env, plan, progress, asyncio.run(_query_peers(plan, roster, call)))
     finally:
         gc.enable()
 
 
-async def _query_peers(plan: RestorePlan, call: Call) -> PeerReplies:
+async def _query_peers(plan: RestorePlan, roster: Roster, call: Call) -> PeerReplies:
     from neumann.env.net import RealNet
     from neumann.env.tls import tls_of
 
-    assert call.config is not None, "it names the peers"
-    net = RealNet(tls_of(call.config.security))  # peers accept only a node's certificate, not a token
+    # Peers accept only a node's certificate, not a token.
+    net = RealNet(tls_of(call.config.security) if call.config is not None else None)
     try:
-        return await query_peers(net, plan.destination.peers, plan.path.cut.history.cluster_id)
+        return await query_peers(net, roster, plan.path.cut.history.cluster_id)
     finally:
         await net.close()
 
 
-def plan_json(plan: RestorePlan) -> dict[str, Any]:
+def plan_json(plan: RestorePlan, more_notes: Sequence[str] = ()) -> dict[str, Any]:
     """The plan as values for JSON. Times are in ISO 8601 with milliseconds, and in nanoseconds."""
     destination, catalog, path = plan.destination, plan.catalog, plan.path
     manifest, cut = path.snapshot.manifest, path.cut
@@ -258,7 +260,7 @@ def plan_json(plan: RestorePlan) -> dict[str, Any]:
         "set_aside_bytes": plan.set_aside_bytes,
         "needed_bytes": plan.needed_bytes,
         "free_bytes": plan.free_bytes,
-        "notes": list(plan.notes),
+        "notes": [*plan.notes, *more_notes],
     }
 
 

@@ -11,6 +11,7 @@ from neumann.backup.restore.destination import Destination, RestorePlan, with_de
 from neumann.backup.restore.execute import RestoreReport, execute_plan
 from neumann.backup.restore.peers import query_peers
 from neumann.backup.restore.plan import PathFinder, Request, verify_base
+from neumann.backup.restore.roster import roster_of_restore
 from neumann.env.interfaces import Env
 from neumann.progress import Progress
 
@@ -39,7 +40,7 @@ def plan_restore(env: Env, options: RestoreOptions) -> RestorePlan:
 
 
 async def restore(env: Env, plan: RestorePlan, progress: Progress | None = None) -> RestoreReport:
-    """Query the peers of the destination, then execute the plan, as the command does."""
-    peers = {} if plan.destination.is_restore_test else plan.destination.peers
-    replies = await query_peers(env.net, peers, plan.path.cut.history.cluster_id)
+    """Query the other nodes, then execute the plan, as the command does."""
+    roster = roster_of_restore(env.disk, plan)
+    replies = await query_peers(env.net, roster, plan.path.cut.history.cluster_id)
     return execute_plan(env, plan, progress, replies)

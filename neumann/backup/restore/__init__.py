@@ -12,7 +12,9 @@ plan.py           the request, and the way to its target
 notes.py          what a plan tells the operator
 destination.py    the directory and node of a restore, and what it will do to them
 execute.py        executes a plan
-peers.py          checks that no peer serves the cluster
+membership.py     the newest membership in a data directory or an archive
+roster.py         the nodes to query: `peers`, and the recorded members
+peers.py          checks that none of them serves the cluster
 base_tables.py    finds, checks and links the table files of the snapshot
 download.py       copies table files, and verifies them on the way
 downloaded.py     remembers them for the check of the next backup

@@ -147,6 +147,7 @@ def with_destination(env: Env, plan: Plan, destination: Destination) -> RestoreP
         tuple(notes),
         plan.finder,
         plan.corrupt,
+        plan.memberships,
         destination,
         set_aside_bytes=sum(swap.tree_bytes(disk, part) for part in (restored.raft, restored.store)),
         needed_bytes=state_bytes + destination.segment_bytes,

@@ -44,8 +44,10 @@ from neumann.backup.restore.adopt import (
 )
 from neumann.backup.restore.base_tables import check_tables, copy_tables
 from neumann.backup.restore.execute import refuse_changed
+from neumann.backup.restore.membership import Membership, newest_membership
 from neumann.backup.restore.peers import access_denied, query_peer, refuse_living_cluster
 from neumann.backup.restore.replay import Replay
+from neumann.backup.restore.roster import Roster, roster_of
 from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.format import names, node_files
@@ -101,6 +103,7 @@ class InitReport(NamedTuple):
     text: str
     base: Manifest
     adopted: Adopted | None = None
+    notes: tuple[str, ...] = ()
 
 
 async def init_cluster(env: Env, request: InitRequest) -> InitReport:
@@ -170,9 +173,16 @@ async def _adopt(env: Env, paths: Paths, request: InitRequest) -> InitReport:
     snapshots = find_data(env.disk, paths)
     if not snapshots:
         raise NotFound(f"{paths.root} holds no snapshot {request.snapshot_id}")
-    seen = await refuse_living_cluster(env.net, request.peers, snapshots[0].manifest.history.cluster_id)
+    roster = _roster(env.disk, request, snapshots[0].manifest)
+    seen = await refuse_living_cluster(env.net, roster, snapshots[0].manifest.history.cluster_id)
     adopted = adopt(env, paths, request.voter, Fork("init-cluster", seen), request.snapshot_id)
-    return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted)
+    return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted, roster.notes)
+
+
+def _roster(disk: Disk, request: InitRequest, manifest: Manifest) -> Roster:
+    paths, cluster_id = Paths(request.data_dir), manifest.history.cluster_id
+    recorded = newest_membership(disk, paths, cluster_id, [Membership.of(manifest)])
+    return roster_of(request.node_id, request.address, request.peers, recorded)
 
 
 async def _query_peers(env: Env, request: InitRequest) -> dict[str, Mapping[str, Any]]:
@@ -261,7 +271,8 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
     disk = env.disk
     catalog = Catalog(disk, old.wal)
     (manifest, directory), parts = _own_state(disk, old, catalog)
-    seen = await refuse_living_cluster(env.net, request.peers, manifest.history.cluster_id)
+    roster = _roster(disk, request, manifest)
+    seen = await refuse_living_cluster(env.net, roster, manifest.history.cluster_id)
     with contextlib.suppress(Corrupt):  # no other node counts on this vote any more
         _, vote = TwoSlotFile(disk, old.vote, node_files.encode_vote_slot, node_files.decode_vote).read()
         seen |= Seen(term=vote.term)
@@ -278,7 +289,7 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
         f"acknowledged. What may be new: writes of the last {replay.entries} entries that were never "
         "acknowledged"
     )
-    return InitReport(InitOutcome.ADOPTED, text, adopted.base, adopted)
+    return InitReport(InitOutcome.ADOPTED, text, adopted.base, adopted, roster.notes)
 
 
 def check_state(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:

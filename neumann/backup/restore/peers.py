@@ -1,10 +1,11 @@
-"""Queries the configured peers, so that no restore replaces a member of a cluster that is still serving."""
+"""Queries the other nodes, so that no restore replaces a member of a cluster that is still serving."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from neumann.backup.restore.roster import Roster
 from neumann.env.interfaces import Net
 from neumann.errors import (
     InUse,
@@ -19,21 +20,26 @@ _QUERY_TIMEOUT_S = 2.0
 
 
 class PeerReplies(NamedTuple):
-    """What the configured peers report about a cluster: the highest timeline that they know, which of them
+    """What the other nodes report about a cluster: the highest timeline that they know, which of them
     serve it, which did not respond, and which are running but did not report their state."""
 
     seen: Seen
     serving: tuple[str, ...] = ()
     silent: tuple[str, ...] = ()
     denying: tuple[str, ...] = ()
+    outdated: InUse | None = None
+    """The refusal of the `Roster`."""
 
     def refuse_if_serving(self, cluster_id: bytes) -> None:
-        """InUse if a peer serves the cluster, or may do so. One that did not respond does not block."""
+        """InUse if a peer serves the cluster, or may do so, now or when it returns. Silence alone does not
+        block."""
         if self.serving:
             raise InUse(
                 f"cluster {cluster_id.hex()} is alive: {', '.join(self.serving)} serves it",
                 remedy="stop it on all nodes first, or restore to another directory with --to",
             )
+        if self.outdated is not None:
+            raise self.outdated
         if self.denying:
             raise access_denied(", ".join(self.denying))
 
@@ -50,9 +56,9 @@ def access_denied(peer: str) -> InUse:
 NO_PEERS = PeerReplies(Seen())
 
 
-async def refuse_living_cluster(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> Seen:
-    """InUse if one of these peers serves this cluster. Returns the highest timeline that they know."""
-    replies = await query_peers(net, peers, cluster_id)
+async def refuse_living_cluster(net: Net, roster: Roster, cluster_id: bytes) -> Seen:
+    """InUse if one of these nodes serves this cluster. Returns the highest timeline that they know."""
+    replies = await query_peers(net, roster, cluster_id)
     replies.refuse_if_serving(cluster_id)
     return replies.seen
 
@@ -72,8 +78,9 @@ async def query_peer(net: Net, address: str) -> Mapping[str, Any] | None:
     raise Unavailable("its response is not that of a neumann node")
 
 
-async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> PeerReplies:
-    """Query all peers about this cluster, in parallel."""
+async def query_peers(net: Net, roster: Roster, cluster_id: bytes) -> PeerReplies:
+    """Query all nodes about this cluster, in parallel."""
+    peers = {**roster.unlisted, **roster.peers}
     if not peers:
         return NO_PEERS
     import asyncio  # loading it takes as long as a small restore
@@ -85,7 +92,10 @@ async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> 
         try:
             report = await query_peer(net, address)
         except NeumannError as error:
-            denying.append(f"{node_id} at {address} ({error.message})")
+            if node_id in roster.peers:
+                denying.append(f"{node_id} at {address} ({error.message})")
+            else:  # The address may have a new owner, and an operator cannot remove it from the log.
+                silent.append(node_id)
             return
         if report is None:
             silent.append(node_id)
@@ -96,4 +106,6 @@ async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> 
                 seen |= Seen.of(history_format.decode(report["history"], f"the response of {node_id}"))
 
     await asyncio.gather(*(query(*peer) for peer in sorted(peers.items())))
-    return PeerReplies(seen, tuple(sorted(alive)), tuple(sorted(silent)), tuple(sorted(denying)))
+    return PeerReplies(
+        seen, tuple(sorted(alive)), tuple(sorted(silent)), tuple(sorted(denying)), roster.refusal
+    )

@@ -25,6 +25,7 @@ from neumann.backup.restore import lost_end, newest_backup
 from neumann.backup.restore.base_tables import check_tables, find_tables
 from neumann.backup.restore.bases import CANDIDATES, has_nearer_base, unlikely_backups
 from neumann.backup.restore.clock_errors import refuse_unreliable_time
+from neumann.backup.restore.membership import Membership
 from neumann.backup.restore.notes import notes_on_missing_log, notes_on_path
 from neumann.backup.restore.path import (
     RecoveryPath,
@@ -95,6 +96,8 @@ class Plan:
     finder: PathFinder
     corrupt: Mapping[str, str]
     """The directories of the snapshots that have turned out to be corrupt, each with its error."""
+    memberships: tuple[Membership, ...]
+    """The memberships at the snapshots that were read, which include the newest."""
 
     def __enter__(self) -> Self:
         return self
@@ -119,6 +122,7 @@ class Choice(NamedTuple):
     path: RecoveryPath
     notes: list[str]
     has_snapshots: bool
+    memberships: tuple[Membership, ...]
 
 
 class PathFinder:
@@ -176,7 +180,7 @@ class PathFinder:
             evidence = lost_end.evidence_beyond(catalog, path, archive.backups, self._recorded)
             if evidence is not None:  # A running cluster may have written it after the log was listed.
                 return self.plan(request, None, corrupt, evidence)
-        return Plan(request, catalog, path, tuple(notes), self, corrupt)
+        return Plan(request, catalog, path, tuple(notes), self, corrupt, choice.memberships)
 
     def _list_archive(self, request: Request, catalog: Catalog | None) -> Archive:
         files = self._env.backends
@@ -283,6 +287,7 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
     backups, incomplete = snapshots_in(env.backends, archive.backups, archive.listed)
     notes = list(incomplete)
     snapshots = _candidates(env, request, catalog, backups, notes)
+    memberships = tuple(Membership.of(snapshot.manifest) for snapshot in snapshots)
     corruption: Corrupt | None = None
     while True:
         bases = snapshots + empty_snapshots(catalog, snapshots, request.block_bytes)
@@ -303,7 +308,7 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
         try:
             if snapshot.directory:
                 check(env.backends, snapshot)
-            return Choice(path, notes, bool(backups))
+            return Choice(path, notes, bool(backups), memberships)
         except (Corrupt, FileNotFoundError) as error:
             notes.append(f"snapshot {snapshot.manifest.snapshot_id} is corrupt and not used: {error}")
             corruption = corruption or Corrupt(f"{snapshot.kind} {snapshot.directory} is corrupt: {error}")

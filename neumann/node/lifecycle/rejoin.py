@@ -8,8 +8,9 @@ need the state of a voter. So `refusal` lets it go only for one of these reasons
   committed.
 - The cluster has removed this node (`was_removed`). A peer that has just joined can't confirm that, because
   it may know an older configuration than this node.
-- The server is stopped, no peer responds, and this node is not the only voter. Then the whole cluster is
-  stopped, as before a restore, and the operator who ran the command has stopped it.
+- The server is stopped, no peer responds, no other recorded member serves, and this node is not the only
+  voter. Then the whole cluster is stopped, as before a restore, and the operator who ran the command has
+  stopped it.
 
 **What must hold (R1).** Once the state is set aside, every configuration that is in force or may
 come into force has a majority of voters without this node, with every acknowledged frame. No vote is lost:
@@ -42,7 +43,9 @@ from typing import Any, NamedTuple
 
 from neumann.backup.restore import swap
 from neumann.backup.restore.adopt import read_identity
+from neumann.backup.restore.membership import newest_membership
 from neumann.backup.restore.peers import query_peers
+from neumann.backup.restore.roster import Roster, roster_of
 from neumann.config import Config
 from neumann.env import Disk, Env, Net
 from neumann.env.files import is_full, read_file
@@ -251,16 +254,22 @@ def departure_of_disk(disk: Disk, paths: Paths, node_id: str) -> Departure:
     return Departure(node_id, storage_id, vote.start_number, vote.term)
 
 
-async def request_consent_offline(env: Env, config: Config) -> None:
-    """Ask whether the state of this stopped node may go. RefusedByState or Unavailable if it has to stay."""
+async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
+    """Ask whether the state of this stopped node may go, and return notes for the operator. RefusedByState or
+    Unavailable if it has to stay."""
     own = config.node
     paths = Paths(config.node.data_dir)
     formation = Formation(env, config, paths, 0)
     try:
         on_disk = look(env.disk, paths, own.id, own.advertise)
         if not on_disk.vote:
-            return
+            return ()
+        cluster_id = on_disk.history.cluster_id if on_disk.history is not None else b""
+        roster = roster_of(own.id, own.advertise, own.others, newest_membership(env.disk, paths, cluster_id))
         reports = await formation.probe_after_wait()
+        for node_id, report in (await formation.probe(roster.unlisted)).items():
+            if report.serves and report.history is not None and report.history.cluster_id == cluster_id:
+                reports[node_id] = report
         refused = refusal(on_disk, own.id, reports, is_stopped=True)
         if refused is not None:
             raise refused
@@ -272,13 +281,14 @@ async def request_consent_offline(env: Env, config: Config) -> None:
             await request_consent(
                 env.net, peer, departure._replace(address=own.advertise if on_disk.moved else "")
             )
+        return roster.notes
     finally:
         formation.close()
 
 
 async def _refuse_unless_all_down(net: Net, peers: Mapping[str, str]) -> None:
     """A peer without a usable report may be running, for example with other certificates."""
-    replies = await query_peers(net, peers, b"")
+    replies = await query_peers(net, Roster(peers), b"")
     if running := replies.denying or sorted(peers.keys() - replies.silent):
         raise RefusedByState(
             f"the cluster may need this node's state: no report from {', '.join(running)}, which is running; "

@@ -171,11 +171,14 @@ def headers_of(data: bytes, where: str) -> list[FrameHeader]:
 
 def configurations_of(data: bytes, where: str, through_index: int | None = None) -> list[Configuration]:
     """The configurations in a segment file's good frames, in order; Corrupt without a good header."""
-    frames = headers_of(data, where)
-    if through_index is not None:
-        frames = [frame for frame in frames if frame.last_index <= through_index]
-    specials = _specials(data, frames, Kind.CONFIGURATION)
-    return [entry for _, entry in specials if isinstance(entry, Configuration)]
+    entries = configuration_entries(data, where)
+    return [entry for header, entry in entries if through_index is None or header.last_index <= through_index]
+
+
+def configuration_entries(data: bytes, where: str) -> list[tuple[FrameHeader, Configuration]]:
+    """As `configurations_of`, each with the header of its frame."""
+    specials = _specials(data, headers_of(data, where), Kind.CONFIGURATION)
+    return [(header, entry) for header, entry in specials if isinstance(entry, Configuration)]
 
 
 def _restore_points(data: bytes, frames: list[FrameHeader]) -> list[RestorePoint]:

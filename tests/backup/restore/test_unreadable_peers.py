@@ -10,6 +10,7 @@ import pytest
 
 from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.backup.restore.peers import query_peers
+from neumann.backup.restore.roster import Roster
 from neumann.cli.certificates import create_certificates
 from neumann.config import SecurityConfig
 from neumann.env.net import RealNet
@@ -43,7 +44,7 @@ def tls(tmp_path_factory):
 async def replies_of(address, tls=None):
     net = RealNet(tls)
     try:
-        return await query_peers(net, {"n1": address}, b"another cluster")
+        return await query_peers(net, Roster({"n1": address}), b"another cluster")
     finally:
         await net.close()
 

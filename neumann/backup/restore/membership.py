@@ -1,0 +1,102 @@
+"""Finds the newest membership that a data directory or an archive records.
+
+It is the newest one and not that of the recovery target, because it tells which nodes may be running now.
+A restore must work when files are corrupt, so a file that cannot be read is reported and skipped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from neumann.backup.archive.catalog import NO_END, Catalog
+from neumann.backup.archive.timelines import ended_ns
+from neumann.env.interfaces import Disk
+from neumann.errors import Corrupt, NeumannError
+from neumann.format.ids import Configuration, Timeline
+from neumann.format.manifest import Manifest
+from neumann.format.names import Paths
+from neumann.storage.store.manifests import kept_manifests
+from neumann.storage.wal.segment_file import configuration_entries
+
+
+class Membership(NamedTuple):
+    """A configuration, and a position in the log at which it was in force. The maximum is the newest."""
+
+    timeline: Timeline
+    term: int
+    log_index: int
+    configuration: Configuration
+
+    @classmethod
+    def of(cls, manifest: Manifest) -> Membership:
+        """The membership at a snapshot."""
+        point = manifest.point
+        return cls(manifest.history.timeline, point.term, point.index, manifest.configuration)
+
+
+class Recorded(NamedTuple):
+    """The newest configuration, which has no members if none was found, and the errors of the search."""
+
+    configuration: Configuration
+    errors: list[str]
+
+
+def newest_membership(
+    disk: Disk,
+    paths: Paths,
+    cluster_id: bytes,
+    snapshots: Iterable[Membership] = (),
+    archive: Catalog | None = None,
+) -> Recorded:
+    """Search the data directory and the archive. `snapshots` are of the manifests that the caller has read.
+    Only the log after the newest snapshot is read."""
+    errors: list[str] = []
+    found = list(snapshots)
+    with _collecting(errors):
+        manifests = kept_manifests(disk, paths.store)
+        found += [Membership.of(one) for one in manifests if one.history.cluster_id == cluster_id]
+    if archive is not None:
+        with _collecting(errors):
+            found = _on_current_timeline(archive, found)
+    if not found:
+        return Recorded(Configuration(), errors or [f"{paths.store} has no readable manifest"])
+    base = max(found)
+    with _collecting(errors):
+        found.extend(_changes_after(base, Catalog(disk, paths.wal)))
+    if archive is not None:
+        with _collecting(errors):
+            found.extend(_changes_after(base, archive))
+    return Recorded(max(found).configuration, errors)
+
+
+@contextlib.contextmanager
+def _collecting(errors: list[str]) -> Iterator[None]:
+    try:
+        yield
+    except NeumannError as error:
+        errors.append(error.message)
+    except OSError as error:
+        errors.append(str(error))
+
+
+def _on_current_timeline(archive: Catalog, snapshots: list[Membership]) -> list[Membership]:
+    """The snapshots of the highest timeline that is neither retired nor fenced, or else its start."""
+    for timeline in sorted({*archive.timelines, *(one.timeline for one in snapshots)}, reverse=True):
+        if timeline not in archive.retired and ended_ns(archive, timeline) is None:
+            start = Membership(timeline, 0, 0, Configuration())
+            return [one for one in snapshots if one.timeline == timeline] or [start]
+    return snapshots
+
+
+def _changes_after(base: Membership, log: Catalog) -> Iterator[Membership]:
+    """Yields the changes in the usable segments, and then raises Corrupt if any segment was unusable."""
+    timeline, first_index = base.timeline, base.log_index + 1
+    unread = {index for _, index in log.keys(timeline, first_index, NO_END)}
+    for segment in log.walk(timeline, first_index, bodies=True):
+        unread.remove(segment.first_index)
+        for header, configuration in configuration_entries(log.reader.read(segment), segment.path):
+            yield Membership(timeline, header.term, header.last_index, configuration)
+    if unread:
+        raise Corrupt(f"the segment at index {min(unread)} in {log.directory} cannot be read")

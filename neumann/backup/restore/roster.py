@@ -1,0 +1,67 @@
+"""The nodes that a command queries before it replaces a member's state: `peers`, and the recorded members.
+
+`peers` alone is not enough, because it is out of date once machines have been replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+from neumann.backup.restore.destination import RestorePlan
+from neumann.backup.restore.membership import Recorded, newest_membership
+from neumann.env.interfaces import Disk
+from neumann.errors import InUse
+from neumann.format.names import Paths
+from neumann.format.peer_list import describe_difference, expected_peers, update_step
+
+
+@dataclass(frozen=True, slots=True)
+class Roster:
+    """The addresses of the other nodes, by node id, and what the operator must know about them."""
+
+    peers: Mapping[str, str] = field(default_factory=dict)
+    unlisted: Mapping[str, str] = field(default_factory=dict)
+    """The recorded members that `peers` lacks."""
+    notes: tuple[str, ...] = ()
+    refusal: InUse | None = None
+    """Set if no new timeline may begin until `peers` is updated."""
+
+
+def roster_of(node_id: str, address: str, peers: Mapping[str, str], recorded: Recorded) -> Roster:
+    """Compare the `peers` of the node at this address with the recorded membership."""
+    configuration = recorded.configuration
+    notes = [f"members that are not in `peers` may be overlooked: {error}" for error in recorded.errors]
+    own = configuration.member(node_id)
+    if own is None or own.address != address:  # a trial or a new site, which may run beside production
+        return Roster(peers, notes=tuple(notes))
+    expected = expected_peers(configuration, peers)
+    unlisted = {other: expected[other] for other in sorted(expected.keys() - {node_id, *peers})}
+    difference, step = describe_difference(node_id, peers, expected), update_step(configuration, expected)
+    if difference:
+        notes.append(f"{difference}; to match the recorded membership, {step}")
+    # Without a removed node in it, `peers` may be short on purpose, to continue on fewer or other machines.
+    names_removed = any(other in configuration.removed for other in peers)
+    voters = [voter for voter in configuration.voters if voter in unlisted]
+    refusal = None
+    if names_removed and 2 * len(voters) > len(configuration.voters):
+        refusal = InUse(
+            f"{difference}; {', '.join(voters)} could elect a leader, and accept writes beside this node",
+            remedy=f"{step}, and run this command again",
+            detail={"reason": "outdated_peers", "peers": expected},
+        )
+    return Roster(peers, unlisted, tuple(notes), refusal)
+
+
+def roster_of_restore(disk: Disk, plan: RestorePlan) -> Roster:
+    """The roster of an operator's restore. A restore beside the cluster queries no node."""
+    destination = plan.destination
+    if destination.is_restore_test:
+        return Roster()
+    paths, cluster_id = Paths(destination.data_dir), plan.path.cut.history.cluster_id
+    recorded = newest_membership(disk, paths, cluster_id, plan.memberships, plan.catalog)
+    roster = roster_of(destination.node_id, destination.address, destination.peers, recorded)
+    if roster.refusal is None:
+        return roster
+    # A dry run only warns, because scripts use its exit code to check the archive.
+    return replace(roster, notes=(*roster.notes, "the restore is refused until `peers` is updated"))

@@ -1,0 +1,33 @@
+"""An offline rejoin asks the recorded members. Bug: with an outdated `peers`, it took a running cluster for a
+stopped one, and gave up a state without the leader's consent."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from neumann.format.peer_list import peers_line
+from neumann.node.lifecycle.rejoin import request_consent_offline
+from neumann.runtime import real_env
+from tests.support.nodes import cluster, leads, suspend_election_timeouts, until
+
+
+@pytest.mark.integration
+async def test_the_leader_is_asked_although_peers_lacks_it(tmp_path):
+    async with cluster(tmp_path) as running:
+        suspend_election_timeouts(running)
+        leader = next(one.node.replica for one in running if leads(one.node))
+        leaving = next(one for one in running if not leads(one.node))
+        config, raft = leaving.node.config, leaving.node.replica.raft
+        await until(lambda: raft.durable_index >= leader.raft.configuration_index, "it has the membership")
+        running.remove(leaving)
+        await leaving.stop()
+        assert leader.raft.progress[config.node.id].incarnation is not None
+        env = real_env()
+        try:
+            (note,) = await request_consent_offline(env, replace(config, node=replace(config.node, peers={})))
+        finally:
+            await env.net.close()
+        assert peers_line(config.node.peers) in note
+        assert leader.raft.progress[config.node.id].incarnation is None, "the leader no longer counts on it"
