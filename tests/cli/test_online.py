@@ -240,5 +240,7 @@ def test_members_are_added_listed_and_removed(online: Admin) -> None:
     listed = online("member-list", "--format", "json").json
     assert [(line["node_id"], line["joined"]) for line in listed["members"]] == [("n1", True), ("n9", False)]
     removed = online("member-remove", "n9")
-    assert removed.code == 0 and removed.out.splitlines()[-1] == "removed  n9"
+    assert removed.code == 0 and "removed  n9" in removed.out.splitlines()
+    own = f"n1={listed['members'][0]['address']}"
+    assert f'peers = ["{own}", "n9=127.0.0.1:9"]' in added.out and f'peers = ["{own}"]' in removed.out
     assert online("leader-transfer", "--to", "n1").out.startswith("n1 is the leader")
