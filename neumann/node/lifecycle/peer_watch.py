@@ -1,11 +1,13 @@
 """What a running node learns from its peers besides Raft, and what it reports to them.
 
-The probes find another timeline (discovery/split_brain.py) and this node's removal.
+The probes find another timeline (discovery/split_brain.py), this node's removal, and members whose addition
+it has missed (replica/reported_members.py).
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import astuple
 from typing import Any
 
@@ -13,6 +15,7 @@ from neumann.format.limits import FENCING_LEVEL
 from neumann.node import status
 from neumann.node.discovery.decision import (
     Action,
+    PeerReport,
     was_removed,
 )
 from neumann.node.lifecycle.host import Host
@@ -20,6 +23,7 @@ from neumann.node.lifecycle.member_poll import MemberPoll
 from neumann.node.lifecycle.starter import Starter
 from neumann.node.lifecycle.state_check import StateCheck
 from neumann.node.replica.replica import Replica
+from neumann.node.replica.reported_members import NONE_REPORTED, ReportedMembers
 
 _WATCH_S = 1.0
 
@@ -35,8 +39,13 @@ class PeerWatch:
 
     def start(self, replica: Replica) -> None:
         """Probe in the background until this replica is closed."""
-        self._host.spawn(self._watch(replica))
-        self._host.spawn(MemberPoll(self._host, replica).run())
+        host = self._host
+        _accept_members(replica, self._starter.reports)
+        if replica.raft.memberships.others and not (host.formation.peers or host.guard.has_evaluated):
+            host.guard.serves = False  # `peers` is empty, but a member may serve another timeline
+            self.update_guard(replica)
+        host.spawn(self._watch(replica))
+        host.spawn(MemberPoll(host, replica).run())
 
     def who(self) -> dict[str, Any]:
         """This node's response to the probe of a peer."""
@@ -68,7 +77,7 @@ class PeerWatch:
         try:
             has_fencing = replica.state.feature_level >= FENCING_LEVEL
             reports = await (host.guard.probe(replica) if has_fencing else host.formation.probe())
-            decision = self._starter.decide(reports, host.state_of(replica))
+            decision = self._starter.decide(self._of_peers(reports), host.state_of(replica))
             if decision.action is not Action.RUN:
                 await self._starter.close_and_wait(replica, decision)
             elif not has_fencing:
@@ -85,20 +94,40 @@ class PeerWatch:
 
     async def _probe_peers(self, replica: Replica) -> None:
         """A leader asks whether another timeline is served. A replica without a leader asks whether
-        the cluster has removed it: a removed member gets no messages."""
+        the cluster has removed it: a removed member gets no messages. It also asks who the members are, and
+        so does a follower that does not know the address of its leader."""
         host = self._host
         has_fencing = replica.state.feature_level >= FENCING_LEVEL
         self._state_check.update(is_led=bool(replica.raft.leader))
-        if replica.raft.leader:
-            if host.formation.peers and has_fencing and replica.raft.role == "leader":
+        if not replica.newer_members:
+            replica.reported_members = NONE_REPORTED  # a later change must not bring them back
+        if replica.raft.role == "leader" or replica.leader_elsewhere:
+            if host.config.node.listen and has_fencing and replica.raft.role == "leader":
                 await host.guard.probe(replica)
             else:
                 host.formation.forget()  # it does not probe now, so the results would become outdated
             return
         self._starter.reports = await host.formation.probe(host.peers_and_voters(replica))
-        reports = {n: report for n, report in self._starter.reports.items() if n in host.formation.peers}
-        removed = was_removed(host.state_of(replica), host.config.node.id, reports)
+        reports = self._starter.reports
+        _accept_members(replica, reports)
+        removed = was_removed(host.state_of(replica), host.config.node.id, self._of_peers(reports))
         if removed is not None:
             await self._starter.close_and_wait(replica, removed)
         elif has_fencing:
             host.guard.observe(replica, reports)
+
+    def _of_peers(self, reports: Mapping[str, PeerReport]) -> dict[str, PeerReport]:
+        """Only these reports may close the replica, because a waiting node probes only its `peers`."""
+        return {n: report for n, report in reports.items() if n in self._host.formation.peers}
+
+
+def _accept_members(replica: Replica, reports: Mapping[str, PeerReport]) -> None:
+    """Remember the newest committed membership that nodes of the replica's own history report."""
+    index, addresses = replica.reported_members
+    related = [report for report in reports.values() if report.history == replica.manifest.history]
+    members = frozenset(addresses)
+    for report in related:
+        if report.members_index > index:
+            index, members = report.members_index, report.members
+    known = {**addresses, **{one.leader: one.leader_address for one in related if one.leader_address}}
+    replica.reported_members = ReportedMembers(index, {n: known.get(n, "") for n in sorted(members)})

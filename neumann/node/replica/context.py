@@ -8,6 +8,7 @@ loop; only `wait_until` waits.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
@@ -23,6 +24,7 @@ from neumann.format.names import Paths
 from neumann.format.node_files import Identity
 from neumann.format.special import Special
 from neumann.node.replica.metrics import Metrics
+from neumann.node.replica.reported_members import NONE_REPORTED, ReportedMembers
 from neumann.node.replica.waiters import Condition, Waiters
 from neumann.raft import Raft
 from neumann.remedy import admin_command
@@ -57,6 +59,7 @@ class Context(ABC):
     store: LsmTree
     state: MachineState
     waiters: Waiters
+    reported_members: ReportedMembers = NONE_REPORTED
     has_ended = False
     page: ChangePage | None = None
     """In a node process: what validates the rows that applications have cached."""
@@ -124,9 +127,17 @@ class Context(ABC):
 
     def address_of(self, node_id: str) -> str:
         """The address of that node, or "". It comes from the replicated configuration. A follower far behind
-        may lack the entry that gave the leader its address, so `peers` of the config file is the fallback."""
+        may lack the entry that gave the leader its address, so `peers` and the reports of other nodes are the
+        fallbacks."""
         known = self.raft.configuration.member(node_id)
-        return (known.address if known else "") or self.config.node.peers.get(node_id, "")
+        address = (known.address if known else "") or self.config.node.peers.get(node_id, "")
+        return address or self.newer_members.get(node_id, "")
+
+    @property
+    def newer_members(self) -> Mapping[str, str]:
+        """The addresses of the reported members, by node id, until this node's own membership is as new."""
+        reported = self.reported_members
+        return reported.addresses if reported.is_needed_by(self.raft) else {}
 
     @property
     def leader_elsewhere(self) -> str:
