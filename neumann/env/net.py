@@ -19,7 +19,7 @@ from neumann.config import split_address
 from neumann.env.coalescing import CoalescingWriter
 from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, PeerHandler
 from neumann.env.tls import Tls, describe, is_encrypted, name_of_peer
-from neumann.errors import OutcomeUnknown, Unavailable
+from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import rpc
 
 _OUTBOX_BYTES_MAX = 64 * 1024 * 1024
@@ -48,8 +48,9 @@ class _Link(asyncio.Protocol):
 
     The error of a call has `detail["reached"]` if a process at the address has reacted since the last dial:
     it is running, although the call failed. `detail["cause"]` is "lookup" if the name does not resolve,
-    "handshake" if TLS fails or the peer closes a new connection without a response, and "busy" if the call
-    times out while other responses arrive.
+    "handshake" if TLS fails or the peer closes a new connection without a response, "refused" if it closes
+    the connection because this node is not a member there, and "busy" if the call times out while other
+    responses arrive.
 
     A call does not time out while a large response is arriving: that is its own, or its own waits behind it.
     """
@@ -138,6 +139,7 @@ class _Link(asyncio.Protocol):
 
     def pause(self) -> None:
         """Drop messages for a while, unless a call opens the connection."""
+        self._waiting = []
         self._paused_until_s = asyncio.get_running_loop().time() + WRONG_PEER_PAUSE_S
 
     def retire(self) -> None:
@@ -247,6 +249,8 @@ class _Link(asyncio.Protocol):
             if message[1] == "raft" and self.handler is not None:
                 self.handler.on_reply(self.address, message[2][0], self._peer)
             return
+        if message[0] == rpc.RESPONSE and message[1] == 0 and message[2] is not None:
+            self._note_refusal(rpc.error_from_wire(message[2]))
         future = self._calls.pop(message[1], None) if message[0] == rpc.RESPONSE else None
         if future is None or future.done():
             return
@@ -254,6 +258,12 @@ class _Link(asyncio.Protocol):
             future.set_exception(rpc.error_from_wire(message[2]))
         else:
             future.set_result(message[3])
+
+    def _note_refusal(self, error: NeumannError) -> None:
+        """A peer that refuses a Raft message closes the connection. The calls that break with it must not
+        report that peer as silent."""
+        if error.detail.get("cause") == "refused":
+            self._failure = "refused", f"{self.address} refuses this node"
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._transport is not None:

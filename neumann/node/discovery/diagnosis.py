@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from neumann.errors import BackPressure, NeumannError, Unauthorized
 from neumann.format.history import History
+from neumann.format.ids import Timeline
 from neumann.format.status import Problem
 from neumann.node.discovery import quorum_loss
 from neumann.node.discovery.decision import PeerReport
@@ -15,14 +16,18 @@ SILENT, UNRESOLVED = "silent", "unresolved"
 """The steps of a peer that may be down. Any other step means that something runs at its address."""
 BUSY, REFUSED, WRONG_RESPONSE = "busy", "refused", "response"
 LEADER_PORT = "leader-port"
+COPY_PEERS = "in case they were replaced, copy `peers` from the status of a member, and reload"
 _SYNCS_PER_ELECTION = 4
 
 
 def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
     """The problem behind a failed probe. `own` is ID=HOST:PORT of this node."""
     where, cause = f"{peer} at {address}", error.detail.get("cause")
-    if isinstance(error, Unauthorized):
-        remedy = f"{admin_command('member-add', own)} on {peer}; or correct this node's certificate"
+    if isinstance(error, Unauthorized) or cause == "refused":
+        remedy = (
+            f"{admin_command('member-add', own)} on {peer}; if this node is a member already, "
+            f"add it to `peers` on {peer}; or correct this node's certificate"
+        )
         return Problem(REFUSED, f"{where} refuses this node, which is not a member or peer there", remedy)
     if cause == "busy" or isinstance(error, BackPressure):
         return Problem(BUSY, f"{where} is too busy to respond", f"wait, or reduce the load on {peer}")
@@ -38,6 +43,16 @@ def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
 def of_wrong_response(peer: str, address: str, what: str) -> Problem:
     """The problem of an address at which something other than the peer responds."""
     return Problem(WRONG_RESPONSE, f"{peer} at {address} {what}", f"correct the address of {peer} in `peers`")
+
+
+def of_restored_member(member: str, timeline: Timeline, own: str) -> Problem:
+    """The problem of a leader that a member on a newer timeline refuses. `own` is its ID=HOST:PORT."""
+    return Problem(
+        REFUSED,
+        f"the member {member} serves the newer timeline {timeline}, and refuses this node",
+        f'add "{own}" to `peers` on {member} and run {admin_command("reload")} there, so that one of the '
+        f"timelines is fenced; or stop {member} if it was restored by mistake",
+    )
 
 
 def of_unreachable_leader(node_id: str, leader: str, address: str, failure: Problem) -> Problem:
@@ -93,4 +108,7 @@ def revise(
         if report.serves:
             other = f"{peer} serves another cluster or timeline"
             return reason, f"correct `peers`, because {other}; to join it: {admin_command('rejoin')}"
+    if unreachable and not reports:
+        start_them, _, if_lost = remedy.partition("; ")
+        remedy = f"{start_them}; {COPY_PEERS}; {if_lost}"
     return reason, "; ".join([*(problem.remedy for problem in problems), remedy])

@@ -1,7 +1,10 @@
 """Split-brain detection: a leader checks whether its peers serve another timeline, and which one is fenced.
 
 fencing.py has the rule. A leader probes at its first leadership, before it serves, then once a second.
-It probes the configured peers that are not members or are silent: such a peer may belong to another timeline.
+It probes its silent members, and the configured peers that are not members: they may be on another timeline.
+With TLS, a restored member refuses a leader that its `peers` lacks. The timelines then cannot be compared,
+and the restored one may never learn of this one. So this one is not fenced, but does not serve meanwhile.
+
 Feature level 2 brings the entry `Ended`. At level 1, startup.decide compares the timelines once per start.
 """
 
@@ -10,13 +13,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from typing import NamedTuple
 
 from neumann.errors import NeumannError
-from neumann.format.history import decode, encode
+from neumann.format import rpc
+from neumann.format.history import decode, encode, relation
+from neumann.format.ids import Timeline
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.special import Ended
-from neumann.node.discovery import fencing, quorum_loss
+from neumann.node.discovery import diagnosis, fencing, quorum_loss
 from neumann.node.discovery.decision import PeerReport
 from neumann.node.discovery.fencing import Meeting, PeerTimeline
 from neumann.node.discovery.formation import Formation
@@ -26,6 +32,15 @@ log = logging.getLogger(__name__)
 
 _HEARD_NS = 1_000_000_000
 _NOTIFY_TIMEOUT_S = 1.0
+_HELLO_TIMEOUT_S = 2.0
+_RESTORED_ROUNDS = 3  # a single lost response must not let this timeline accept writes again
+
+
+class _RestoredMember(NamedTuple):
+    """A member that refuses this leader and serves a higher timeline, and the rounds since it last did."""
+
+    timeline: Timeline
+    silent: int = 0
 
 
 class TimelineGuard:
@@ -44,6 +59,7 @@ class TimelineGuard:
         self._meeting: Meeting | None = None
         self._beside: list[PeerTimeline] = []
         self._callers: dict[str, PeerReport] = {}
+        self._restored_members: dict[str, _RestoredMember] = {}
 
     @property
     def is_ending(self) -> bool:
@@ -60,11 +76,17 @@ class TimelineGuard:
             self._leadership = replica, replica.raft.term
             self._is_ending = False
             self._meeting = None
+            self._restored_members = {}
             self._callers = {}
 
     def reason(self, replica: Replica) -> tuple[str, str]:
         """(why this timeline does not serve, what to do), or empty texts if no other timeline is the
         reason."""
+        if self._restored_members and replica.raft.role == "leader":
+            node_id, member = min(self._restored_members.items())
+            node = replica.config.node
+            problem = diagnosis.of_restored_member(node_id, member.timeline, f"{node.id}={node.advertise}")
+            return problem.cause, problem.remedy
         if not self._beside or self._beside[0].timeline == replica.identity.timeline:  # it has rejoined
             return "", ""
         other = self._beside[0]
@@ -86,11 +108,12 @@ class TimelineGuard:
         self._is_probing = True
         try:
             self._enter_term(replica)
-            non_members = self._non_members(replica)
             callers = self._callers
             self._callers = {}
-            reports = await self._formation.probe(non_members)
-            reports |= {n: a for n, a in callers.items() if n in non_members and n not in reports}
+            reports = await self._formation.probe(self._unheard(replica))
+            members = replica.raft.configuration
+            reports |= {n: a for n, a in callers.items() if members.member(n) is None and n not in reports}
+            await self._check_refusals(replica, reports)
             self.observe(replica, reports)
             if self._beside:  # it must first apply an entry of its own term
                 await replica.wait_until(lambda: replica.is_settled or replica.raft.role != "leader")
@@ -99,6 +122,22 @@ class TimelineGuard:
             return reports
         finally:
             self._is_probing = False
+
+    async def _check_refusals(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
+        """Find the members that have refused the last probe, and serve a higher timeline."""
+        restored = {
+            node_id: member._replace(silent=member.silent + 1)
+            for node_id, member in self._restored_members.items()
+            if node_id not in reports and member.silent < _RESTORED_ROUNDS
+        }
+        for node_id, address in self._unheard(replica).items():
+            failure = self._formation.unreachable.get(node_id)
+            has_refused = failure is not None and failure.step == diagnosis.REFUSED
+            if has_refused and replica.raft.configuration.member(node_id) is not None:
+                timeline = await _served_timeline(replica, node_id, address)
+                if timeline is not None and timeline > replica.identity.timeline:
+                    restored[node_id] = _RestoredMember(timeline)
+        self._restored_members = restored
 
     async def _evaluate(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
         own = replica.manifest.history
@@ -122,23 +161,26 @@ class TimelineGuard:
                 await self._end(replica, lower, why)
         self._is_ending = state.ended is None and self._meeting is not None and self._meeting.is_lost
         served = self.serves
-        self.serves = state.ended is not None or (self._meeting or winner) is None
+        self.serves = state.ended is not None or not (self._meeting or winner or self._restored_members)
         self.has_evaluated = True
         if self.serves != served:
             replica.changed()
         if state.ended is None and winner is None:
-            await self._notify_higher_timelines(replica, fencing.led_beside(own, reports))
+            await self._notify_higher_timelines(replica, reports)
 
-    async def _notify_higher_timelines(self, replica: Replica, others: Sequence[PeerTimeline]) -> None:
+    async def _notify_higher_timelines(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
         """Report that this timeline still runs. Their nodes may be unable to probe. A timeline that is about
         to end reports that it has ended, and needs to hear it once more."""
         own = replica.manifest.history
         params: list[object] = [replica.identity.node_id, encode(own)]
-        for other in others:
-            if own.timeline < other.timeline and other.node_id in self._formation.peers:  # after a reload
-                with contextlib.suppress(NeumannError):  # the next round tells it again
-                    address = self._formation.peers[other.node_id]
-                    await replica.env.net.call(address, fencing.BESIDE, params, _NOTIFY_TIMEOUT_S)
+        known = self._unheard(replica)
+        higher = [
+            reports[one.node_id] for one in fencing.led_beside(own, reports) if one.timeline > own.timeline
+        ]
+        leaders = {known.get(report.leader, report.leader_address) for report in higher}
+        for address in sorted(filter(None, leaders)):
+            with contextlib.suppress(NeumannError):  # the next round tells it again
+                await replica.env.net.call(address, fencing.BESIDE, params, _NOTIFY_TIMEOUT_S)
 
     async def announce_stop(self, replica: Replica) -> None:
         """A stopping follower has its leader log that the term has lasted until now, and waits briefly for
@@ -159,17 +201,19 @@ class TimelineGuard:
             log.info("stopping without a last entry from the leader: %r", error)
 
     def on_beside(self, replica: Replica, node_id: str, data: bytes) -> int:
-        """The leader of a lower timeline calls. It counts like a report if it is a configured peer that
-        can't be probed, and no member here: a copy of a member's old disk may call too.
+        """The leader of a lower timeline calls. It counts like a report if the caller is a configured peer,
+        or leads a timeline from which this one was restored. It must not be a member here, because a copy of
+        a member's old disk may call too.
 
         With this node's own history, the call is an `announce_stop`. Returns the last index of the log."""
         history = decode(data, f"the history that {node_id} sent")
         if history == replica.manifest.history and replica.state.pause is None:
             replica.record_activity()
-        is_non_member = (
-            replica.raft.configuration.member(node_id) is None and node_id in self._formation.peers
+        is_known = (
+            node_id in self._formation.peers or relation(replica.manifest.history, history) == "ancestor"
         )
-        if is_non_member and history.timeline < replica.identity.timeline:
+        is_member = replica.raft.configuration.member(node_id) is not None
+        if is_known and not is_member and history.timeline < replica.identity.timeline:
             self._enter_term(replica)
             self._callers[node_id] = PeerReport(node_id, history=history, leader=node_id)
         return replica.raft.last.index
@@ -188,9 +232,23 @@ class TimelineGuard:
         except NeumannError as error:
             log.warning("timeline %s has not ended yet: %s", replica.identity.timeline, error)
 
-    def _non_members(self, replica: Replica) -> dict[str, str]:
-        """Configured peers that this leader has not heard as members of its timeline lately."""
+    def _unheard(self, replica: Replica) -> dict[str, str]:
+        """The addresses of the members and peers that this leader has not heard on its timeline lately."""
         now = replica.env.clock.monotonic_ns()
         states = replica.peers.states
         heard = {node_id for node_id, state in states.items() if now - state.heard_ns <= _HEARD_NS}
-        return {n: address for n, address in self._formation.peers.items() if n not in heard}
+        heard.add(replica.identity.node_id)
+        members = {member.node_id: member.address for member in replica.raft.configuration.members}
+        return {n: at for n, at in {**members, **self._formation.peers}.items() if at and n not in heard}
+
+
+async def _served_timeline(replica: Replica, node_id: str, address: str) -> Timeline | None:
+    """The timeline of this cluster that a node serves, according to the greeting that every client gets."""
+    params: list[object] = [rpc.PROTOCOL_VERSION, "", replica.identity.cluster_id, None]
+    try:
+        hello = await replica.env.net.call(address, "hello", params, _HELLO_TIMEOUT_S)
+        is_served = hello["node_id"] == node_id and hello["leader"] and not hello.get("has_ended")
+        return Timeline.parse(hello["timeline"]) if is_served else None
+    except (NeumannError, LookupError, TypeError, ValueError) as error:
+        log.debug("%s did not report a timeline of this cluster, and is probed again: %r", node_id, error)
+        return None

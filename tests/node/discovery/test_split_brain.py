@@ -19,6 +19,7 @@ class Peer:
 
     def __init__(self):
         self.peers, self.history = {"n2": "127.0.0.1:1"}, None
+        self.unreachable = {}
 
     async def probe(self, _):
         return {"n2": PeerReport("n2", history=self.history, leader="n2")} if self.history else {}
