@@ -71,10 +71,11 @@ def _summarize(sources: Sequence[Iterator[Columns]]) -> ContentSummary:
 
 
 def count_content(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
-    """A job for env/worker.py: `read_content` of the published snapshot in `directory`."""
+    """A job for env/worker.py: `read_content` of the published snapshot in `directory`, and its time."""
     directory = params["directory"]
-    content = read_content(disk, directory, open_published(disk, directory))
-    return {"rows": content.rows, "content_digest": content.digest.hex()}
+    manifest = open_published(disk, directory)
+    content = read_content(disk, directory, manifest)
+    return {"rows": content.rows, "content_digest": content.digest.hex(), "time_ns": manifest.time_ns}
 
 
 def _verified(table: Table) -> Iterator[Columns]:

@@ -13,6 +13,7 @@ from neumann.backup.restore.content import COUNT
 from neumann.errors import BadInput, NeumannError, NotFound
 from neumann.format import names
 from neumann.node.lifecycle.host import Host
+from neumann.node.reads.row_gauge import RowGauge, RowSample
 
 METHOD = "snapshot.count"
 _TIMEOUT_S = 3600.0
@@ -23,8 +24,9 @@ _KEPT = 8
 class SnapshotCounts:
     """The newest counts that were requested from this node."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, gauge: RowGauge) -> None:
         self._host = host
+        self._gauge = gauge
         self._asked: dict[str, asyncio.Task[dict[str, Any]]] = {}
 
     async def poll(self, snapshot_id: str, *, wait: bool = True) -> dict[str, Any]:
@@ -55,7 +57,7 @@ class SnapshotCounts:
 
     async def here(self, snapshot_id: str) -> dict[str, Any]:
         """The same, counted by this node."""
-        if names.parse_snapshot(snapshot_id) is None:
+        if (point := names.parse_snapshot(snapshot_id)) is None:
             raise BadInput(f"invalid snapshot id {snapshot_id!r:.80}", remedy="GET /admin/snapshots")
         replica = self._host.running_replica()
         directory = f"{self._host.paths.snapshots}/{snapshot_id}"
@@ -63,6 +65,9 @@ class SnapshotCounts:
             if not await self._host.io_thread.run(lambda: self._host.env.disk.exists(directory)):
                 raise NotFound(f"this node has no snapshot {snapshot_id}", remedy="GET /admin/snapshots")
             count = await self._host.env.jobs.run(COUNT, {"directory": directory}, is_idle=True)
+        if time_ns := count.pop("time_ns", None):  # A helper process of an earlier release returns none.
+            index, _term = point
+            self._gauge.record(RowSample(replica.manifest.history.timeline, index, time_ns, count["rows"]))
         return {"id": snapshot_id, **count, "node_id": replica.identity.node_id}
 
     def close(self) -> None:

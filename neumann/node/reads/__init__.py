@@ -7,5 +7,6 @@ views.py         pinned views, on which transactions run after a conflict; pinne
 watching.py      watches
 offers.py        offers each due job to one worker at a time; queue_head.py has a queue's first keys
 job_counter.py   counts the jobs of each queue
+row_gauge.py     the row count in /metrics
 log_reads.py     the log for wal-receive, and its restore points
 """

@@ -1,0 +1,52 @@
+"""`neumann_total_entries` follows the counts of backups and of `stats`, and never returns to an older one."""
+
+import pytest
+
+from neumann.client.backup import back_up
+from tests.support.cluster import Cluster
+
+ROWS, TIME = "total_entries", "rows_counted_timestamp_seconds"
+
+
+@pytest.mark.integration
+async def test_the_count_of_the_newest_state_is_exported(web, tmp_path):
+    node, repository = web.node, tmp_path / "repository"
+    repository.mkdir()
+    await web.request("PUT", "/kv/t/a", 1)
+    old_snapshot = await node.admin.run("snapshot")
+    await web.request("PUT", "/kv/t/b", 1)
+    assert not {ROWS, TIME} & node.gauges().keys()
+
+    await node.admin.run("stats")
+    first = node.gauges()
+    await node.admin.run("stats")
+    repeated = node.gauges()
+    assert first[ROWS] == repeated[ROWS] == 2 and first[TIME] < repeated[TIME]
+
+    for key in "ab":
+        await web.request("DELETE", f"/kv/t/{key}")
+    await back_up(lambda name, inputs: node.admin.call(f"op.{name}", inputs), repository, "", "", None)
+    backed_up = node.gauges()
+    assert backed_up[ROWS] == 0 and repeated[TIME] < backed_up[TIME]
+
+    assert (await node.counts.here(old_snapshot["id"]))["rows"] == 1
+    assert (node.gauges()[ROWS], node.gauges()[TIME]) == (0, backed_up[TIME])
+
+
+@pytest.mark.integration
+def test_the_member_with_the_newest_count_has_the_rows_of_the_backup(tmp_path):
+    def sample(member):
+        lines = member.must_request("GET", "/metrics").splitlines()
+        values = dict(line.rsplit(" ", 1) for line in lines if line.startswith("neumann_"))
+        return float(values[f"neumann_{TIME}"]), float(values[f"neumann_{ROWS}"])
+
+    (tmp_path / "repository").mkdir()
+    with Cluster(tmp_path) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+        cluster["n1"].must_request("PUT", "/kv/t/a", 1)
+        for member in cluster.members:
+            member.must_request("GET", "/admin/stats")
+        cluster["n1"].must_request("DELETE", "/kv/t/a")
+        cluster["n1"].must_admin("backup", "--repo", tmp_path / "repository")
+        assert [rows for _, rows in sorted(map(sample, cluster.members))] == [1, 1, 0]
