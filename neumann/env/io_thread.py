@@ -10,6 +10,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
@@ -31,6 +32,15 @@ def interrupted(interrupt: BaseException) -> StorageFailed:
         remedy="close the store and open it again: every acknowledged write is kept",
         detail={"interrupted": type(interrupt).__name__},
     )
+
+
+def _complete(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+    if future.cancelled():
+        return
+    if error is not None:
+        future.set_exception(error)
+    else:
+        future.set_result(result)
 
 
 class RealIoThread:
@@ -78,17 +88,11 @@ class RealIoThread:
 
     async def run(self, work: Callable[[], Any]) -> Any:
         future: asyncio.Future[Any] = self._loop.create_future()
-
-        def done(result: Any, error: BaseException | None) -> None:
-            if future.cancelled():
-                return
-            if error is not None:
-                future.set_exception(error)
-            else:
-                future.set_result(result)
-
-        self.submit(work, done)
-        return await future
+        self.submit(work, partial(_complete, future))
+        try:
+            return await future
+        finally:
+            del future  # It would form a cycle with its error's traceback, which refers to the job.
 
     def close(self) -> None:
         self._queue.put(None)
@@ -107,3 +111,5 @@ class RealIoThread:
             if self._loop.is_closed():
                 return
             self._loop.call_soon_threadsafe(done, result, error)
+            # A job may refer to table files, which stay open and take disk space while it is referenced.
+            del item, work, done, result, error
