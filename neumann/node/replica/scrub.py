@@ -271,7 +271,7 @@ class Scrub:
         dropped."""
         scope = self.progress.scope.setdefault(kind, [0, 0])
         try:
-            await self._read(read, scope)
+            await self._read(path, read, scope)
             await self._repair.note_intact(path)
         except FileNotFoundError:
             return
@@ -336,7 +336,7 @@ class Scrub:
             return outcome
         return "unrepaired"
 
-    async def _read(self, read: Callable[[], Iterator[int]], scope: list[int]) -> None:
+    async def _read(self, path: str, read: Callable[[], Iterator[int]], scope: list[int]) -> None:
         steps = await self._io_thread.run(read)
         while True:
             size, is_done = await self._io_thread.run(partial(_step, steps))
@@ -346,6 +346,8 @@ class Scrub:
                 await asyncio.sleep(size / rate)
             if is_done:
                 return
+            # Raises if the file was deleted. A slow pass would otherwise keep its disk space for hours.
+            await self._io_thread.run(partial(self._disk.stat, path))
 
     def _read_table(self, path: str) -> Iterator[int]:
         table = Table(self._disk, path, None)
