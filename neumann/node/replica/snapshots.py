@@ -146,6 +146,9 @@ class Snapshots:
                 await self._publish(manifest, asked=marker.publish is Publish.REQUESTED)
             # 4. Report the digest to the leader from now on, and drop the log that the snapshot replaces.
             self._finish(manifest, digest)
+        # 5. Unlink the files that are no longer pinned. On a full disk, no other snapshot may follow.
+        if marker.publish is not Publish.NO or manifest is not self.manifest:
+            await self.checkpointer.unlink_unneeded()
 
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.remove(task)

@@ -10,14 +10,15 @@ does. So a slow node falls behind, but does not diverge. Everything here runs on
 the helper process, and disk work in the I/O thread.
 
 A job runs again if its helper died, or if it found corruption that a peer's copy has repaired. On a full disk
-the pipeline waits for disk space. Any other error ends it: it calls `failed` once, and makes no more
-snapshots. A member that stops also stops the pipeline immediately.
+the pipeline waits for disk space, and a merge backs off. Any other error ends the pipeline: it calls `failed`
+once, and makes no more snapshots. A member that stops also stops it immediately.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import posixpath
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
@@ -38,9 +39,15 @@ from neumann.storage.store.memtable import FrozenMemtable
 from neumann.storage.store.store import LsmTree
 from neumann.storage.store.table_reader import Table
 
+log = logging.getLogger("neumann.replica.snapshots")
+
 ATTEMPTS_MAX = 3
 RETRY_S = 0.5
 DISK_FULL_RETRY_S = 2.0
+_BACKOFF_POLLS_MAX = 256
+"""A merge that lacks disk space waits for at most this many times DISK_FULL_RETRY_S."""
+_BACKOFF_GAIN_SHARE = 0.1
+"""It runs again earlier when the free space has grown by this share of its inputs."""
 
 Piece = tuple[str, int, int]
 """A part of a segment: (path, offset, length)."""
@@ -87,6 +94,8 @@ class Checkpointer:
     """One for each LsmTree. Work that is submitted before `start` has cleaned up waits until then."""
 
     def __init__(self, disk: Disk, jobs: Jobs, io_thread: IoThread, store: LsmTree, owner: Owner) -> None:
+        self.merge_lacks_space = False
+        """Whether the merge in progress has filled the disk, and waits for its next attempt."""
         self._disk = disk
         self._jobs = jobs
         self._io_thread = io_thread
@@ -99,6 +108,11 @@ class Checkpointer:
         self._cleared = asyncio.Event()
         self._more_waits = asyncio.Event()
         self._has_ended = False
+        self._previous: list[bytes] = []  # the tables of the manifest before the newest
+        self._outputs: dict[str, bytes] = {}  # by job: its table, until a manifest names it
+        self._running_jobs = 0
+        self._is_unlink_due = False
+        self._unlinking = asyncio.Lock()
 
     @property
     def is_busy(self) -> bool:
@@ -127,6 +141,12 @@ class Checkpointer:
         if self.inherited_compaction and is_small(inputs_of(self._store.manifest)):
             return self.inherited_compaction
         return self.finished_compaction
+
+    @property
+    def keeps_replaced_tables(self) -> bool:
+        """Whether one more snapshot may unlink table files: those of the previous manifest, or of a pause."""
+        manifest = self._store.manifest
+        return manifest.pause is not None or not set(self._previous) <= set(_digests(manifest))
 
     async def start(self) -> None:
         """Remove what a crash left, and continue the compaction that is in progress."""
@@ -158,11 +178,10 @@ class Checkpointer:
     async def drop_table(self, digest: bytes) -> bool:
         """Unlink a table, which may be missing, and the older manifests that name it. False if the table is
         needed, or if a job may have written it for the next manifest."""
-        merge, disk, directory = self._merge, self._disk, self._store.directory
+        disk, directory = self._disk, self._store.directory
         if self.is_busy or self._has_ended:
             return False
-        output = merge.task.result() if merge else None
-        needed = {ref.digest for ref in (*self._store.manifest.tables, *([output] if output else []))}
+        needed = {*_digests(self._store.manifest), *self._outputs.values()}
         if digest in needed or digest in self._owner.pinned():
             return False
 
@@ -174,6 +193,20 @@ class Checkpointer:
             return True
 
         return bool(await self._io_thread.run(unlink))
+
+    async def unlink_unneeded(self) -> None:
+        """Unlink the files that are no longer needed. While a job runs, this is postponed until it ends,
+        because the name of its output is not known yet."""
+        self._is_unlink_due = True
+        await self._unlink_if_due()
+
+    async def _unlink_if_due(self) -> None:
+        async with self._unlinking:
+            if self._is_unlink_due and not self._running_jobs and not self._has_ended:
+                self._is_unlink_due = False
+                named = [*self._previous, *_digests(self._store.manifest)]
+                keep = [*named, *self._outputs.values(), *self._owner.pinned()]
+                await self._on_disk(partial(self._unlink_except, keep))
 
     async def drain(self) -> None:
         """Wait until every submitted snapshot is made, or the pipeline has failed."""
@@ -228,13 +261,14 @@ class Checkpointer:
             return self._store.open_tables(manifest)
 
         self._store.adopt(manifest, await self._on_disk(make_durable))
+        self._previous = _digests(before)
+        self._outputs.pop(store_jobs.FLUSH, None)
+        if merged is not None:
+            del self._outputs[store_jobs.MERGE]
         self._owner.snapshot_made(manifest, layout_digest(manifest), work.marker)
         if self._has_ended:
             return  # the new snapshot differs from the majority's (R5): keep the ones before it
-        if self._merge is None or self._merge.task.done():
-            output = self._merge.task.result() if self._merge else None
-            keep = [*([output.digest] if output else []), *self._owner.pinned(), *_digests(before)]
-            await self._on_disk(partial(self._unlink_unneeded, keep))
+        await self.unlink_unneeded()
         self._begin_merge()
 
     async def _flush(self, work: _Work, block_bytes: int) -> TableRef | None:
@@ -249,7 +283,12 @@ class Checkpointer:
             "last": frozen.point.index,
             "skipped": frozen.skipped,
         }
-        return await self._job(store_jobs.FLUSH, params)
+        while True:
+            try:
+                return await self._job(store_jobs.FLUSH, params)
+            except DiskFull:
+                await self._unlink_if_due()
+                await asyncio.sleep(DISK_FULL_RETRY_S)
 
     def _begin_merge(self) -> None:
         """Begin the compaction in the manifest, unless it is running already."""
@@ -269,24 +308,54 @@ class Checkpointer:
     async def _merging(self, params: Mapping[str, object]) -> TableRef | None:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        output = await self._job(store_jobs.MERGE, params)
+        polls, free_bytes = 1, 0
+        while True:
+            try:
+                output = await self._job(store_jobs.MERGE, params)
+                break
+            except DiskFull:
+                await self._unlink_if_due()
+                free_bytes = await self._back_off(polls, free_bytes)
+                polls = min(2 * polls, _BACKOFF_POLLS_MAX)
         self._owner.merged(loop.time() - began_s, output.raw_bytes if output else 0)
+        await self._unlink_if_due()
         return output
+
+    async def _back_off(self, polls: int, free_bytes: int) -> int:
+        """Wait before the next attempt at a merge, because each one fills the disk for the log too.
+
+        `free_bytes` was measured before the failed attempt. Returns the newest measurement."""
+        directory, inputs = self._store.directory, inputs_of(self._store.manifest)
+        input_bytes = sum(table.file_bytes for table in self._store.tables if table.ref in inputs)
+        log.warning(
+            "a merge of %d bytes does not fit into %s; retrying in %g s, or when disk space is freed",
+            *(input_bytes, directory, polls * DISK_FULL_RETRY_S),
+        )
+        self.merge_lacks_space = True
+        lowest_bytes = free_bytes
+        for _ in range(polls):
+            await asyncio.sleep(DISK_FULL_RETRY_S)
+            try:
+                free_bytes = await self._io_thread.run(partial(self._disk.free_bytes, directory))
+            except OSError as error:
+                log.warning("cannot measure the free space under %s: %s", directory, error)
+            lowest_bytes = min(lowest_bytes, free_bytes)
+            if free_bytes - lowest_bytes > _BACKOFF_GAIN_SHARE * input_bytes:
+                break
+        self.merge_lacks_space = False
+        return free_bytes
 
     def _merge_ended(self, task: asyncio.Task[TableRef | None]) -> None:
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
             self._fail(error)
 
     async def _job(self, job: str, params: Mapping[str, object]) -> TableRef | None:
-        """Run a job that writes a table. Run it again if its helper died, if the disk was full, or if a file
-        that it reads was corrupt and is repaired. Attempts are counted for each file, because many may be
-        corrupt."""
+        """Run a job that writes a table. Run it again if its helper died, or if a file that it reads was
+        corrupt and is repaired. Attempts are counted for each file, because many may be corrupt."""
         attempts: Counter[object] = Counter()
         while True:
             try:
-                fields = (await self._jobs.run(job, params))["table"]
-            except DiskFull:
-                await asyncio.sleep(DISK_FULL_RETRY_S)
+                return await self._attempt(job, params)
             except StorageFailed:
                 attempts["helper"] += 1
                 if attempts["helper"] == ATTEMPTS_MAX:
@@ -297,8 +366,19 @@ class Checkpointer:
                 attempts[corrupt] += 1
                 if attempts[corrupt] == ATTEMPTS_MAX or not await self._owner.repair_file(error):
                     raise
-            else:
-                return TableRef(*fields) if fields else None
+
+    async def _attempt(self, job: str, params: Mapping[str, object]) -> TableRef | None:
+        async with self._unlinking:
+            self._running_jobs += 1
+        try:
+            fields = (await self._jobs.run(job, params))["table"]
+        finally:
+            self._running_jobs -= 1
+        if not fields:
+            return None
+        output = TableRef(*fields)
+        self._outputs[job] = output.digest
+        return output
 
     async def _on_disk(self, work: Callable[[], Any]) -> Any:
         """Do small disk work in the I/O thread. Repeat it if the disk was full, and once if a corrupt table
@@ -319,9 +399,10 @@ class Checkpointer:
     def _clear_away(self, keep: list[bytes]) -> None:
         remove_temporaries(self._disk, self._store.directory)
         kept = kept_manifests(self._disk, self._store.directory)
-        self._unlink_unneeded([*keep, *(digest for manifest in kept for digest in _digests(manifest))])
+        self._previous = [digest for manifest in kept for digest in _digests(manifest)]
+        self._unlink_except([*keep, *self._previous])
 
-    def _unlink_unneeded(self, keep: list[bytes]) -> None:
+    def _unlink_except(self, keep: list[bytes]) -> None:
         """Unlink old manifests, and the tables that are neither in the newest one nor in `keep`, which has
         those of the one before.
 
