@@ -118,6 +118,10 @@ class Context(ABC):
         """Why client writes are refused now, or None."""
 
     @abstractmethod
+    def expiry_gate(self) -> NeumannError | None:
+        """`write_gate` for the deletes of expired rows, which may use half of the disk's reserve."""
+
+    @abstractmethod
     def status(self) -> MemberReport:
         """What this replica reports to its peers."""
 

@@ -149,7 +149,7 @@ class Expiry:
         for record in records:
             if record[0] <= now_ns + _AHEAD_NS:
                 heapq.heappush(self._due, _Due(*record))
-        if self._is_reading or self._context.write_gate() is not None:
+        if self._is_reading or self._context.expiry_gate() is not None:
             return
         if now_ns >= self._read_at_ns or len(self._due) > self._due_max:
             self._begin_reading()
@@ -173,7 +173,7 @@ class Expiry:
         now_ns = self._clock.elapsed_ns()
 
         def can_delete() -> bool:
-            return not context.has_ended and context.raft.role == "leader" and context.write_gate() is None
+            return not context.has_ended and context.raft.role == "leader" and context.expiry_gate() is None
 
         while self._is_portless:
             await context.wait_until(lambda: not (self._is_reading or self._sent) or not can_delete())

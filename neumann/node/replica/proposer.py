@@ -87,6 +87,8 @@ class Proposer:
         self._lone_frames = 0
         self._pause_index = 0
         self.changes: RecentChanges
+        self.expiry: Sink | None = None
+        """The commands of this sink need to pass only the replica's `expiry_gate`."""
         self.log_time = log_time
         self.pending: dict[int, PendingFrame] = {}
         self.pending_specials: dict[int, tuple[int, asyncio.Future[int]]] = {}
@@ -261,7 +263,7 @@ class Proposer:
             if future is None or not future.cancelled():
                 self._create_special(entry, future)
         if self._queue and (refused := self._context.write_gate()) is not None:
-            self._refuse_queue(refused)
+            self._refuse_queue(refused, spared=None if self._context.expiry_gate() else self.expiry)
         while self._queue and len(self._outstanding) < _FRAMES_OUTSTANDING_MAX and not self._holds_writes():
             self._create_data()
         self._context.pump()
@@ -272,9 +274,12 @@ class Proposer:
         is_pausing = self._pause_index > context.state.applied.index
         return is_pausing or context.store.backlog >= BACKLOG_HOLDS_PROPOSALS
 
-    def _refuse_queue(self, error: NeumannError) -> None:
+    def _refuse_queue(self, error: NeumannError, spared: Sink | None = None) -> None:
         queue, self._queue = self._queue, deque()
         for sink, ids, raws in queue:
+            if sink is spared:
+                self._queue.append((sink, ids, raws))
+                continue
             self._unanswered_bytes -= _cost(raws)
             self._refuse(sink, ids, raws, error)
         specials, self._specials = self._specials, deque()

@@ -53,7 +53,7 @@ from neumann.node.replica.repair import ReplicaRepair, SealedSegments
 from neumann.node.replica.responses import Sink, end_all
 from neumann.node.replica.scrub import CorruptFiles, Scrub
 from neumann.node.replica.snapshots import Snapshots
-from neumann.node.replica.space import SpaceWatch
+from neumann.node.replica.space import SpaceWatch, hard_reserve
 from neumann.node.replica.sync_mark import SyncMarkWriter
 from neumann.node.replica.waiters import Waiters
 from neumann.node.replica.watch_history import WatchHistory
@@ -149,7 +149,7 @@ class Replica(Context):
             self.raft.snapshot_published(opened.published.point)
         self.duties = Duties(self, self.proposer, self.applier, self.peers, self.membership, self.snapshots)
         self.full_merges = FullMerges(self, self.repair, self.peers, self.snapshots, self.duties)
-        self.expiry = Expiry(
+        self.expiry = self.proposer.expiry = Expiry(
             self, opened.manifest.history, self.repair, self.applier, self.proposer, self.log_time
         )
         archived_log = ReplicaLog(
@@ -566,6 +566,13 @@ class Replica(Context):
         return log.base.index >= point.index or log.end_at(point.index) == point
 
     def write_gate(self) -> NeumannError | None:
+        return self._gate(self.space.refusal, self.config.store.disk_free_bytes_min)
+
+    def expiry_gate(self) -> NeumannError | None:
+        reserve = hard_reserve(self.config)
+        return self._gate(self.space.no_space_error(reserve), reserve)
+
+    def _gate(self, own_disk_error: NeumannError | None, free_bytes_min: int) -> NeumannError | None:
         if self.state.ended is not None:
             return self.timeline_error()
         if not self._owner.guard.serves:
@@ -573,7 +580,7 @@ class Replica(Context):
         if (pause := self.state.pause) is not None:
             text = f"writes are paused by {pause.owner}: {pause.reason or 'no reason given'}"
             return Paused(text, remedy="neumann-admin resume-writes", detail={"until_ns": pause.until_ns})
-        full = self.space.refusal or self.peers.no_space_error(self.config.store.disk_free_bytes_min)
+        full = own_disk_error or self.peers.no_space_error(free_bytes_min)
         wal = self.config.wal
         is_bounded = wal.archive_backlog_bytes_max or wal.archive_lag_max_s
         return full or (self.archiving.gate() if is_bounded else None)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from typing import Any
 
+from neumann.config import Config
 from neumann.errors import DiskFull, NeumannError
 from neumann.node.replica.context import Context
 from neumann.node.replica.metrics import usage_of
@@ -19,6 +20,12 @@ LOWER_THE_RESERVE = (
 )
 _INTERVAL_S = 1.0
 _USAGE_INTERVAL_NS = 10 * 1_000_000_000
+
+
+def hard_reserve(config: Config) -> int:
+    """The bytes that expiry and ordered merges leave free. They may use the other half of the reserve,
+    because they free disk space in the end."""
+    return config.store.disk_free_bytes_min // 2
 
 
 class SpaceWatch:
@@ -91,11 +98,12 @@ class SpaceWatch:
 
     def update_refusal(self) -> None:
         """Compare the last measurement with the present setting."""
-        self.refusal = None
-        if self.is_short:
-            text = (
-                f"{self.free_bytes} bytes are free under {self._root}, "
-                f"and {self._free_bytes_min} are kept free"
-            )
-            remedy = "free disk space; the status shows what holds it, and writes resume automatically"
-            self.refusal = DiskFull(text, remedy=f"{remedy}; {LOWER_THE_RESERVE}")
+        self.refusal = self.no_space_error(self._free_bytes_min)
+
+    def no_space_error(self, free_bytes_min: int) -> DiskFull | None:
+        """An error if less than that was free at the last measurement, or None."""
+        if self.free_bytes >= free_bytes_min:
+            return None
+        text = f"{self.free_bytes} bytes are free under {self._root}, and {free_bytes_min} are kept free"
+        remedy = "free disk space; the status shows what holds it, and writes resume automatically"
+        return DiskFull(text, remedy=f"{remedy}; {LOWER_THE_RESERVE}")

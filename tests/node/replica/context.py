@@ -48,6 +48,9 @@ class LoneContext(Context):
     def has_stalled(self) -> bool:
         return False
 
+    def expiry_gate(self) -> NeumannError | None:
+        return None
+
     def write_gate(self) -> NeumannError | None:
         return None
 
