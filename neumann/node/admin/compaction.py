@@ -127,7 +127,12 @@ class _Request:
     async def _install(self) -> None:
         store, checkpointer = self._replica.store, self._replica.snapshots.checkpointer
         pending = store.manifest.compaction
-        await self._wait(lambda: checkpointer.finished_compaction or store.manifest.compaction != pending)
+
+        def has_ended() -> bool:
+            _raise_if(self._merges.backoff_error())
+            return bool(checkpointer.finished_compaction) or store.manifest.compaction != pending
+
+        await self._wait(has_ended)
         await self._snapshot()
 
     async def _release(self) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from neumann.errors import DiskFull
 from neumann.format.special import Publish
 from neumann.node.replica.replica import Replica
 from neumann.remedy import admin_command
@@ -43,8 +44,10 @@ async def finish(replica: Replica) -> None:
 
 def _is_overdue(replica: Replica) -> bool:
     """Whether a large merge of an earlier run holds back enough newer files for another merge."""
-    may_install = replica.leads and len(replica.raft.voters) == 1 and replica.write_gate() is None
-    if not may_install or not replica.snapshots.checkpointer.inherited_compaction:
+    checkpointer = replica.snapshots.checkpointer
+    is_unhindered = isinstance(replica.write_gate(), DiskFull | None) and not checkpointer.merge_lacks_space
+    may_install = replica.leads and len(replica.raft.voters) == 1 and is_unhindered
+    if not may_install or not checkpointer.inherited_compaction:
         return False
     manifest = replica.store.manifest
     inputs = compaction.inputs_of(manifest)

@@ -12,6 +12,9 @@ A full merge takes these snapshots. While writes continue, the regular ones serv
 
 No earlier step publishes its snapshot, because that would pin the inputs for days.
 admin/compaction.py takes the same steps on request.
+
+While a member is short of disk space, no write may come to cause a regular snapshot. The leader then takes
+steps 2 and 3 for every merge, whether or not it was ordered.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ from neumann.node.replica.leader import Duties
 from neumann.node.replica.peers import Peers
 from neumann.node.replica.repair import REMEDY, ReplicaRepair
 from neumann.node.replica.snapshots import Snapshots
+from neumann.node.replica.space import hard_reserve
 from neumann.remedy import admin_command
 from neumann.storage.store import compaction, dead_bytes
 from neumann.storage.store.dead_bytes import Estimate
@@ -40,6 +44,8 @@ log = logging.getLogger("neumann.replica.snapshots")
 
 DEAD_SHARE_MIN = 0.5
 """A merge then writes no more than it frees, so the writes that caused it pay for it."""
+_DEAD_SHARE_MIN_WHEN_FULL = 0.1
+"""While writes are refused for lack of disk space, a costlier merge is better than none."""
 DEAD_BYTES_MIN = 8 * 1024 * 1024
 UPGRADE_REMEDY = (
     f"run {admin_command('compact', '--upgrade')}, or call compact(upgrade=True); after that, release 0.7.0 "
@@ -51,6 +57,12 @@ _RESAMPLE_SHARE = 0.1
 share of the store has changed and may have made a merge due."""
 _QUIET_NS = 3_000_000_000
 """After this long without a snapshot, the leader no longer counts on regular ones to release files."""
+_FLUSH_WHEN_FULL_NS = 30_000_000_000
+"""Rows may keep expiring while writes are refused. Their deletes are flushed at most this often."""
+_MARKER_BYTES = 128 * 1024
+"""Enough for a new segment and a manifest. A leader that cannot write its marker steps down (R15), so a
+snapshot with less free space would stop the reads too, and free nothing."""
+_SPACE_REMEDY = "free or add disk space there; see docs/runbook.md, A disk is full"
 
 
 class FullMerges:
@@ -82,6 +94,7 @@ class FullMerges:
         """This node became leader: none of its markers is outstanding."""
         self._marker_index = 0
         self._ordered_index = 0
+        self._flush_due_ns = 0
         self._is_release_due = False
 
     def snapshot_done(self, manifest: Manifest) -> None:
@@ -113,6 +126,8 @@ class FullMerges:
             self._propose()
         elif self._should_release():
             self._release()
+        elif self._should_free_space():
+            self._free_space()
 
     def order(self) -> int:
         """Propose the marker that orders a full merge, and return its index."""
@@ -126,6 +141,20 @@ class FullMerges:
             self._propose()
             self.released()
         else:
+            self._propose(publish=Publish.PERIODIC)
+
+    def _free_space(self) -> None:
+        """Take a snapshot if it brings the deletion of table files or log closer."""
+        checkpointer, published = self._snapshots.checkpointer, self._snapshots.published
+        tables, published_tables = self._store.manifest.tables, published.tables if published else ()
+        has_unpublished_rows = self._store.memtable_bytes or tables != published_tables
+        if not set(published_tables) <= set(tables):
+            self._propose(publish=Publish.PERIODIC)
+        elif checkpointer.finished_compaction or checkpointer.keeps_replaced_tables:
+            self._propose()
+        elif has_unpublished_rows and self._should_flush_early():
+            # The sample sees only flushed deletes, and log is kept from the newest published snapshot on.
+            self._flush_due_ns = self._clock.monotonic_ns() + _FLUSH_WHEN_FULL_NS
             self._propose(publish=Publish.PERIODIC)
 
     def released(self) -> None:
@@ -142,7 +171,15 @@ class FullMerges:
     # --- the policy ------------------------------------------------------------------------------
 
     def _is_due(self) -> bool:
-        return _pays(self._known_dead_bytes(), self._estimate.total_bytes)
+        return self._pays(self._known_dead_bytes(), self._estimate.total_bytes)
+
+    def _pays(self, freed_bytes: int, total_bytes: int) -> bool:
+        share = _DEAD_SHARE_MIN_WHEN_FULL if self._is_full() else DEAD_SHARE_MIN
+        return freed_bytes >= max(DEAD_BYTES_MIN, share * total_bytes)
+
+    def _is_full(self) -> bool:
+        """Whether writes are refused for lack of disk space."""
+        return isinstance(self._context.write_gate(), DiskFull)
 
     def _known_dead_bytes(self) -> int:
         return max(0, self._estimate.dead_bytes - self._merged_since(self._estimate))
@@ -179,8 +216,35 @@ class FullMerges:
         return is_ordered or self._is_due()
 
     def _should_release(self) -> bool:
-        is_quiet = self._clock.monotonic_ns() - self._snapshot_ns >= _QUIET_NS
-        return self._is_release_due and is_quiet and not self._snapshots.is_busy
+        return self._is_release_due and self._is_quiet() and not self._snapshots.is_busy
+
+    def _is_quiet(self) -> bool:
+        return self._clock.monotonic_ns() - self._snapshot_ns >= _QUIET_NS
+
+    def _should_free_space(self) -> bool:
+        """If only a minority is short of space, writes continue, and may cause enough regular snapshots."""
+        reserve = self._context.config.store.disk_free_bytes_min
+        is_needed = self._is_full() or (self._is_quiet() and bool(self._members_below(reserve)))
+        return is_needed and self._can_write(_MARKER_BYTES)
+
+    def _should_flush_early(self) -> bool:
+        """A flush that does not fit would hold up the snapshots after it, which may release files."""
+        is_due = self._is_full() and self._clock.monotonic_ns() >= self._flush_due_ns
+        return is_due and self._can_write(self._store.memtable_bytes + _MARKER_BYTES)
+
+    def _can_write(self, size_bytes: int) -> bool:
+        """Whether this node and a majority have that much free space."""
+        has_space = self._context.status().free_bytes >= size_bytes
+        return has_space and self._peers.no_space_error(size_bytes) is None
+
+    def _members_below(self, free_bytes_min: int) -> dict[str, int]:
+        """The free space of each reachable member that has less than that."""
+        reports = {self._context.identity.node_id: self._context.status(), **self._peers.reachable()}
+        return {
+            node_id: report.free_bytes
+            for node_id, report in sorted(reports.items())
+            if report.free_bytes < free_bytes_min
+        }
 
     def obstacle(self, estimate: Estimate) -> NeumannError | None:
         """Why a full merge would harm a member now, or None."""
@@ -192,23 +256,34 @@ class FullMerges:
     def space_error(self, output_bytes: int) -> DiskFull | None:
         """An error that names each reachable member without space for that output, or None. A follower whose
         disk fills during a merge stops applying."""
-        context = self._context
-        reserve = context.config.store.disk_free_bytes_min
-        reports = {context.identity.node_id: context.status(), **self._peers.reachable()}
-        short = sorted(node_id for node_id in reports if reports[node_id].free_bytes < reserve + output_bytes)
+        reserve = hard_reserve(self._context.config)
+        short = self._members_below(reserve + output_bytes)
         if not short:
             return None
-        listed = ", ".join(f"{node_id} ({_size(reports[node_id].free_bytes)} free)" for node_id in short)
+        listed = ", ".join(f"{node_id} ({_size(free_bytes)} free)" for node_id, free_bytes in short.items())
         needed = f"up to {_size(output_bytes)}" if output_bytes else "space"
         return DiskFull(
             f"too little disk space for a full merge on {listed}: it needs {needed} above "
-            f"disk_free_bytes_min ({_size(reserve)})",
-            remedy="free or add disk space there; see docs/runbook.md, A disk is full",
-            detail={"members": short},
+            f"{_size(reserve)}, which is half of disk_free_bytes_min",
+            remedy=_SPACE_REMEDY,
+            detail={"members": list(short)},
+        )
+
+    def backoff_error(self) -> DiskFull | None:
+        """An error while this node's merge waits for disk space, or None."""
+        if not self._snapshots.checkpointer.merge_lacks_space:
+            return None
+        node_id = self._context.identity.node_id
+        return DiskFull(
+            f"the merge in progress does not fit on the disk of {node_id}, and no other can start before it",
+            remedy=_SPACE_REMEDY,
+            detail={"members": [node_id]},
         )
 
     def notes(self) -> list[Problem]:
-        """For the leader's status: why a merge that is due cannot be ordered. No data is at risk."""
+        """For the leader's status: why a merge that is due cannot run. No data is at risk."""
+        if waiting := self.backoff_error():
+            return [Problem("compaction", waiting.message, waiting.remedy)]
         if not self._is_due():
             return []
         estimate, level = self._estimate, self._context.state.feature_level
@@ -263,7 +338,7 @@ class FullMerges:
         )
         if changed_bytes < _RESAMPLE_SHARE * total_bytes or self._is_due():
             return False
-        return _pays(self._known_dead_bytes() + changed_bytes, total_bytes)
+        return self._pays(self._known_dead_bytes() + changed_bytes, total_bytes)
 
     def _sample_ended(self, estimate: Estimate, error: BaseException | None) -> None:
         self._is_sampling = False
@@ -278,10 +353,6 @@ class FullMerges:
             self._estimate = Estimate()
         else:
             self._context.fail(error)
-
-
-def _pays(freed_bytes: int, total_bytes: int) -> bool:
-    return freed_bytes >= max(DEAD_BYTES_MIN, DEAD_SHARE_MIN * total_bytes)
 
 
 def _is_compact(tables: Sequence[TableRef]) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from itertools import permutations
 from random import Random
 from typing import Any
@@ -24,6 +25,7 @@ CLOCK_FAULTS = (CLOCK_STEP, CLOCK_DRIFT)
 
 Fault = Callable[[World, Random], Coroutine[Any, Any, None]]
 
+_RESERVE_BYTES = 512 * 1024
 _ALL_AT_ONCE_SHARE = 0.25
 _POWER_LOSS_SHARE = 0.8
 _IN_THE_MIDDLE_SHARE = 0.5
@@ -230,6 +232,35 @@ async def full_disk(world: World, random: Random) -> None:
             world.note("room again", machine.name)
 
 
+async def low_disk(world: World, random: Random) -> None:
+    """Disks fill to about their reserve, so that nodes free space while they refuse writes."""
+    while not world.is_calm:
+        await world.rest(random.uniform(0.5, 2.0))
+        count = len(world.machines)
+        victims = random.sample(world.machines, min(count, random.choice((1, 2, count, count))))
+        set_reserve(world, _RESERVE_BYTES)
+        for machine in victims:
+            left = int(_RESERVE_BYTES * random.choice((0.4, 0.7, 0.95, 1.05)))
+            world.fault("low disk", machine.name, left)
+            machine.is_full = True
+            machine.disk.capacity_bytes = machine.disk.used_bytes() + left
+        await world.rest(random.uniform(1.5, 5.0))
+        set_reserve(world, 0)
+        for machine in victims:
+            machine.disk.heal()
+            machine.is_full = False
+
+
+def set_reserve(world: World, free_bytes_min: int) -> None:
+    """Change `disk_free_bytes_min` on every machine, and reload those that are up."""
+    for machine in world.machines:
+        store = replace(machine.config.store, disk_free_bytes_min=free_bytes_min)
+        machine.config = replace(machine.config, store=store)
+        if machine.is_up:
+            process, node = machine.running
+            process.run(node.take_config, machine.config)
+
+
 async def clock(world: World, random: Random) -> None:
     """Wall clocks jump, and run too fast or too slow."""
     while not world.is_calm:
@@ -280,6 +311,7 @@ KINDS: dict[str, Fault] = {
     "stall": stall,
     "failed-sync": failed_sync,
     "full-disk": full_disk,
+    "low-disk": low_disk,
     "clock": clock,
     "wipe": wipe,
     "rot": rot,
@@ -295,13 +327,15 @@ RARE = ("wipe",)
 
 def draw(random: Random) -> tuple[str, ...]:
     """The kinds of one seed: mostly a few, sometimes one alone or all together."""
-    often = [kind for kind in KINDS if kind not in (*RARE, *_DIALLING, "reset")]
+    often = [kind for kind in KINDS if kind not in (*RARE, *_DIALLING, "reset", "low-disk")]
     count = random.choice((1, 2, 2, 3, 3, 4, 5, len(often)))
     chosen = set(random.sample(often, count))
     chosen.update(kind for kind in RARE if random.random() < _RARE_SHARE)
     if random.random() < _RESET_SHARE:
         chosen.add("reset")
     chosen.update(kind for kind in _DIALLING if random.random() < _RARE_SHARE or count == len(often))
+    if random.random() < _RARE_SHARE or count == len(often):
+        chosen.add("low-disk")
     return tuple(kind for kind in KINDS if kind in chosen)
 
 

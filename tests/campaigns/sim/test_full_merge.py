@@ -17,6 +17,7 @@ from neumann.storage.snapshot.publish import list_published
 from neumann.storage.store import compaction
 from tests.campaigns.sim import merges
 from tests.campaigns.sim.disk import UNLIMITED_BYTES
+from tests.campaigns.sim.faults import set_reserve
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.settings import make_config
 from tests.campaigns.sim.world import World
@@ -24,6 +25,7 @@ from tests.campaigns.sim.world import World
 ROWS, VALUE_BYTES = 20, 2000
 LIVE_BYTES = ROWS * VALUE_BYTES
 RESERVE = 10_000_000
+HARD_RESERVE = RESERVE // 2
 SETTLE_S = 10.0
 
 
@@ -125,7 +127,8 @@ async def test_nothing_is_merged_while_most_rows_are_live(world, tables):
 @simulated
 async def test_a_member_without_room_holds_the_merge_back_and_is_named(world, role):
     short = world.leading() if role == "leader" else follower(world)
-    await leave_free(short, RESERVE + LIVE_BYTES // 2)
+    set_reserve(world, LIVE_BYTES // 4)
+    await leave_free(short, LIVE_BYTES // 2)
     await write(world)
     await asyncio.sleep(SETTLE_S)
     report = await status(world)
@@ -136,7 +139,7 @@ async def test_a_member_without_room_holds_the_merge_back_and_is_named(world, ro
     assert list(refused.value.detail["members"]) == [short.name]
     assert copies(world) == {3}
 
-    await leave_free(short, RESERVE + 2 * LIVE_BYTES)  # for the output, but not for a copy of the inputs
+    await leave_free(short, 2 * LIVE_BYTES)  # for the output, but not for a copy of the inputs
     await asyncio.sleep(SETTLE_S)
     assert copies(world) == {1} and not (await status(world)).notes
 
@@ -152,7 +155,7 @@ async def test_a_request_does_not_pin_its_inputs_when_a_publication_is_due(world
 
 @simulated
 async def test_a_request_needs_little_more_room_than_the_live_rows(world):
-    await leave_free(follower(world), RESERVE + int(1.25 * LIVE_BYTES))
+    await leave_free(follower(world), HARD_RESERVE + int(1.25 * LIVE_BYTES))
     await write(world, "ttttt")
     await merges.compact(world.leading(), upgrade=False)
     assert [ref.rows for ref in world.leader().manifest.tables] == [ROWS]
@@ -161,7 +164,7 @@ async def test_a_request_needs_little_more_room_than_the_live_rows(world):
 @simulated
 async def test_a_member_that_is_down_does_not_hold_it_back(world):
     away = follower(world)
-    await leave_free(away, RESERVE)
+    await leave_free(away, HARD_RESERVE)
     await world.stop(away)
     await write(world)
     await asyncio.sleep(SETTLE_S)
@@ -170,7 +173,7 @@ async def test_a_member_that_is_down_does_not_hold_it_back(world):
 
 @simulated
 async def test_none_is_ordered_during_a_pause(world):
-    await leave_free(follower(world), RESERVE)
+    await leave_free(follower(world), HARD_RESERVE)
     await write(world)
     await ask(world, lambda node: node.pause_writes(600.0))
     last = world.leader().raft.last
@@ -230,7 +233,7 @@ async def test_level_3_stays_until_an_upgrade_that_every_member_allows(world):
     with pytest.raises(RefusedByState):
         await merges.compact(other, upgrade=False)
 
-    await leave_free(other, RESERVE + 1)
+    await leave_free(other, HARD_RESERVE + 1)
     with pytest.raises(DiskFull):
         await merges.compact(other, upgrade=True)
     await leave_free(other, UNLIMITED_BYTES)
