@@ -115,7 +115,7 @@ class Report:
     def count_jobs(self) -> None:
         """The job of a transaction counts even if its rows are conflicts, because it still runs."""
         if self.source is not None:
-            self.jobs = self.source._jobs(self._left_out, with_separate=not self.rules.fields)  # noqa: SLF001
+            self.jobs = self.source.jobs(self._left_out, with_separate=not self.rules.fields)
 
     def find_splits(self) -> None:
         """Call this when the conflicts are complete."""
@@ -124,7 +124,7 @@ class Report:
                 Kept(one.change.table, one.change.key, one.change.index, is_partial=one.is_partial)
                 for one in self.conflicts
             )
-            self.splits = self.source._splits(chain(self._left_out, conflicts))  # noqa: SLF001
+            self.splits = self.source.splits(chain(self._left_out, conflicts))
 
     def same_value_conflicts(self) -> int:
         """Return the number of conflicts that `by_value` would accept."""

@@ -30,7 +30,7 @@ class RevertWarning(NamedTuple):
 def warnings_of(report: Report) -> Iterator[RevertWarning]:
     if report.source is not None:
         yield from map(RevertWarning, report.source.warnings)
-        if report.rules.fields and (warning := report.source._field_warning):  # noqa: SLF001
+        if report.rules.fields and (warning := report.source.field_warning):
             yield RevertWarning(warning)
         for table, transient in report.source.transient.items():
             yield RevertWarning(_transient_text(table, transient), "transient", table)
@@ -82,7 +82,7 @@ def _good_updates(report: Report, table: str) -> Iterator[RevertWarning]:
         yield RevertWarning(text)
     heading, groups = "They changed", report.updates.field_sets(table)
     # If `where` names the new value of every reverted field, then the old types do not matter.
-    where = report.source._where_fields if report.source else ()  # noqa: SLF001
+    where = report.source.where_fields if report.source else ()
     are_alike = report.rules.fields and set(report.rules.fields) <= set(where)
     if len(groups) < 2 and not are_alike:
         heading, groups = "This puts back", report.updates.patterns(table)

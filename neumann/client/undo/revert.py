@@ -27,7 +27,7 @@ from neumann.client.undo.revert_batch import OPERATIONS_BYTES_MAX, Step, batch_o
 from neumann.client.undo.revert_check import read_current
 from neumann.client.undo.revert_rules import rules_of
 from neumann.client.undo.row_change import RowChange
-from neumann.client.undo.source import Source
+from neumann.client.undo.source import source_of
 from neumann.client.undo.spool import ByRow, SpooledList, groups
 from neumann.env.threads import Bridge
 from neumann.errors import (
@@ -245,10 +245,10 @@ class Revert:
         return self._context.wall_ns() + self._leader_ahead_ns
 
     def _validated(self, changes: Iterable[RowChange], consume: bool) -> Iterator[Change]:
-        if isinstance(changes, Source):
-            self.report.source = changes
-            for change in changes._remaining(consume=consume):  # noqa: SLF001  (see `Source`)
-                self._check_cluster_and_expiry(change, changes.cluster_id)
+        if source := source_of(changes):
+            self.report.source = source
+            for change in source.remaining(consume=consume):
+                self._check_cluster_and_expiry(change, source.cluster_id)
                 yield change
             return
         for given in changes:

@@ -54,22 +54,34 @@ class Kept(NamedTuple):
         return len(self.key)
 
 
-@runtime_checkable
 class Source(Protocol):
-    """`RowChanges`, as a revert uses it. The methods are private to keep `Change` out of the public API."""
+    """The internal side of a `RowChanges`, which keeps `Change` out of the public API."""
 
     cluster_id: str
     warnings: tuple[str, ...]
-    _field_warning: str
-    _where_fields: Collection[str]
+    field_warning: str
+    """A warning that applies only if the revert selects fields."""
+    where_fields: Collection[str]
     transient: dict[str, TransientRows]
 
-    def _remaining(self, *, consume: bool) -> Iterator[Change]:
+    def remaining(self, *, consume: bool) -> Iterator[Change]:
         """Return the unread changes. They come from a store, so they need no validation."""
 
-    def _splits(self, kept: Iterable[Kept]) -> SplitTransactions:
+    def splits(self, kept: Iterable[Kept]) -> SplitTransactions:
         """Find the entries of which a revert undoes only a part."""
 
-    def _jobs(self, left_out: Iterable[Kept], *, with_separate: bool) -> JobCounts:
+    def jobs(self, left_out: Iterable[Kept], *, with_separate: bool) -> JobCounts:
         """Count the jobs of the entries with a change that is not left out. If whole writers are selected,
         `with_separate` adds the jobs that they queued in other entries."""
+
+
+@runtime_checkable
+class _HasSource(Protocol):
+    """`RowChanges`, which belongs to a higher layer."""
+
+    _revert_source: Source
+
+
+def source_of(changes: object) -> Source | None:
+    """Return the source of a diff or a history, and None for any other iterable of changes."""
+    return changes._revert_source if isinstance(changes, _HasSource) else None  # noqa: SLF001

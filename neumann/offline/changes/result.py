@@ -53,43 +53,20 @@ class RowChanges:
         transient: Mapping[str, TransientRows],
         where_fields: Collection[str] = (),
     ) -> None:
-        self.since, self.until, self.cluster_id, self.notes, self.warnings, self._field_warning = extent
-        self._where_fields = where_fields
+        self.since, self.until, self.cluster_id, self.notes, self.warnings, _ = extent
         self.transient = dict(transient)
-        self._count = changes.count
-        self._yielded = 0
-        self._changes: SpooledList[Change] | None = changes
-        self._unread = iter(changes)
-        self._transactions: Transactions | None = transactions
+        self._revert_source = _SpooledSource(changes, extent, transactions, self.transient, where_fields)
 
     @property
     def is_used_up(self) -> bool:
         """Whether it had changes, and all of them were read."""
-        return 0 < self._count == self._yielded
+        return self._revert_source.is_used_up
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> RowChange:
-        if self._changes is None:
-            raise _closed()
-        change = next(self._unread)
-        self._yielded += 1
-        return change.public(self.cluster_id)
-
-    def _remaining(self, *, consume: bool) -> Iterator[Change]:
-        if self._changes is None:
-            raise _closed()
-        if self.is_used_up:
-            raise BadInput(
-                "these changes have already been read to their end; nothing was written",
-                remedy="call diff or history again; revert(confirm=False) previews without using them up",
-            )
-        remaining = islice(self._changes, self._yielded, None)
-        if consume:
-            self._unread = iter(())
-            self._yielded = self._count
-        return remaining
+        return self._revert_source.read_next().public(self.cluster_id)
 
     def __enter__(self) -> Self:
         return self
@@ -106,20 +83,73 @@ class RowChanges:
         Returns:
             Their number as `entries`, the first few `indexes`, and the writes that stay, by `tables`.
         """
-        return self._splits(Kept(change.table, change.key, change.index) for change in conflicts)
+        return self._revert_source.splits(
+            Kept(change.table, change.key, change.index) for change in conflicts
+        )
 
-    def _splits(self, kept: Iterable[Kept]) -> SplitTransactions:
+    def close(self) -> None:
+        """Release the files. May be called twice."""
+        self._revert_source.close()
+
+
+class _SpooledSource:
+    """Implements `Source`. It owns the files, and the read position that iteration and a revert share."""
+
+    def __init__(
+        self,
+        changes: SpooledList[Change],
+        extent: Extent,
+        transactions: Transactions,
+        transient: dict[str, TransientRows],
+        where_fields: Collection[str],
+    ) -> None:
+        self.cluster_id = extent.cluster_id
+        self.warnings = extent.warnings
+        self.field_warning = extent.field_warning
+        self.where_fields = where_fields
+        self.transient = transient
+        self._count = changes.count
+        self._yielded = 0
+        self._changes: SpooledList[Change] | None = changes
+        self._unread = iter(changes)
+        self._transactions: Transactions | None = transactions
+
+    @property
+    def is_used_up(self) -> bool:
+        return 0 < self._count == self._yielded
+
+    def read_next(self) -> Change:
+        if self._changes is None:
+            raise _closed()
+        change = next(self._unread)
+        self._yielded += 1
+        return change
+
+    def remaining(self, *, consume: bool) -> Iterator[Change]:
+        if self._changes is None:
+            raise _closed()
+        if self.is_used_up:
+            raise BadInput(
+                "these changes have already been read to their end; nothing was written",
+                remedy="call diff or history again; revert(confirm=False) previews without using them up",
+            )
+        remaining = islice(self._changes, self._yielded, None)
+        if consume:
+            self._unread = iter(())
+            self._yielded = self._count
+        return remaining
+
+    def splits(self, kept: Iterable[Kept]) -> SplitTransactions:
         if self._transactions is None:
             raise _closed()
         return self._transactions.splits(kept)
 
-    def _jobs(self, left_out: Iterable[Kept], *, with_separate: bool) -> JobCounts:
+    def jobs(self, left_out: Iterable[Kept], *, with_separate: bool) -> JobCounts:
         if self._transactions is None:
             raise _closed()
         return self._transactions.jobs(left_out, with_separate=with_separate)
 
     def close(self) -> None:
-        """Release the files. May be called twice."""
         self._changes = None
         self._unread = iter(())
         self._transactions = None

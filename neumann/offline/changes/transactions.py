@@ -65,7 +65,7 @@ class Transactions(Spool):
 
     @scratch_errors()
     def jobs(self, left_out: Iterable[Kept], *, with_separate: bool) -> JobCounts:
-        """See `Source._jobs`."""
+        """See `Source.jobs`."""
         has_exceptions = self._keep(left_out)
         total = JobCounts(self._separate_jobs.copy() if with_separate else Counter(), Counter())
         for index, encoded in self._db.execute("SELECT * FROM jobs"):
