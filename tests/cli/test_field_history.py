@@ -94,6 +94,31 @@ def test_it_combines_with_other_options_and_shows_every_program(log, history, wo
     assert [len(history(*options, "--format=json").out.splitlines()) for _, _, options in lines] == counts
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("nulls", [0, 12])
+def test_a_burst_has_a_line_without_the_earlier_edits_and_its_chance_repeats_have_none(log, history, nulls):
+    log.write(0, *(Put("t", str(number), {"x": -1}) for number in range(300)))
+    notebook = log.open("notebook")
+    for number in range(4):
+        log.write(notebook, Put("t", str(number), {"x": 700 + number}))
+        log.cluster.now_ns += 60 * 10**9
+    news = [None] * nulls + [number % 150 for number in range(nulls, 300)]
+    burst = [log.write(notebook, Put("t", str(number), {"x": new})) for number, new in enumerate(news)]
+    lines = lines_of(history("t", "--field=x"))
+    counts = [count for count, _, _ in lines]
+    assert counts == [nulls] * bool(nulls) + [4, 300, 304]
+    assert lines[-2][2][:4] == ["--from", str(burst[0] - 1), "--to", str(burst[-1])]
+    assert [len(history(*options, "--format=json").out.splitlines()) for _, _, options in lines] == counts
+
+
+def test_a_rare_value_in_steady_traffic_keeps_its_line(log, history):
+    site = log.open("site")
+    for number in range(81):
+        log.write(site, Put("t", "k", {"x": None if number in (30, 50) else number}))
+        log.cluster.now_ns += 10**9
+    assert [count for count, _, _ in lines_of(history("t", "--field=x"))] == [2, 80]
+
+
 def test_a_sample_has_the_path_inside_a_map_and_an_unknown_field_is_named(log, history):
     update(log, 0, {"prefs": {"lang": "de"}}, [{"prefs": {"lang": lang}, "a=b": 1} for lang in "ab"])
     [(_, text, _)] = lines_of(history("t", "--field=prefs"))

@@ -65,8 +65,9 @@ def history(
     where its rate changes sharply. Each line has the command that previews its undo, and bounds that you can
     give to history for more detail. A field is shown as total=0 if most sampled rows got that value.
 
-    With --field, each program has a line for each value that it often gave to that field, and a last one with
-    all its changes of the field, if any remain. Their commands put back only that field.
+    With --field, each program has a line for each value that it often gave to that field, a line for each
+    period if its rate changed sharply, and a last one with all its changes of the field, unless the values
+    cover them. Their commands put back only that field.
 
     With KEY, it lists each change from the oldest restorable state on. To undo a change at index N, revert
     from N-1 to N.

@@ -85,7 +85,7 @@ def _hints(summary: Summary) -> Iterator[str]:
     fields = {name for group in summary.groups for name in group.likeness.fields}
     if len(fields.union(*(one.fields for one in summary.omitted))) > 1:
         yield "A command puts back all fields of its line. If only one is wrong, run history TABLE --field F."
-    if any(group.includes_others for group in summary.groups):
+    if summary.filter.field is not None and not all(group.usual for group in summary.groups):
         yield "Only the most frequent values that --where can name have a line; --limit N allows more."
     if any(":" not in name and name != UNNAMED for name in summary.filter.writers):
         yield "A line has all runs of its program. --writer NAME:N shows one run."
@@ -95,9 +95,14 @@ def _field_table(summary: Summary, field: str) -> str:
     rows = []
     for group in summary.groups:
         text = "" if summary.tables else f"{group.likeness.table}: "
-        text += f"became {value_text(group.usual[field])}" if group.usual else "all its changes"
-        text += f", such as {_example(typical(group.samples, [field]), [field]).removeprefix(f'{field}: ')}"
-        if not group.usual:
+        if group.usual:
+            text += f"became {value_text(group.usual[field])}"
+        else:
+            text += "its changes in this period" if group.is_period else "all its changes"
+        if group.samples:
+            example = _example(typical(group.samples, [field]), [field])
+            text += f", such as {example.removeprefix(f'{field}: ')}"
+        if not group.usual and not group.is_period:
             text += f"; includes {'the lines above and ' if group.includes_others else ''}any good changes"
         rows.append((*_first_cells(group), text))
     return output.table(("writer", "first", "last", "rows", field), rows)

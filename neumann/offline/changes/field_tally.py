@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
+from zlib import crc32
 
 from neumann.client.undo.change import Change
 from neumann.client.undo.conditions import can_name, match_key, number_of
@@ -64,7 +65,8 @@ class FieldTally(Tally):
         for table, updates in by_table.items():
             likeness = Likeness(table, writer, "updated", (self.field,))
             self._count_values(self._id_of(likeness), updates)
-            yield likeness, 0, updates
+            value = value_at(updates[0].after.value, (self.field,))
+            yield likeness, crc32(repr(value).encode()), updates
 
     def _count_values(self, series: int, updates: list[Change]) -> None:
         for change in updates:

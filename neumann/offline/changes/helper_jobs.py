@@ -136,6 +136,7 @@ def _group_json(summary: Summary, group: Group) -> dict[str, Any]:
         "may_be_older": group.may_be_older,
         "other_tables": group.other_tables,
         "includes_others": group.includes_others,
+        "is_period": group.is_period,
         "revert_options": revert_options(summary, group),
         "samples": [_sample_json(change, summary.filter.field) for change in group.samples],
     }

@@ -6,7 +6,7 @@ import heapq
 import json
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice, pairwise
 from typing import Any, NamedTuple
@@ -17,6 +17,7 @@ from neumann.client.undo.fields import MISSING, value_at
 from neumann.client.undo.row_change import RowChange
 from neumann.env.interfaces import Env
 from neumann.format import values
+from neumann.format.times import NS_PER_S
 from neumann.offline.changes.bounds import Bound
 from neumann.offline.changes.field_tally import FieldTally, FrequentValue
 from neumann.offline.changes.filters import Filter
@@ -38,6 +39,10 @@ _SAMPLES = 10
 _ENTRIES_SAMPLED = 40
 _USUAL_SHARE = 0.8
 _USUAL_CHARACTERS_MAX = 40
+_BURST_CHANGES_PER_S = 10
+_TINY_SHARE = 0.05
+_OUTSTANDING = 5
+"""A value stands out if it is this many times as frequent as any value that is not listed."""
 
 
 class Group(NamedTuple):
@@ -54,12 +59,15 @@ class Group(NamedTuple):
     """Whether it was under way at the start of the window."""
     usual: dict[str, Any]
     """The new value of each field that has the same one in most samples. In the summary of a field, all
-    changes of the group have that value, and a group without one has all of its program's changes."""
+    changes of the group have that value, and a group without one has all of its program's changes
+    within its bounds."""
     other_tables: tuple[str, ...]
     """The other tables that the same entries wrote."""
     samples: list[RowChange]
     includes_others: bool = False
-    """Whether it includes the groups of its program's frequent values."""
+    """Whether it includes the groups of its program's frequent values or periods."""
+    is_period: bool = False
+    """In the summary of a field, whether it has only one period of its program's changes, such as a burst."""
 
 
 @dataclass(slots=True)
@@ -120,8 +128,9 @@ def summarize(
     A group is split where its rate changes sharply. With the bounds of a group as `since` and `until`, that
     group is split further, down to single entries.
 
-    If the query has a field, each program instead has a group for up to `limit` frequent new values, and, if
-    changes remain, one with all its changes.
+    If the query has a field, each program instead has a group for up to `limit` frequent new values, and for
+    as many periods if its rate changes sharply. A last group has all its changes, unless the values suffice.
+    Without a `limit`, values that repeat only by chance within a burst have no group.
     """
     writers, field = query.filter.writers, query.filter.field
     tally = Tally(writers) if field is None else FieldTally(writers, field)
@@ -129,7 +138,7 @@ def summarize(
     tally.finish()
     omitted: list[Omitted] = []
     if isinstance(tally, FieldTally):
-        groups = _groups_of_field(tally, extent, limit or VALUES_LISTED)
+        groups = _groups_of_field(tally, extent, limit)
     else:
         groups, omitted = _largest_groups(tally, extent, limit or GROUPS_LISTED, query.has_both_bounds)
     buckets = _buckets(tally, extent)
@@ -220,26 +229,67 @@ def _largest_groups(
     return [_group_of(part, tally, extent) for part in listed], [omitted[key] for key in sorted(omitted)]
 
 
-def _groups_of_field(tally: FieldTally, extent: Extent, limit: int) -> list[Group]:
-    programs = [_part_of(series, range(len(series.indexes)), extent.since) for series in tally.series()]
+def _groups_of_field(tally: FieldTally, extent: Extent, limit: int | None) -> list[Group]:
+    programs = [(sum(one.sizes), _groups_of_program(one, tally, extent, limit)) for one in tally.series()]
+    return [group for _, groups in sorted(programs, key=lambda program: -program[0]) for group in groups]
+
+
+def _groups_of_program(series: Series, tally: FieldTally, extent: Extent, limit: int | None) -> list[Group]:
+    part = _part_of(series, range(len(series.indexes)), extent.since)
+    whole = _group_of(part, tally, extent)._replace(usual={})
+    periods = [_part_of(series, one, extent.since) for one in _divide(series, extent, is_chosen=False)]
+    repeated = tally.frequent_values(part.likeness)
+    frequent = list(islice(repeated, limit)) if limit else _notable_values(repeated, periods)
+    samples: dict[object, list[RowChange]] = {}
+    for sample in tally.samples(part.likeness, part.sampled, extent.cluster_id):
+        value = value_at(sample.after and sample.after.value, (tally.field,))
+        samples.setdefault(None if value is MISSING else match_key(value), []).append(sample)
     groups: list[Group] = []
-    for part in sorted(programs, key=lambda part: -part.changes):
-        whole = _group_of(part, tally, extent)._replace(usual={})
-        samples: dict[object, list[RowChange]] = {}
-        for sample in tally.samples(part.likeness, part.sampled, extent.cluster_id):
-            value = value_at(sample.after and sample.after.value, (tally.field,))
-            samples.setdefault(None if value is MISSING else match_key(value), []).append(sample)
-        frequent = list(islice(tally.frequent_values(part.likeness), limit))
-        for one in frequent:
-            own = samples.pop(match_key(one.value), None) or [one.sample.public(extent.cluster_id)]
-            groups.append(_group_of_value(whole, one, own))
-        if sum(one.changes for one in frequent) < whole.changes:
-            # The changes that no other group shows are the most useful samples.
-            remaining = sorted(chain(*samples.values()), key=lambda change: change.index) or whole.samples
-            groups.append(
-                whole._replace(samples=list(spread(remaining, _SAMPLES)), includes_others=bool(frequent))
-            )
+    for one in frequent:
+        own = samples.pop(match_key(one.value), None) or [one.sample.public(extent.cluster_id)]
+        groups.append(_group_of_value(whole, one, own))
+    listed = _listed_periods(periods, [whole, *groups], limit or VALUES_LISTED)
+    groups += (_group_of(period, tally, extent)._replace(usual={}, is_period=True) for period in listed)
+    if listed or sum(one.changes for one in frequent) < whole.changes:
+        # The changes that no value's group shows are the most useful samples.
+        remaining = sorted(chain(*samples.values()), key=lambda change: change.index) or whole.samples
+        groups.append(whole._replace(samples=list(spread(remaining, _SAMPLES)), includes_others=bool(groups)))
     return groups
+
+
+def _listed_periods(periods: Sequence[_Part], groups: Sequence[Group], limit: int) -> list[_Part]:
+    """The largest periods, oldest first, without single changes and those that equal one of the groups."""
+    shown = {(group.since + 1, group.until, group.changes) for group in groups}
+    new = (
+        one
+        for one in periods
+        if one.changes > 1 and (one.sampled[0], one.sampled[-1], one.changes) not in shown
+    )
+    return sorted(heapq.nlargest(limit, new, key=lambda one: one.changes), key=lambda one: one.sampled[0])
+
+
+def _notable_values(repeated: Iterator[FrequentValue], periods: Sequence[_Part]) -> list[FrequentValue]:
+    """The most frequent values, without those that a loop over many rows repeats by chance.
+
+    A value that stands out stays however small its share is: it may be the one mistake of a migration."""
+    frequent = list(islice(repeated, VALUES_LISTED))
+    by_chance = next((value.changes for value in repeated), 1)
+    bursts = [
+        one
+        for one in periods
+        if one.changes * NS_PER_S >= _BURST_CHANGES_PER_S * (one.last_ns - one.first_ns)
+    ]
+
+    def has_tiny_share(value: FrequentValue) -> bool:
+        return any(
+            burst.sampled[0] <= index <= burst.sampled[-1] and value.changes < _TINY_SHARE * burst.changes
+            for burst in bursts
+            for index in (value.first_index, value.last_index)
+        )
+
+    return [
+        value for value in frequent if value.changes >= _OUTSTANDING * by_chance or not has_tiny_share(value)
+    ]
 
 
 def _group_of_value(whole: Group, frequent: FrequentValue, samples: list[RowChange]) -> Group:

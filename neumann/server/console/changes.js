@@ -162,8 +162,9 @@ function totalText(summary) {
 }
 
 // Such as "updated total → 0, status".
-function groupTitle({ kind, fields, usual }) {
+function groupTitle({ kind, fields, usual, is_period: isPeriod }) {
   const { field } = shownSummary();
+  if (isPeriod) return "changes in one period";
   if (field) return Object.hasOwn(usual, field) ? visible(`became ${usual[field]}`) : "all changes";
   const named = fields.slice(0, GROUP_FIELDS_SHOWN).map((name) => (
     Object.hasOwn(usual, name) ? `${name} → ${usual[name]}` : name));
