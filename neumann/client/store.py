@@ -317,14 +317,15 @@ class Store:
         params = arguments.sql_params(params)
         rows_max = arguments.count("rows_max", rows_max)
         models = self._opened.fields_for(sql)
-        defaults = {table: self._opened.fields_with_default(table) for table in models}
+        defaults = {table: self._opened.unhandled_defaults(sql, table) for table in models}
         extended = extensions.as_params(
             {extensions.TABLE_MODELS: models, extensions.QUERY_WARNINGS: defaults}
         )
         columns, rows, index, *more = await self.transport.request(
             "query", (sql, params, bool(stale), rows_max, *extended)
         )
-        for warning in more[0] if more else ():  # A node of 0.7.0 or earlier sends none.
+        node_warnings = more[0] if more else ()  # A node of 0.7.0 or earlier sends none.
+        for warning in (*node_warnings, *self._opened.decimal_warnings(sql, models)):
             self.transport.context.warnings.once("%s", warning)
         return QueryResult(list(columns), list(rows), index)
 

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime
+from decimal import Decimal
 from uuid import UUID, uuid4
 
 import pydantic
@@ -201,6 +202,23 @@ def test_sql_warns_once_of_an_added_default_and_of_mixed_types(db, name, caplog)
         assert db.query(f'SELECT key, editor FROM "{name}" WHERE hidden = 0').rows == [("b", None)]
         assert db.query(f'SELECT key FROM "{name}" WHERE author = 1').rows == [("a",)]
     assert [caplog.text.count(f"field {field}") for field in ("author", "hidden", "editor")] == [1, 1, 0]
+
+
+@dataclass
+class Payment:
+    amount: Decimal | None
+    refunded: bool = False
+
+
+def test_sql_warns_of_a_compared_decimal_but_not_of_a_correct_statement(db, name, caplog):
+    db.batch([Put(name, "a", {"amount": "9.50"}), Put(name, "b", {"amount": "250", "refunded": False})])
+    db.table(name, Payment, keep_unknown=True)
+    rest = f'FROM "{name}" WHERE refunded IS NULL OR NOT refunded'
+    assert db.query(f"SELECT max(CAST(amount AS REAL)) {rest}").rows == [(250,)]
+    assert not warned_fields(caplog, "amount", "refunded")
+    for _ in range(2):
+        assert db.query(f"SELECT max(amount) {rest}").rows == [("9.50",)]
+    assert caplog.text.count('CAST("amount"') == 1 and "refunded" not in caplog.text
 
 
 def test_an_opened_table_exists_for_sql(db, name):

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterable, Iterator
+from decimal import Decimal
 from typing import Any
 
 from neumann.client.typed import schema
-from neumann.storage.query.columns import fold
+from neumann.storage.query import warnings
+from neumann.storage.query.columns import fold, fold_of
+from neumann.storage.query.defaults import treats_null_as
 from neumann.storage.query.spelling import names_in
 
 
@@ -45,12 +49,30 @@ class OpenedTables:
             for table in sorted(tables)
         }
 
-    def fields_with_default(self, table: str) -> list[str]:
-        """Return the fields that a model fills with something other than None if a row lacks them."""
-        models = [model for model in self.models(table) if not schema.is_root_model(model)]
-        return sorted(
-            {name for model in models for name in _stored_fields(model) if _has_default(model, name)}
-        )
+    def unhandled_defaults(self, sql: str, table: str) -> list[str]:
+        """Return the fields with a default other than None, unless the statement treats NULL like it."""
+        named = {*map(fold, names_in(sql))}
+        unhandled = set()
+        for model in self.models(table):
+            for name in () if schema.is_root_model(model) else _stored_fields(model):
+                column, default = fold_of(name), schema.fields(model)[name].default
+                if _has_default(model, name) and not (
+                    column in named and treats_null_as(sql, column, default)
+                ):
+                    unhandled.add(name)
+        return sorted(unhandled)
+
+    def decimal_warnings(self, sql: str, tables: Iterable[str]) -> Iterator[str]:
+        """Yield a warning for each Decimal field of these tables that the statement compares as text."""
+        for table in tables:
+            if fields := sorted({name for model in self.models(table) for name in _decimal_fields(model)}):
+                yield from warnings.of_decimals(sql, table, fields)
+
+
+def _decimal_fields(model: Any) -> Iterator[str]:
+    for name, field in schema.fields(model).items():
+        if field.is_stored and Decimal in schema.alternatives(field.annotation):
+            yield "value" if schema.is_root_model(model) else name
 
 
 def _has_default(model: Any, name: str) -> bool:

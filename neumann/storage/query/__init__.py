@@ -11,6 +11,9 @@ lookup.py     equalities from the indexes of `find`
 join_index.py a temporary index for an equality join
 warnings.py   fields that probably give an unexpected result
 comparisons.py which columns a statement compares with text
+ordering.py   which columns it sorts or compares at all
+defaults.py   conditions that treat NULL like a field's default
+tokens.py     a statement as words and parentheses
 
 It works on any store.View, in the caller's thread; reads/queries.py and the command line call it.
 """

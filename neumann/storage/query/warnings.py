@@ -5,14 +5,16 @@ They name no value of a row. Each has one text for a field, so that a client can
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import Any
 
 from neumann.storage.query.columns import Interrupt, column_of, fold_of
 from neumann.storage.query.comparisons import compared_with_text, is_only_inside
+from neumann.storage.query.ordering import is_only_shown, ordered_or_compared
+from neumann.storage.query.tokens import FOREIGN, tokens_of
 from neumann.storage.query.virtual import VirtualTable
-from neumann.storage.store.stored_types import TEXT
+from neumann.storage.store.stored_types import REAL, TEXT
 
 
 def of_hidden_fields(tables: Sequence[VirtualTable]) -> Iterator[str]:
@@ -26,7 +28,7 @@ def of_defaults(tables: Sequence[VirtualTable], sql: str, check: Interrupt) -> I
     for table in tables:
         for field in sorted(table.lacking):
             check()
-            if not is_only_inside(sql, fold_of(field), ("coalesce", "ifnull")):
+            if not is_only_inside(sql, table.name, fold_of(field), ("coalesce", "ifnull")):
                 yield (
                     f"some rows of {table.name} lack the field {field}, and SQL reads NULL there instead of "
                     f"the model's default; use COALESCE({_quoted(field)}, <default>), "
@@ -36,21 +38,48 @@ def of_defaults(tables: Sequence[VirtualTable], sql: str, check: Interrupt) -> I
 
 def of_mixed_types(tables: Sequence[VirtualTable], sql: str, params: Any, check: Interrupt) -> Iterator[str]:
     fields = [(table.name, field, affinity) for table in tables for field, affinity in table.used.items()]
-    texts = ["key", "time", *(fold_of(field) for _, field, one in fields if TEXT in one.stored_types)]
-    compared: Callable[[], set[str]] = cache(lambda: compared_with_text(sql, params, texts, check))
+    texts = [(table, fold_of(field)) for table, field, affinity in fields if TEXT in affinity.stored_types]
+    texts += [(table.name, column) for table in tables for column in ("key", "time")]
+
+    @cache
+    def compared(table: str) -> set[str]:
+        names = [column for _, column in texts] + [
+            FOREIGN + column for owner, column in texts if owner != table
+        ]
+        return compared_with_text(tokens_of(sql, params, table), names, check)
+
     for table, field, affinity in fields:
-        if not affinity.is_mixed:
+        if not affinity.is_mixed and affinity.stored_types & {REAL, TEXT} != {REAL}:
             continue
         check()
+        column = fold_of(field)
         if TEXT in affinity.stored_types:
-            is_affected = not is_only_inside(sql, fold_of(field), ("cast",))
+            is_affected = not (
+                is_only_inside(sql, table, column, ("cast",)) or is_only_shown(sql, table, column)
+            )
         else:
-            is_affected = fold_of(field) in compared()
-        if is_affected:
+            is_affected = column in compared(table)
+        if is_affected and affinity.is_mixed:
             yield (
                 f"the field {field} of {table} holds both integers and texts or floats, so SQL does not "
                 "convert between numbers and text to compare it, and filters and joins can miss rows; "
                 f"use CAST({_quoted(field)} AS NUMERIC), or store one type"
+            )
+        elif is_affected:
+            yield (
+                f"the field {field} of {table} holds floats and is compared with text, which SQL takes to be "
+                f"greater than any number; compare it with a number, or use CAST({_quoted(field)} AS REAL)"
+            )
+
+
+def of_decimals(sql: str, table: str, fields: Sequence[str]) -> Iterator[str]:
+    """The client calls this, because only its models tell a Decimal from other text."""
+    affected = ordered_or_compared(sql, table, [fold_of(field) for field in fields])
+    for field in fields:
+        if fold_of(field) in affected:
+            yield (
+                f"the field {field} of {table} is a Decimal, which SQL compares and sorts as text, so that "
+                f"9 is greater than 10; use CAST({_quoted(field)} AS REAL)"
             )
 
 

@@ -1,11 +1,14 @@
-"""The warnings about mixed types, and about defaults that SQL does not see."""
+"""The warnings about mixed types and Decimals, and about defaults that SQL does not see."""
 
+import apsw
 import pytest
 
 from neumann.format.command import pack_value, row_key
 from neumann.format.find import plain_field
+from neumann.storage.query.defaults import treats_null_as
 from neumann.storage.query.lookup import IndexCopy
 from neumann.storage.query.statement import warnings_of
+from neumann.storage.query.warnings import of_decimals
 from neumann.storage.store.view import View
 from tests.support.query_state import index_of, run_with
 
@@ -33,11 +36,19 @@ def test_integers_and_texts(warnings, authors):
         "SELECT 1 FROM posts JOIN users ON users.key = posts.author",
         "SELECT 1 FROM posts WHERE author = 1",
         "SELECT count(*) FROM posts GROUP BY author",
-        "SELECT * FROM posts",
+        "SELECT * FROM posts ORDER BY 4",
+        "SELECT DISTINCT author FROM posts",
+        "SELECT max(author) FROM posts",
+        "SELECT author FROM posts ORDER BY author",
+        "SELECT author AS a FROM posts WHERE a = 1",
+        "SELECT 1 FROM users WHERE key IN (SELECT author FROM posts)",
+        "SELECT * FROM posts NATURAL JOIN (SELECT 1 AS author)",
+        "SELECT 1 FROM (SELECT * FROM posts) p WHERE p.author = 1",
     ):
         [warning] = warnings(by(*authors), sql)
         assert all(word in warning for word in ("posts", "author", "CAST")) and "471" not in warning
-    assert not warnings(by(*authors), "SELECT title FROM posts")
+    for shown in ("title", "*", "key, posts.author", "count(author), typeof(author)", "author IS NOT NULL"):
+        assert not warnings(by(*authors), f"SELECT {shown} FROM posts ORDER BY key LIMIT 9"), shown
     assert not warnings(by(*authors), 'SELECT 1 FROM posts p WHERE CAST(p."author" AS NUMERIC) = 1')
 
 
@@ -69,7 +80,81 @@ def test_integers_and_texts(warnings, authors):
 def test_integers_and_floats_beside_text(warnings, rest, params, count):
     sql = f"SELECT p.author FROM posts p {rest}"
     assert len(warnings(by(1, 2.5), sql, params)) == len(warnings(by(2.5, 1), sql, params)) == count
+    assert len(warnings(by(1.5, None, 2.5), sql, params)) == count
     assert not warnings(by(1, None, 2), sql, params)
+
+
+def test_a_text_field_of_the_same_name_in_another_table(warnings):
+    sql = "SELECT p.name FROM posts p JOIN users AS u WHERE u.name = "
+    assert not warnings([{"name": 1.5}], sql + "'1'")
+    assert warnings([{"name": 1.5}], sql + "p.name")
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT * FROM orders",
+        "SELECT key FROM orders WHERE total > 100",
+        'SELECT key FROM orders o WHERE 100 <= (o."TOTAL")',
+        "SELECT key FROM orders WHERE total IN ('9.5', 250)",
+        "SELECT key FROM orders WHERE 100 BETWEEN 0 AND total",
+        "SELECT key FROM orders WHERE coalesce(total, 0) > 100",
+        "SELECT key FROM orders WHERE total IS NOT NULL ORDER BY total IS NULL, key",
+        "SELECT key FROM orders WHERE total * 1 > 100 -- ORDER BY total",
+        "SELECT key FROM orders WHERE CAST(total AS REAL) > 100",
+        "SELECT max(total) FROM orders",
+        "SELECT max(CASE WHEN key THEN total END) FROM orders",
+        "SELECT max(CAST(total AS REAL)), sum(total), 'max(total)' FROM orders",
+        "SELECT key FROM orders ORDER BY key > 0, total DESC",
+        "SELECT key, total FROM orders ORDER BY 2",
+        "SELECT key, total FROM orders ORDER BY 1 LIMIT 1, 2",
+        "SELECT total t FROM orders ORDER BY t",
+        "SELECT key, rank() OVER (ORDER BY total) FROM orders",
+        "SELECT sum(total) AS total FROM orders GROUP BY key ORDER BY total",
+        "SELECT sum(total) AS total FROM orders GROUP BY key HAVING total > 100",
+        "SELECT max(total) FROM (SELECT CAST(total AS REAL) AS total FROM orders)",
+        "WITH c AS (SELECT total AS t FROM orders) SELECT min(c.t) FROM c",
+        "SELECT o.total FROM orders o JOIN stock s ON s.total > 1",
+        "SELECT o.total FROM stock s JOIN orders o ON o.total > s.total",
+    ],
+)
+def test_a_decimal_gets_a_warning_if_and_only_if_numbers_give_another_result(sql):
+    def result(kind):
+        peer = apsw.Connection(":memory:")
+        peer.execute(f"CREATE TABLE orders(key, total {kind}); CREATE TABLE stock AS SELECT 100 AS total")
+        peer.execute("INSERT INTO orders VALUES (1, '9.50'), (2, '250'), (3, '1000')")
+        return [[float(cell) for cell in row[:2]] for row in peer.execute(sql)]
+
+    assert any(of_decimals(sql, "orders", ["total"])) == (result("") != result("REAL"))
+
+
+@pytest.mark.parametrize(
+    ("condition", "defaults"),
+    [
+        ("c IS NULL OR NOT c", (False, True)),
+        ('key AND (NOT t."C" OR t.c IS NULL) ORDER BY key', (False, True)),
+        ("c IS NULL OR c = 1", (False, True, 1, 12)),
+        ("c IS NULL OR c = 12", (1, 12)),
+        ("c = 'it''s' OR c IS NULL", ("it's", "other")),
+        ("c IS NOT TRUE", (False, True)),
+        ("c", (False, True)),
+        ("key > 0 AND NOT c", (False, True)),
+        ("c = 0 AND key", (False, True)),
+        ("NOT (key AND c AND key)", (False,)),
+        ("key = 0 AND c IS NULL OR NOT c", (False,)),
+        ("c IS NULL OR NOT c AND key = 0", (False,)),
+        ("(c IS NULL OR NOT c) AND c < 5", (False,)),
+        ("c IS NULL", (False, True)),
+    ],
+)
+def test_a_condition_handles_a_default_if_and_only_if_null_gives_the_same_result(condition, defaults):
+    sql, peer = f"SELECT key FROM t WHERE {condition}", apsw.Connection(":memory:")
+
+    def result(value):
+        return list(peer.execute(f"WITH t(key, c) AS (VALUES (1, ?)) {sql}", [value]))
+
+    for default in defaults:
+        assert treats_null_as(sql, "c", default) == (result(None) == result(default)), default
 
 
 @pytest.mark.parametrize("old", [{}, {"note": "state", "address": {"state": "NY"}}])

@@ -1,0 +1,129 @@
+"""A statement as words and parentheses, for the checks that decide on warnings. It is not a full parser."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise, takewhile
+from typing import NamedTuple
+
+from neumann.storage.query.columns import fold
+from neumann.storage.query.spelling import names_in, words_of
+
+ANY_TEXT = "\0"
+"""Stands for any text among the names of columns. No statement contains it."""
+FOREIGN = "\0."
+"""Precedes the name of a column whose qualifier is another table."""
+_SIGNS = frozenset("=<>!")
+COMPARING = _SIGNS | {"is", "in", "between"}
+_MODIFIERS = frozenset({"not", "distinct", "all"})
+ARITHMETIC = frozenset("+-*/%|&")
+_BEFORE_OPERAND = COMPARING | ARITHMETIC | {"", ",", "and", "or", "on", "using", "as", "from", "join"}
+_BEFORE_OPERAND |= {"select", "where", "having", "case", "when", "then", "else", "by", "values"}
+"""After any other word, a parenthesis begins the arguments of a function."""
+_TEXT_FUNCTIONS = frozenset(
+    {"lower", "upper", "trim", "ltrim", "rtrim", "substr", "replace", "printf", "format", "strftime"}
+)
+
+
+class Token(NamedTuple):
+    """A word, or a whole parenthesis. `yields` are the folded columns that it stands for, or ANY_TEXT."""
+
+    word: str
+    yields: frozenset[str] = frozenset()
+    function: str = ""
+    inner: Sequence[Token] = ()
+
+
+NOTHING = Token("")
+
+
+def tokens_of(sql: str, params: Sequence[object] | Mapping[str, object], table: str) -> list[Token]:
+    """The words of a statement, without table qualifiers and the words that only modify an operator.
+
+    A column that certainly does not belong to `table` yields its name with FOREIGN."""
+    other_tables = _other_tables(sql, table)
+    prefix = ""
+    tokens: list[Token] = []
+    numbers: dict[str, int] = {}
+    highest = 0
+    for word, end in words_of(sql):
+        previous = tokens[-1] if tokens else NOTHING
+        if word == "." and previous.yields:
+            prefix = FOREIGN if tokens.pop().yields <= other_tables else ""
+        elif word[0] in "?:@$":
+            if word == "?":
+                number = int("".join(takewhile(str.isdecimal, sql[end : end + 9])) or highest + 1)
+            else:
+                number = numbers.setdefault(word, highest + 1)
+            highest = max(highest, number)
+            values = [params.get(word[1:])] if isinstance(params, Mapping) else params[number - 1 : number]
+            tokens.append(Token("?", frozenset(ANY_TEXT for value in values if isinstance(value, str))))
+        elif word[0] == "'":
+            tokens.append(Token("'", frozenset({ANY_TEXT})))
+        elif word not in _MODIFIERS and not _continues(previous.word, word):
+            tokens.append(Token(word, frozenset(prefix + fold(name) for name in names_in(word))))
+            prefix = ""
+    return tokens
+
+
+def _other_tables(sql: str, table: str) -> set[str]:
+    """The names and aliases after FROM and JOIN that cannot stand for this table, or for a subquery."""
+    if "." not in sql:
+        return set()
+    words = [fold(next(names_in(word), word)) for word, _ in words_of(sql)]
+    if "with" in words:  # Any name may be that of a subquery.
+        return set()
+    own, others = set[str](), set[str]()
+    for at, (before, word) in enumerate(pairwise(words), 1):
+        names = [name for name in words[at : at + 3] if name != "as"][:2]
+        if word == fold(table):
+            own.update(names)
+        elif before in ("from", "join") and word != "(":
+            others.update(names)
+    return others - own
+
+
+def _continues(previous: str, word: str) -> bool:
+    """Whether the word is the rest of a token, as in `<=`, `?12` and IS DISTINCT FROM."""
+    return (
+        {previous, word} <= _SIGNS
+        or (previous == "?" and word.isdecimal())
+        or (previous, word) == ("is", "from")
+    )
+
+
+def groups_of(tokens: Sequence[Token]) -> Iterator[list[Token]]:
+    """Yield the contents of each parenthesis, and then the statement. An inner one has become one token."""
+    stack: list[list[Token]] = [[]]
+    for token in tokens:
+        if token.word == "(":
+            stack.append([])
+        elif token.word == ")" and len(stack) > 1:
+            inner, outer = stack.pop(), stack[-1]
+            yield inner
+            function = outer.pop().word if outer and outer[-1].word not in _BEFORE_OPERAND else ""
+            outer.append(Token("(", _result_of(function, inner), function, inner))
+        else:
+            stack[-1].append(token)
+    yield stack[0]
+
+
+def _result_of(function: str, inner: list[Token]) -> frozenset[str]:
+    if function:
+        is_text = function in _TEXT_FUNCTIONS or [token.word for token in inner[-2:]] == ["as", "text"]
+        return frozenset({ANY_TEXT} if is_text else ())
+    if inner and inner[0].word == "select":
+        return operand(inner, 1)
+    starts = [0, *(at + 1 for at, token in enumerate(inner) if token.word in (",", "values"))]
+    return frozenset().union(*(operand(inner, at) for at in starts))
+
+
+def operand(group: list[Token], at: int) -> frozenset[str]:
+    """What the token at this position yields, unless it is only a part of an expression."""
+    return group[at].yields if is_whole(group, at) else frozenset()
+
+
+def is_whole(group: Sequence[Token], at: int) -> bool:
+    """Whether this position has a token, and no arithmetic operator is next to it."""
+    is_part = any(token.word in ARITHMETIC for token in group[max(at - 1, 0) : at + 2])
+    return 0 <= at < len(group) and not is_part
