@@ -9,9 +9,10 @@ from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import Any
 
-from neumann.storage.query.columns import Interrupt, column_of, fold_of
+from neumann.storage.query.columns import Interrupt, column_of, fold, fold_of
 from neumann.storage.query.comparisons import compared_with_text, is_only_inside
 from neumann.storage.query.ordering import is_only_shown, ordered_or_compared
+from neumann.storage.query.spelling import names_in
 from neumann.storage.query.tokens import FOREIGN, tokens_of
 from neumann.storage.query.virtual import VirtualTable
 from neumann.storage.store.stored_types import REAL, TEXT
@@ -74,7 +75,8 @@ def of_mixed_types(tables: Sequence[VirtualTable], sql: str, params: Any, check:
 
 def of_decimals(sql: str, table: str, fields: Sequence[str]) -> Iterator[str]:
     """The client calls this, because only its models tell a Decimal from other text."""
-    affected = ordered_or_compared(sql, table, [fold_of(field) for field in fields])
+    named = {*map(fold_of, fields)}.intersection(map(fold, names_in(sql)))
+    affected = ordered_or_compared(sql, table, named) if named else set()
     for field in fields:
         if fold_of(field) in affected:
             yield (
