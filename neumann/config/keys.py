@@ -14,6 +14,7 @@ from ipaddress import IPv6Address
 from typing import Any
 
 from neumann.errors import BadInput, ConfigError
+from neumann.pickling import accepts_older_pickles
 
 KIB, MIB = 1024, 1024 * 1024
 NODE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -116,7 +117,7 @@ class WalConfig:
     )
     retain_entries: int = setting(
         100_000,
-        "newest entries that the log keeps for slow peers; "
+        "newest entries that the log keeps for slow peers, unless disk space is short; "
         "below the default it also limits watch history after a restart",
         least=0,
     )
@@ -161,6 +162,7 @@ class WalConfig:
     )
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class SnapshotConfig:
     """[snapshot]: when snapshots are made, published and pruned."""
@@ -173,15 +175,28 @@ class SnapshotConfig:
         "seconds between automatic published snapshots; less once the log exceeds retain_bytes_max",
         least=0,
     )
-    keep_newest: int = setting(3, "published snapshots to keep, regardless of age", reload=True)
+    keep_newest: int = setting(
+        3, "published snapshots to keep, regardless of age; fewer if disk space is short", reload=True
+    )
     keep_hourly_days: int = setting(
         7,
-        "days for which one published snapshot an hour is kept; fewer if disk space is short",
+        "days for which one published snapshot a day is kept, and one an hour within keep_hourly_ratio_max; "
+        "fewer if disk space is short",
         reload=True,
         least=0,
     )
     keep_age_min_s: float = setting(
-        900.0, "seconds for which every published snapshot is kept", reload=True, least=0
+        900.0,
+        "seconds for which every published snapshot is kept, unless disk space is short",
+        reload=True,
+        least=0,
+    )
+    keep_hourly_ratio_max: float = setting(
+        2.0,
+        "disk space for hourly snapshots beyond the daily ones, as a multiple of the table files, "
+        "but at least 32 MiB; 0: no limit",
+        reload=True,
+        least=0,
     )
 
 

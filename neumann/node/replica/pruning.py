@@ -69,8 +69,9 @@ class Pruner:
         self._retry_ns = None
         now_ns = self._clock.elapsed_ns()
         sent = _unexpired(self._sent_until_ns, now_ns)
+        sizes = {names.table_name(table.ref.digest): table.file_bytes for table in self._context.store.tables}
         for snapshot_id in prune.prune(
-            self._disk, self._paths, self._policy(), self._ages, now_ns, in_use={*sent, *self._pins}
+            self._disk, self._paths, self._policy(), self._ages, now_ns, sizes, in_use={*sent, *self._pins}
         ):
             log.info("pruned the published snapshot %s", snapshot_id)
 
@@ -88,7 +89,7 @@ class Pruner:
         if free_bytes >= wanted_bytes:
             return False
         self._retry_ns = now_ns + _RETRY_NS
-        expendable = prune.expendable(
+        spare = prune.spare(
             self._disk,
             self._paths,
             self._policy(),
@@ -96,7 +97,10 @@ class Pruner:
             now_ns,
             {*_unexpired(self._used_until_ns, now_ns), *self._pins},
         )
-        for snapshot_id, frees_bytes in expendable:
+        expendable = [snapshot for snapshot in spare if not snapshot.is_recent]
+        while expendable and not expendable[-1].frees_bytes:
+            expendable.pop()
+        for snapshot_id, frees_bytes, _ in expendable:
             prune.remove(self._disk, self._paths, snapshot_id)
             log.warning(
                 "dropped the hourly snapshot %s early: %d bytes were free under %s, and the store needs %d; "
@@ -111,7 +115,9 @@ class Pruner:
 
     def _policy(self) -> prune.Policy:
         own = self._context.config.snapshot
-        return prune.Policy(own.keep_newest, own.keep_hourly_days, own.keep_age_min_s)
+        return prune.Policy(
+            own.keep_newest, own.keep_hourly_days, own.keep_age_min_s, own.keep_hourly_ratio_max
+        )
 
 
 def _unexpired(ends_ns: dict[str, int], now_ns: int) -> dict[str, int]:

@@ -1,19 +1,21 @@
 """Chooses the published snapshots that are no longer needed, and removes them.
 
 These are kept: every snapshot younger than `keep_age_min_s`; one that was requested, for a day; the newest
-`keep_newest`; and the newest of each hour for `keep_hourly_days`. The newest complete one is always kept,
-whatever the settings say. Ages are counted on a clock that never jumps.
+`keep_newest`; and the newest of each day for `keep_hourly_days`. The newest of each hour is kept as long, if
+it fits into a budget. The newest complete one is always kept, whatever the settings say. Ages are counted on
+a clock that never jumps.
 
-When disk space is short, the hourly rule gives up its snapshots early (`expendable`). The other rules hold.
+`spare` lists the snapshots that may go early when disk space is short.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
-from neumann.env.interfaces import Disk
+from neumann.env.interfaces import Disk, FileStat
 from neumann.format import names
 from neumann.format.names import Paths
 from neumann.storage.snapshot.publish import Published, list_published
@@ -21,6 +23,7 @@ from neumann.storage.snapshot.publish import Published, list_published
 _SECOND_NS = 1_000_000_000
 _HOUR_NS = 3600 * _SECOND_NS
 _DAY_NS = 24 * _HOUR_NS
+HOURLY_BUDGET_BYTES_MIN = 32 * 1024 * 1024
 
 
 class Policy(NamedTuple):
@@ -29,6 +32,22 @@ class Policy(NamedTuple):
     keep_newest: int = 3
     keep_hourly_days: int = 7
     keep_age_min_s: float = 900.0
+    keep_hourly_ratio_max: float = 2.0
+
+
+class TableSizes(NamedTuple):
+    """The size on disk of each table file, by file name: in the store, and in each snapshot, by its id."""
+
+    store: Mapping[str, int]
+    snapshots: Mapping[str, Mapping[str, int]]
+
+
+class SpareSnapshot(NamedTuple):
+    """A snapshot that may go early. `is_recent`: `keep_newest` or `keep_age_min_s` would keep it."""
+
+    id: str
+    frees_bytes: int
+    is_recent: bool
 
 
 class Ages:
@@ -56,27 +75,70 @@ class Ages:
 
 
 def choose(
-    published: Sequence[Published], policy: Policy, ages: Mapping[str, int], asked: Collection[str]
+    published: Sequence[Published], policy: Policy, ages: Mapping[str, int], sizes: TableSizes
 ) -> list[str]:
-    """Ids to remove, oldest first. PURE. `asked`: more ids of snapshots that were requested."""
-    newest_first = sorted(published, key=lambda p: (p.index, p.term), reverse=True)
-    complete = [p for p in newest_first if p.complete]
-    if not complete:
-        return []
-    kept = {p.id for p in complete[: max(1, policy.keep_newest)]}
-    hours: set[int] = set()
+    """Return the ids of the snapshots to remove, oldest first. No I/O."""
+    newest_first = _newest_first(published)
+    hourly = [
+        snapshot
+        for snapshot in _newest_of_each(_HOUR_NS, newest_first)
+        if ages[snapshot.id] < policy.keep_hourly_days * _DAY_NS
+    ]
+    kept = _essential(newest_first, ages) | _recent(newest_first, policy, ages)
+    kept |= _within_budget(hourly, policy.keep_hourly_ratio_max, sizes)
+    return [snapshot.id for snapshot in reversed(newest_first) if snapshot.id not in kept]
+
+
+def _newest_first(published: Sequence[Published]) -> list[Published]:
+    return sorted(published, key=lambda snapshot: (snapshot.index, snapshot.term), reverse=True)
+
+
+def _essential(newest_first: Sequence[Published], ages: Mapping[str, int]) -> set[str]:
+    """The snapshots that stay with any settings, and on a full disk. If none is complete, all of them do."""
+    newest = next((snapshot for snapshot in newest_first if snapshot.complete), None)
+    if newest is None:
+        return {snapshot.id for snapshot in newest_first}
+    requested = (snapshot.id for snapshot in newest_first if snapshot.asked and ages[snapshot.id] < _DAY_NS)
+    return {newest.id, *requested}
+
+
+def _recent(newest_first: Sequence[Published], policy: Policy, ages: Mapping[str, int]) -> set[str]:
+    """The snapshots of `keep_newest` and `keep_age_min_s`."""
+    complete = [snapshot.id for snapshot in newest_first if snapshot.complete]
+    age_min_ns = policy.keep_age_min_s * _SECOND_NS
+    young = (snapshot.id for snapshot in newest_first if ages[snapshot.id] < age_min_ns)
+    return {*complete[: policy.keep_newest], *young}
+
+
+def _newest_of_each(period_ns: int, newest_first: Sequence[Published]) -> list[Published]:
+    """The newest complete snapshot of each hour or day in UTC, newest first."""
+    by_period: dict[int, Published] = {}
     for snapshot in newest_first:
-        age_ns = ages[snapshot.id]
-        if age_ns < policy.keep_age_min_s * _SECOND_NS:
+        if snapshot.complete:
+            by_period.setdefault(snapshot.time_ns // period_ns, snapshot)
+    return list(by_period.values())
+
+
+def _within_budget(hourly: Sequence[Published], ratio_max: float, sizes: TableSizes) -> set[str]:
+    """The daily snapshots, and each other one that still fits into the budget, newest first.
+
+    A file counts once, and only if neither the store nor a daily snapshot has it.
+    """
+    if not ratio_max:
+        return {snapshot.id for snapshot in hourly}
+    kept_files = set(sizes.store)
+    for daily in _newest_of_each(_DAY_NS, hourly):
+        kept_files.update(sizes.snapshots[daily.id])
+    left_bytes = max(HOURLY_BUDGET_BYTES_MIN, ratio_max * sum(sizes.store.values()))
+    kept = set()
+    for snapshot in hourly:
+        files = sizes.snapshots[snapshot.id]
+        added_bytes = sum(size for name, size in files.items() if name not in kept_files)
+        if added_bytes <= left_bytes:
             kept.add(snapshot.id)
-        if age_ns < _DAY_NS and (snapshot.asked or snapshot.id in asked):
-            kept.add(snapshot.id)
-        hour = snapshot.time_ns // _HOUR_NS
-        if snapshot.complete and hour not in hours:
-            hours.add(hour)
-            if age_ns < policy.keep_hourly_days * _DAY_NS:
-                kept.add(snapshot.id)
-    return [p.id for p in reversed(newest_first) if p.id not in kept]
+            kept_files.update(files)
+            left_bytes -= added_bytes
+    return kept
 
 
 def prune(
@@ -85,41 +147,56 @@ def prune(
     policy: Policy,
     ages: Ages,
     now_ns: int,
-    asked: Collection[str] = frozenset(),
+    store_sizes: Mapping[str, int],
     in_use: Collection[str] = (),
 ) -> list[str]:
     """Remove what the policy does not keep, unless it is in use; return the ids."""
     own = _own(disk, paths)
-    gone = [chosen for chosen in choose(own, policy, ages.of(own, now_ns), asked) if chosen not in in_use]
+    snapshot_sizes = {
+        snapshot.id: {name: stat.size_bytes for name, stat in _table_files(disk, snapshot).items()}
+        for snapshot in own
+    }
+    chosen = choose(own, policy, ages.of(own, now_ns), TableSizes(store_sizes, snapshot_sizes))
+    gone = [snapshot_id for snapshot_id in chosen if snapshot_id not in in_use]
     for snapshot_id in gone:
         remove(disk, paths, snapshot_id)
     return gone
 
 
-def expendable(
+def spare(
     disk: Disk, paths: Paths, policy: Policy, ages: Ages, now_ns: int, in_use: Collection[str]
-) -> list[tuple[str, int]]:
-    """The snapshots that only the hourly rule keeps, oldest first, up to the last one that frees any space.
+) -> list[SpareSnapshot]:
+    """The snapshots that may go early: the hourly and daily ones, then the recent ones, each oldest first.
 
-    Each id comes with the bytes that its removal frees, once those before it are gone. A table file is freed
+    Each comes with the bytes that its removal frees, once those before it are gone. A table file is freed
     with its last hard link, so one that the store, a kept snapshot or a local backup shares frees nothing.
     """
-    own = _own(disk, paths)
+    newest_first = _newest_first(_own(disk, paths))
+    ages_ns = ages.of(newest_first, now_ns)
+    kept = {*_essential(newest_first, ages_ns), *in_use}
+    recent = _recent(newest_first, policy, ages_ns)
     removed_links: Counter[int] = Counter()
     candidates = []
-    for snapshot_id in choose(own, policy._replace(keep_hourly_days=0), ages.of(own, now_ns), ()):
-        if snapshot_id in in_use:
+    for snapshot in sorted(newest_first, key=lambda snapshot: (snapshot.id in recent, snapshot.index)):
+        if snapshot.id in kept:
             continue
-        directory, frees_bytes = f"{paths.snapshots}/{snapshot_id}", 0
-        for name in filter(names.parse_table, disk.list(directory)):
-            stat = disk.stat(f"{directory}/{name}")
+        frees_bytes = 0
+        for stat in _table_files(disk, snapshot).values():
             removed_links[stat.inode] += 1
             if removed_links[stat.inode] == stat.links:
                 frees_bytes += stat.size_bytes
-        candidates.append((snapshot_id, frees_bytes))
-    while candidates and not candidates[-1][1]:
-        candidates.pop()
+        candidates.append(SpareSnapshot(snapshot.id, frees_bytes, snapshot.id in recent))
     return candidates
+
+
+def _table_files(disk: Disk, snapshot: Published) -> dict[str, FileStat]:
+    """Users may delete a snapshot or its files at any time, or put a plain file in its place."""
+    files = {}
+    with suppress(FileNotFoundError, NotADirectoryError):
+        for name in filter(names.parse_table, disk.list(snapshot.path)):
+            with suppress(FileNotFoundError):
+                files[name] = disk.stat(f"{snapshot.path}/{name}")
+    return files
 
 
 def _own(disk: Disk, paths: Paths) -> list[Published]:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from neumann.format.names import Paths, parse_table, table_name
-from neumann.storage.snapshot.prune import Ages, Policy, choose, expendable, prune
+from neumann.storage.snapshot.prune import Ages, Policy, TableSizes, choose, prune, spare
 from neumann.storage.snapshot.publish import Published, list_published, publish
 from tests.campaigns.sim.disk import SimDisk
 from tests.storage.snapshot.published import snapshot
@@ -13,6 +15,7 @@ from tests.storage.snapshot.published import snapshot
 SECOND = 1_000_000_000
 HOUR = 3600 * SECOND
 DAY = 24 * HOUR
+MIB = 2**20
 NOW = 1000 * DAY
 DEFAULT = Policy()
 
@@ -21,10 +24,51 @@ def published(index: int, age_ns: int, complete: bool = True, asked: bool = Fals
     return Published(f"{index}-1", index, 1, NOW - age_ns, "/x", 0, complete, asked, None)
 
 
-def gone(
-    snapshots: list[Published], policy: Policy = DEFAULT, asked: frozenset[str] = frozenset()
-) -> list[str]:
-    return choose(snapshots, policy, {one.id: NOW - one.time_ns for one in snapshots}, asked)
+def gone(snapshots: list[Published], policy: Policy = DEFAULT, sizes: TableSizes | None = None) -> list[str]:
+    sizes = sizes or TableSizes({}, {one.id: {} for one in snapshots})
+    return choose(snapshots, policy, {one.id: NOW - one.time_ns for one in snapshots}, sizes)
+
+
+@pytest.mark.parametrize(
+    ("file_mib", "ratio_max", "files", "kept_hours"),
+    [
+        pytest.param(100, 2, "s a b c d y", [0, 1, 2, 5], id="twice the table files"),
+        pytest.param(100, 1.5, "s a b c d y", [0, 1, 5], id="another ratio"),
+        pytest.param(100, 0, "s a b c d y", [0, 1, 2, 3, 4, 5], id="no limit"),
+        pytest.param(10, 2, "s a b c d y", [0, 1, 2, 3, 5], id="at least 32 MiB"),
+        pytest.param(100, 2, "s ab ab a c y", [0, 1, 2, 3, 5], id="a file counts once"),
+        pytest.param(100, 2, "n sa sb sc s y", [0, 1, 2, 4, 5], id="the store's files are free"),
+        pytest.param(100, 2, "s ya yb yc y y", [0, 1, 2, 4, 5], id="a daily snapshot's files are free"),
+        pytest.param(100, 2, "s abc d e f wxyz", [0, 2, 3, 5], id="only a daily one may exceed the budget"),
+    ],
+)
+def test_hourly_snapshots_have_a_budget(
+    file_mib: int, ratio_max: float, files: str, kept_hours: list[int]
+) -> None:
+    """Each word of `files` is a snapshot, an hour older than the one before it, and each letter a file.
+    The store has the file s. The last snapshot is yesterday's."""
+    snapshots = [published(9 - hour, (20 + hour) * HOUR) for hour in range(6)]
+    sizes = TableSizes(
+        {"s": file_mib * MIB},
+        {
+            one.id: dict.fromkeys(word, file_mib * MIB)
+            for one, word in zip(snapshots, files.split(), strict=True)
+        },
+    )
+    removed = gone(snapshots, Policy(1, 7, 0, ratio_max), sizes)
+    assert [hour for hour, one in enumerate(snapshots) if one.id not in removed] == kept_hours
+
+
+def test_a_month_of_hourly_rewrites_leaves_one_snapshot_of_each_of_seven_days() -> None:
+    """Bug: a store whose files were replaced every hour kept 168 copies of itself."""
+    kept: list[Published] = []
+    for hour in range(30 * 24 + 12):
+        kept.append(published(hour, -hour * HOUR))
+        files = {one.id: {one.id: 100 * MIB} for one in kept}
+        ages = {one.id: (hour - one.index) * HOUR for one in kept}
+        removed = choose(kept, DEFAULT, ages, TableSizes(files[kept[-1].id], files))
+        kept = [one for one in kept if one.id not in removed]
+    assert [one.index // 24 for one in kept] == [*range(23, 30), 30, 30, 30]
 
 
 def test_the_young_the_newest_and_one_an_hour_stay() -> None:
@@ -45,7 +89,6 @@ def test_a_requested_one_stays_a_day() -> None:
     for age, stays in ((DAY - 1, True), (DAY, False)):
         policy = Policy(keep_hourly_days=0)
         assert ("1-1" not in gone([published(1, age, asked=True), *others], policy)) is stays
-        assert ("1-1" not in gone([published(1, age), *others], policy, frozenset({"1-1"}))) is stays
 
 
 def test_a_clock_that_jumps_ages_no_snapshot() -> None:
@@ -84,7 +127,7 @@ def test_prune_removes_them_and_leaves_what_a_person_put_there() -> None:
         publish(disk, paths, snapshot(disk, paths, index))
     for name in disk.list(f"{paths.snapshots}/10-1"):
         disk.link(f"{paths.snapshots}/10-1/{name}", f"{paths.snapshots}/{name}")
-    assert prune(disk, paths, Policy(1, 0, 0), Ages(NOW, 5), 5) == ["10-1", "20-1"]
+    assert prune(disk, paths, Policy(1, 0, 0), Ages(NOW, 5), 5, {}) == ["10-1", "20-1"]
     assert {p.id: p.path for p in list_published(disk, paths.snapshots)} == {
         "10-1": paths.snapshots,
         "30-1": f"{paths.snapshots}/30-1",
@@ -100,19 +143,22 @@ def _hourly(disk: SimDisk, paths: Paths, indexes: range, requested: int = 0) -> 
             disk.unlink(f"{paths.store}/{table_name(ref.digest)}")
 
 
-def _expendable(disk: SimDisk, paths: Paths, policy: Policy, *in_use: str) -> dict[str, int]:
-    return dict(expendable(disk, paths, policy, Ages(NOW, 5), 5, in_use))
+def _freed_by_hourly(disk: SimDisk, paths: Paths) -> list[int]:
+    return [one.frees_bytes for one in spare(disk, paths, DEFAULT, Ages(NOW, 5), 5, ()) if not one.is_recent]
 
 
-def test_only_the_hourly_rule_yields_to_a_full_disk() -> None:
+@pytest.mark.parametrize(
+    ("policy", "recent"), [(DEFAULT, 2), (Policy(keep_age_min_s=4.5 * 3600), 4), (Policy(keep_newest=8), 5)]
+)
+def test_all_are_spare_but_the_newest_the_requested_and_those_in_use(policy: Policy, recent: int) -> None:
     disk, paths = SimDisk(), Paths("/n1")
     _hourly(disk, paths, range(1, 9), requested=2)
-    assert list(_expendable(disk, paths, DEFAULT, "3-1")) == ["1-1", "4-1", "5-1"]
-    assert list(_expendable(disk, paths, Policy(keep_age_min_s=4.5 * 3600))) == ["1-1", "3-1"]
-    assert list(_expendable(disk, paths, Policy(keep_newest=8))) == []
+    listed = spare(disk, paths, policy, Ages(NOW, 5), 5, {"3-1"})
+    assert [one.id for one in listed] == ["1-1", "4-1", "5-1", "6-1", "7-1"]
+    assert [one.is_recent for one in listed] == [False] * (5 - recent) + [True] * recent
 
 
-def test_snapshots_whose_files_have_other_links_are_not_dropped_in_vain() -> None:
+def test_a_file_is_freed_with_its_last_link() -> None:
     disk, paths = SimDisk(), Paths("/n1")
     _hourly(disk, paths, range(1, 7))
     disk.make_dirs("/backups")
@@ -121,9 +167,10 @@ def test_snapshots_whose_files_have_other_links_are_not_dropped_in_vain() -> Non
         for name in filter(parse_table, disk.list(f"{paths.snapshots}/{snapshot_id}")):
             disk.link(f"{paths.snapshots}/{snapshot_id}/{name}", f"{target}/{name}")
 
-    before = _expendable(disk, paths, DEFAULT)
+    first, second, _ = _freed_by_hourly(disk, paths)
+    assert first and second
     link_tables("1-1", f"{paths.snapshots}/2-1")
     link_tables("3-1", paths.store)
-    assert _expendable(disk, paths, DEFAULT) == {"1-1": 0, "2-1": before["1-1"] + before["2-1"]}
+    assert _freed_by_hourly(disk, paths) == [0, first + second, 0]
     link_tables("2-1", "/backups")
-    assert _expendable(disk, paths, DEFAULT) == {}
+    assert _freed_by_hourly(disk, paths) == [0, 0, 0]

@@ -24,7 +24,7 @@ SESSIONS = tuple(SessionRecord(number, 49, ANSWERS) for number in range(100))
 
 Reader = Callable[[Paths, Manifest], object]
 READERS: dict[str, Reader] = {
-    "prune": lambda paths, _: prune(DISK, paths, Policy(keep_newest=100), Ages(0, 0), 0),
+    "prune": lambda paths, _: prune(DISK, paths, Policy(keep_newest=100), Ages(0, 0), 0, {}),
     "list": lambda paths, _: published.snapshots(DISK, paths.snapshots),
     "find": lambda paths, manifest: published.find(DISK, paths.snapshots, manifest.snapshot_id),
     "describe": lambda paths, manifest: describe(DISK, paths, manifest.history, "", [], None),
