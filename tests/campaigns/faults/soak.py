@@ -1,8 +1,8 @@
 """One run: start a cluster, cause faults under load, repair them, read every key, and judge the history.
 
 A run fails if an acknowledged write is lost, a key's history is not linearizable, replicas differ at the end,
-the cluster does not serve again once everything is repaired, a server ended by itself, or a client got an
-answer that no client may get.
+the cluster does not serve again once everything is repaired, a server ended by itself, a client got an
+answer that no client may get, or a quiet server keeps a deleted table file open.
 """
 
 from __future__ import annotations
@@ -34,9 +34,11 @@ from tests.campaigns.faults.nemesis import (
 from tests.campaigns.faults.world import Network
 from tests.campaigns.history.judge import judge
 from tests.campaigns.history.record import GET, Recorder, read
+from tests.support.open_files import deleted_table_files
 
 CALM_S = 1.0
 RECOVERY_LIMIT_S = 60.0
+_CLOSE_LIMIT_S = 15.0
 _PAGE_ROWS = 1000
 
 _Rows = dict[str, tuple[Any, int]]
@@ -120,6 +122,7 @@ async def soak(root: Path, history: Path, seed: int, goal: Goal) -> Report:
             await _break(hosts, random, recorder, tally, goal, report)
             try:
                 await _look(hosts, recorder, report)
+                await _check_deleted_files(hosts, report)
             except (ConvergeFailed, NeumannError) as error:
                 report.failures.append(f"after all was mended: {error}")
     finally:
@@ -186,6 +189,20 @@ async def _look(hosts: Hosts, recorder: Recorder, report: Report) -> None:
         report.leader_terms = int(status.get("term", 0))
     finally:
         await net.close()
+
+
+async def _check_deleted_files(hosts: Hosts, report: Report) -> None:
+    """Replace every table file that the run has read. No server may keep one of them open."""
+    leader = await asyncio.to_thread(hosts.cluster.leader)
+    await asyncio.to_thread(leader.must_admin, "compact", "--upgrade")
+    deadline_s = time.monotonic() + _CLOSE_LIMIT_S
+    for member in hosts.cluster.running():
+        assert member.process is not None
+        while paths := deleted_table_files(member.process.pid, member.data):
+            if time.monotonic() > deadline_s:
+                report.failures.append(f"{member.id} is quiet, but keeps deleted table files open: {paths}")
+                break
+            await asyncio.sleep(0.2)
 
 
 async def _rows(net: RealNet, address: str, *, stale: bool) -> _Rows:
