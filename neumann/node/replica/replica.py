@@ -550,8 +550,9 @@ class Replica(Context):
     @property
     def has_stalled(self) -> bool:
         """Whether this process was suspended for so long that a restore elsewhere may have replaced its
-        cluster. That does not apply to a node without peers."""
-        if self.state.feature_level < FENCING_LEVEL or not self.config.node.peers:
+        cluster. That does not apply to a node without peers or other members."""
+        has_others = self.config.node.peers or self.raft.memberships.others
+        if self.state.feature_level < FENCING_LEVEL or not has_others:
             return False
         return self._has_missed_ticks
 
