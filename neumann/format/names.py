@@ -3,7 +3,8 @@
     <data_dir>/
       lock                          flock of the running server, or of a tool that changes the directory
       raft/                         what is only this node's, and the log
-        identity  vote  sync-mark  restored  diverged  archived  skipped  expiry  <timeline>.history
+        identity  vote  sync-mark  restored  diverged  archived  skipped  expiry  committed
+        <timeline>.history
         wal/<timeline>-<first index>.wal
         snapshots/<index>-<term>/   published: manifest and <digest>.table, hard links
         snapshots/latest            relative link to the newest
@@ -44,6 +45,7 @@ DIVERGED = "diverged"
 ARCHIVED = "archived"
 SKIPPED = "skipped"
 EXPIRY = "expiry"
+COMMITTED = "committed"
 MANIFEST = "manifest"
 RESTORE_JOURNAL = "restore.journal"
 SCRATCH = "scratch"
@@ -168,6 +170,7 @@ class Paths:
     __slots__ = (
         "archived",
         "aside",
+        "committed",
         "diverged",
         "expiry",
         "identity",
@@ -204,3 +207,4 @@ class Paths:
         self.archived = f"{self.raft}/{ARCHIVED}"
         self.skipped = f"{self.raft}/{SKIPPED}"
         self.expiry = f"{self.raft}/{EXPIRY}"
+        self.committed = f"{self.raft}/{COMMITTED}"

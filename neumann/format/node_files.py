@@ -14,7 +14,7 @@ from neumann.errors import Corrupt
 from neumann.format import record
 from neumann.format.checksum import crc32c
 from neumann.format.fields import build, checked
-from neumann.format.ids import Timeline
+from neumann.format.ids import LogPoint, Timeline
 
 _VOTE_MAGIC = b"NEUVOT01"
 _MARK_MAGIC = b"NEUMRK01"
@@ -150,6 +150,20 @@ def decode_note(data: bytes, path: str) -> list[str]:
     if checksum != b"%08x" % crc32c(text):
         raise Corrupt(f"{path}: its checksum does not fit")
     return text.decode().split("\0")
+
+
+def encode_committed(timeline: Timeline, point: LogPoint) -> bytes:
+    """The note `raft/committed`."""
+    return encode_note([str(timeline), *map(str, point)])
+
+
+def decode_committed(data: bytes, path: str) -> tuple[str, LogPoint]:
+    """The name of the timeline, and the entry. Corrupt if the file is not such a note."""
+    try:
+        timeline, index, term, chain = decode_note(data, path)
+        return timeline, LogPoint(int(index), int(term), int(chain))
+    except ValueError as error:
+        raise Corrupt(f"{path}: invalid content: {error}") from error
 
 
 class Skipped(NamedTuple):

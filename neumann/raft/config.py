@@ -49,7 +49,8 @@ class RaftConfig:
 class InitialState:
     """What the node's disk held at its start. All of it is durable.
 
-    `configuration` (from entry `configuration_index`) and `commit_index` come from the manifest.
+    `configuration` (from entry `configuration_index`) and `applied_index` come from the manifest.
+    If `commit_index` is higher, the first Ready reports it.
     `later_configurations` are those in the log after it, committed or not, as (index, configuration). `floor`
     is (term, index), (0, 0) for none. `can_vote` is False if there is no vote record (R10); the core then
     does not vote or campaign until a vote is durable.

@@ -43,7 +43,7 @@ class Raft:
         self.memberships = self._state.memberships
         """The configurations in the log; read only. An attribute, because every message reads it."""
         self._leadership: Leadership | None = None
-        self._reported_commit_index = initial.commit_index
+        self._reported_commit_index = initial.applied_index
         self._reported_role = (self._state.role, self._state.term, self._state.leader)
         self.step_down_reason = ""
 

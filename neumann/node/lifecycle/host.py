@@ -37,7 +37,7 @@ from neumann.node.discovery.formation import Formation
 from neumann.node.discovery.split_brain import TimelineGuard
 from neumann.node.lifecycle import overdue_merge
 from neumann.node.lifecycle.directory import DataDirectory, DirectoryWatch, explaining_errors
-from neumann.node.replica import opening
+from neumann.node.replica import commit_note, opening
 from neumann.node.replica.archiving import Protector
 from neumann.node.replica.metrics import Metrics, usage_of
 from neumann.node.replica.replica import Replica
@@ -175,7 +175,17 @@ class Host:
         first: tuple[End, ...] = (replica.archiving.close,)
         if hand_over:
             first = (flush, *first, replica.hand_over)
-        await end_all(*first, forget, replica.stop, self.directory.forget_state)
+        await end_all(
+            *first, forget, replica.stop, partial(self._note_commit, replica), self.directory.forget_state
+        )
+
+    async def _note_commit(self, replica: Replica) -> None:
+        """A store without a port needs no note, because `open` waits until it has applied its log."""
+        raft = replica.raft
+        point = raft.log.end_at(min(raft.commit_index, raft.durable_index))
+        if self.config.node.listen and point is not None and not (replica.failure or self.failed.done()):
+            timeline = replica.identity.timeline
+            await self.io_thread.run(partial(commit_note.write, self.env.disk, self.paths, timeline, point))
 
     async def _audit(self, replica: Replica) -> None:
         while self.replica is replica:

@@ -144,8 +144,7 @@ class Finding:
     async def _fresh_replica(self, stale: bool) -> Replica:
         if stale:
             await asyncio.sleep(0)  # A caller in a loop must not starve the node.
-        else:
-            await self._reads.barrier()
+        await self._reads.prepare(stale)
         return self._reads.replica()
 
     async def _select(

@@ -8,6 +8,7 @@ reported_members.py  the members that only other nodes have reported so far
 durability.py  writes and syncs the vote and the log; sync_mark.py records how far the log is durable
 applier.py     applies committed frames and replies to clients
 reader.py      linearizable reads
+commit_note.py notes the commit index at a stop, so that stale reads do not go back after a start
 leader.py      what a leader starts automatically: markers, seals, membership changes
 expiry.py      deletes expired rows; ages.py measures their age
 expiry_note.py notes the rows that expire first, so that a start need not read all of them

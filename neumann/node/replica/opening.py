@@ -30,6 +30,7 @@ from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
 from neumann.format.node_files import Identity, Skipped, SyncMark, Vote
 from neumann.format.special import Marker, Publish
+from neumann.node.replica import commit_note
 from neumann.node.replica.applier import ArchiveLag, holds_content
 from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.repair import Repair, is_of_table
@@ -148,7 +149,8 @@ def _open_replica(
             raise Corrupt(error.message, remedy=again.remedy) from again
     closed_on_error.callback(wal.close)
     headers, vote = recovery.headers, log_loss.vote
-    initial_state = _initial_state(vote, wal, headers, manifest)
+    noted_index = commit_note.read(disk, paths, identity.timeline, wal)
+    initial_state = _initial_state(vote, wal, headers, manifest, noted_index)
     store = LsmTree.open(disk, paths.store, manifest, config.store.cache_bytes_max)
     _finish_publishing(disk, paths, manifest, wal)
     return DurableState(
@@ -335,7 +337,9 @@ def _lag(headers: list[FrameHeader], manifest: Manifest) -> ArchiveLag:
     return samples
 
 
-def _initial_state(vote: Vote, wal: Log, headers: list[FrameHeader], manifest: Manifest) -> InitialState:
+def _initial_state(
+    vote: Vote, wal: Log, headers: list[FrameHeader], manifest: Manifest, noted_index: int
+) -> InitialState:
     frames = FrameLog(wal.base)
     for header in headers:
         frames.append(header)
@@ -345,7 +349,7 @@ def _initial_state(vote: Vote, wal: Log, headers: list[FrameHeader], manifest: M
         log=frames,
         configuration=manifest.configuration,
         configuration_index=manifest.point.index,
-        commit_index=manifest.point.index,
+        commit_index=max(manifest.point.index, noted_index),
         applied_index=manifest.point.index,
         later_configurations=_later_configurations(wal, headers, manifest.point),
         floor=(vote.floor_term, vote.floor_index),

@@ -37,6 +37,8 @@ _SERVED_BYTES_MAX = 4 * 1024 * 1024
 """Once the values of one run exceed this size, its other reads are postponed."""
 _REPLY_TIMEOUTS = 2
 """Wait this many election timeouts for the leader's reply: after that, another node may lead."""
+_REPLAY = -1
+"""The token of the stale reads that wait for the replay after a start (commit_note.py)."""
 
 
 class Reader:
@@ -68,6 +70,9 @@ class Reader:
         self._ended: NeumannError | None = None
         self._token = 0
         self._scheduled = False
+        if self._raft.commit_index > context.state.applied.index:
+            self._rounds[_REPLAY] = _Round()
+            self._ready.append((_REPLAY, self._raft.commit_index))
 
     # --- what callers do -------------------------------------------------------------------------
 
@@ -80,8 +85,16 @@ class Reader:
             self._schedule()
 
     def submit_stale(self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str]) -> None:
-        """Read this node's present state. Only reads from disk wait."""
-        self._submit_now(sink, ids, rows, self._metrics.stale_get_seconds)
+        """Read this node's present state. That waits only for the disk, and for the replay after a start."""
+        if _REPLAY not in self._rounds:
+            self._submit_now(sink, ids, rows, self._metrics.stale_get_seconds)
+        elif run := self._take(sink, ids, rows, self._metrics.stale_get_seconds):
+            self._rounds[_REPLAY].runs.append(run)
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the state is still older than at the last clean stop, so that stale reads have to wait."""
+        return _REPLAY in self._rounds
 
     def _submit_now(
         self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str], seconds: Histogram
