@@ -203,6 +203,7 @@ class Stop:
 def _arguments(words: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/campaign sim", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--seeds", default="0..99", help="FROM..TO, or one number (default 0..99)")
+    parser.add_argument("--step", type=int, default=1, help="run every STEP-th seed (default 1)")
     parser.add_argument("--minutes", type=float, help="stop after that long; with FROM alone, go on so long")
     parser.add_argument("--jobs", type=int, default=1, help="processes (default 1)")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the totals there")
@@ -228,7 +229,9 @@ def main(words: list[str] | None = None) -> int:
     summary = Summary()
     work = partial(run_one, kinds=arguments.kinds, keep_trace=arguments.trace, is_liveness=arguments.liveness)
     with Stop(arguments.minutes) as stop:
-        begun = itertools.takewhile(lambda _: not stop.has_come(), seeds)
+        begun = itertools.takewhile(
+            lambda _: not stop.has_come(), itertools.islice(seeds, 0, None, arguments.step)
+        )
         for count, outcome in enumerate(_outcomes(begun, work, arguments.jobs), 1):
             summary.add(outcome)
             if outcome.failure or not arguments.quiet:

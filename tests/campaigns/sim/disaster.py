@@ -120,6 +120,8 @@ async def rejoin(world: World, machine: Machine) -> None:
     machine.is_held = True
     if machine.is_up:
         world.crash(machine, loses_power=False)
+    if machine.is_stale:
+        machine.set_peers(world.machines)
     while not world.set_aside(machine):
         await asyncio.sleep(_TYPED_AGAIN_S)
     machine.is_held = False
@@ -130,6 +132,7 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
     have finished a swap that a crash interrupted, which was not the requested restore."""
     target = _target(world, random)
     world.note("restore", machine.name, target.text)
+    machine.set_peers(world.machines)  # the line that a restore prints if members were replaced
     config = machine.config
     options = RestoreOptions(
         target,

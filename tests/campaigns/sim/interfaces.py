@@ -65,6 +65,10 @@ class SimClock:
         self._since_s = self._began_s = loop.time()
         self._offset_max_ns = [0]
 
+    def count_from(self, began_s: float) -> None:
+        """Show the time of a clock that was created at this time of the loop."""
+        self._began_s = began_s
+
     def true_ns(self) -> int:
         """What a right clock shows."""
         return EPOCH_NS + round((self._loop.time() - self._began_s) * 1e9)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from random import Random
 from typing import Any, NamedTuple
 
@@ -203,7 +204,9 @@ class Machine:
         assert self._net is not None
         self.node = node
         self._callers = process.run(Callers, node, Random(self._random.getrandbits(64)), self.short_paths)
-        self._network.listen(self.address, process, self._serve, self._net, node.connection_closed)
+        self._network.listen(
+            self.address, process, self._serve, self._net, node.connection_closed, node.is_member
+        )
         return node
 
     async def stop(self) -> None:
@@ -244,6 +247,13 @@ class Machine:
         self.disk_replaced_s = self._loop.time()
         self.disk = SimDisk(clock_ns=lambda: EPOCH_NS)
         self.disk.make_dirs(self.paths.root)
+
+    def set_peers(self, machines: Sequence[Machine]) -> None:
+        """Put these machines into `peers`, and reload the node if it runs."""
+        peers = {machine.name: machine.address for machine in machines}
+        self.config = replace(self.config, node=replace(self.config.node, peers=peers))
+        if self.process is not None and self.node is not None:
+            self.process.run(self.node.take_config, self.config)
 
     def crash_at_operation(self, count: int) -> None:
         """Let the power fail at the count-th change of the disk from now on."""

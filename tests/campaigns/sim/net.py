@@ -31,7 +31,7 @@ from typing import Any
 import msgpack
 
 from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, PeerHandler
-from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
+from neumann.errors import NeumannError, OutcomeUnknown, Unauthorized, Unavailable
 from neumann.format import rpc
 from tests.campaigns.sim.loop import Process, SimLoop
 from tests.campaigns.sim.trace import Trace
@@ -68,6 +68,7 @@ class _Listener:
     serve: Serve
     door: SimNet
     closed: Callable[[Callable[[bytes], None]], None] | None
+    is_member: Callable[[str], bool] | None
     breaking: dict[int, Callable[[], None]] = field(default_factory=dict)
 
 
@@ -103,6 +104,8 @@ class Network:
         self.firewalls: set[tuple[str, str]] = set()
         """(the host that dials, the host that it cannot reach)."""
         self.stale_names: dict[str, str] = {}
+        self.certified: set[str] = set()
+        """The hosts that present a node's certificate. As with TLS, a listener admits only its members."""
         self.sniffers: list[Sniffer] = []
         self.delivered = 0
         self._random = random
@@ -125,9 +128,10 @@ class Network:
         serve: Serve,
         door: SimNet,
         closed: Callable[[Callable[[bytes], None]], None] | None = None,
+        is_member: Callable[[str], bool] | None = None,
     ) -> None:
         """Answer at that address until the process dies. `closed` gets the `reply` of a closed connection."""
-        listener = _Listener(address, process, serve, door, closed)
+        listener = _Listener(address, process, serve, door, closed, is_member)
         self._listeners[address] = listener
         process.at_death(lambda: self._hang_up(listener))
 
@@ -209,6 +213,9 @@ class Network:
         found = self._listeners.get(address)
         return found if found is not None and found.process.is_alive else None
 
+    def _refuses(self, listener: _Listener, source: str) -> bool:
+        return source in self.certified and listener.is_member is not None and not listener.is_member(source)
+
     # --- transport -------------------------------------------------------------------------------
 
     def carry(self, source: str, target: str, arrive: Callable[[], None], once: bool = False) -> bool:
@@ -272,6 +279,9 @@ class Network:
         listener = self.listener(connection.target)
         if listener is None or listener.door.handler is None or connection.is_closed:
             return
+        if self._refuses(listener, connection.door.host):
+            self._note("refused", connection.door.host, connection.address, payload)
+            return
         connection.listener = listener
         self._note("message", connection.door.host, connection.address, payload)
         context = listener.process.context()
@@ -326,6 +336,8 @@ class Network:
         method, params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
         error, result = None, None
         try:
+            if method != "hello" and self._refuses(listener, source):
+                raise Unauthorized(f"{method} needs the certificate of a node")
             result = await listener.serve(method, params)
         except NeumannError as raised:
             error = rpc.error_to_wire(raised)

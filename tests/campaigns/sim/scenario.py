@@ -4,7 +4,8 @@ Safety is checked all the time. Liveness is checked at the end: once everything 
 served again, and all replicas become equal within a bounded time. Each run has at least OPERATIONS_MIN client
 operations and FAULTS_MIN faults. test_sim.py and campaign.py call it.
 
-Every fourth seed begins as one embedded store without a port, which then grows into the cluster.
+Every fourth seed begins as one embedded store without a port, which then grows into the cluster. In another
+quarter of the seeds with drawn faults, machines are first replaced without an update of `peers`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Any
 from neumann.config import NodeConfig
 from neumann.errors import OutcomeUnknown, RefusedByState, Unavailable
 from neumann.node.node import Node
-from tests.campaigns.sim import merges
+from tests.campaigns.sim import merges, replacing
 from tests.campaigns.sim.callers import SHORT_PATHS
 from tests.campaigns.sim.clients import THINK_S, Client
 from tests.campaigns.sim.disaster import rejoin, restore_apart, strike
@@ -75,6 +76,7 @@ EVENTS = (
     "operator's compact",
     *merges.EVENTS,
     "grows",
+    *replacing.EVENTS,
     "restores",
     "ended",
     "restored apart",
@@ -121,7 +123,8 @@ def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> 
     drawn = kinds or draw(world.random("kinds"))
     options = f" --kinds {','.join(kinds)}" if kinds else ""
     with merges.scaled_down(world.random("merges"), world.counts):
-        return simulate(world, _script(world, drawn, begins_alone(seed)), seed, drawn, options, RUN_LIMIT_S)
+        script = _script(world, drawn, begins_alone(seed), replaces_members(seed) and not kinds)
+        return simulate(world, script, seed, drawn, options, RUN_LIMIT_S)
 
 
 def simulate(
@@ -158,6 +161,10 @@ def simulate(
 
 def begins_alone(seed: int) -> bool:
     return seed % 4 == 3
+
+
+def replaces_members(seed: int) -> bool:
+    return seed % 4 == 1
 
 
 def _counts(world: World) -> dict[str, int]:
@@ -211,12 +218,22 @@ async def _live_alone(world: World, kinds: tuple[str, ...]) -> None:
     world.note("grows")
 
 
-async def _script(world: World, kinds: tuple[str, ...], is_alone: bool) -> None:
+async def _replace_members(world: World) -> None:
+    """A client writes meanwhile, so that a node that misses a replacement may need a snapshot."""
+    await world.until(world.is_formed, RECOVERY_LIMIT_S, "three voters and a leader")
+    async with asyncio.TaskGroup() as group:
+        replaced = group.create_task(replacing.replace_some(world, world.random("replace")))
+        group.create_task(world.client(1, is_reader=False).run(replaced.done, lambda: THINK_AHEAD_S))
+
+
+async def _script(world: World, kinds: tuple[str, ...], is_alone: bool, replaces: bool = False) -> None:
     if is_alone:
         await _live_alone(world, kinds)
     for machine in world.machines:
         await world.start(machine)
-    watching = keep_all_up(world)
+    if replaces:
+        await _replace_members(world)
+    watching = keep_all_up(world) + (watch(replacing.copy_peers_when_told(world)) if replaces else [])
     if world.random("early").random() >= EARLY_SHARE and not is_alone:
         await world.until(world.is_formed, RECOVERY_LIMIT_S, "three voters and a leader")
         world.note("formed")

@@ -41,7 +41,7 @@ from tests.campaigns.sim.clients import Client, Setting
 from tests.campaigns.sim.coordinating import Watcher, Worker
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.excuses import MAY_LOSE, may_refuse, may_stop
-from tests.campaigns.sim.loop import ProcessDied, SimLoop, current_process
+from tests.campaigns.sim.loop import START_S, ProcessDied, SimLoop, current_process
 from tests.campaigns.sim.machine import Machine
 from tests.campaigns.sim.net import Network
 from tests.campaigns.sim.operator import Operator
@@ -108,12 +108,8 @@ class World:
         self.shared.make_dirs(ARCHIVE)
         self.is_archived = self.random("archive").random() < ARCHIVED_SHARE
         peers = {f"n{i}": f"n{i}:7878" for i in range(1, node_count + 1)}
-        self.machines = []
-        for name in peers:
-            config = configure(name, peers, self.random(f"{name}/config"), self.is_archived)
-            machine = Machine(self.loop, self.network, self.random(name), config, self.shared)
-            machine.clock.skew_ns = self.random(f"{name}/clock").randrange(-SKEW_NS, SKEW_NS)
-            self.machines.append(machine)
+        self._configure = configure
+        self.machines = [self.new_machine(name, peers) for name in peers]
         self.segments = SealedSegments()
         self.layout = Layout()
         self.archives: list[Archive] = []
@@ -193,6 +189,14 @@ class World:
         await asyncio.sleep(seconds * self.rest_factor)
 
     # --- machines --------------------------------------------------------------------------------
+
+    def new_machine(self, name: str, peers: dict[str, str]) -> Machine:
+        """A machine with an empty disk. The caller adds it to `machines`."""
+        config = self._configure(name, peers, self.random(f"{name}/config"), self.is_archived)
+        machine = Machine(self.loop, self.network, self.random(name), config, self.shared)
+        machine.clock.count_from(START_S)
+        machine.clock.skew_ns = self.random(f"{name}/clock").randrange(-SKEW_NS, SKEW_NS)
+        return machine
 
     async def start(self, machine: Machine, crash_at: int | None = None) -> bool:
         """Start a node there. False if it crashed on the way, at the latest at that change of its disk.

@@ -1,0 +1,162 @@
+"""Clusters whose members were replaced without an update of `peers`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+
+from neumann.backup.restore import adopt
+from neumann.node.discovery.diagnosis import COPY_PEERS
+from neumann.node.lifecycle import peer_watch
+from tests.campaigns.sim import replacing
+from tests.campaigns.sim.checkers.violation import Violation
+from tests.campaigns.sim.formed import LIMIT_S, write
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.machine import Machine
+from tests.campaigns.sim.world import World
+
+
+def simulate(script: Callable[[World], Coroutine[Any, Any, None]], *, has_tls: bool = True) -> None:
+    world = World("replaced")
+
+    async def run() -> None:
+        if has_tls:
+            replacing.require_certificates(world)
+        await form(world)
+        await script(world)
+
+    with world:
+        world.loop.run(run())
+
+
+def node_admits(machine: Machine, name: str) -> bool:
+    _, node = machine.running
+    return node.is_member(name)
+
+
+def takes_writes(world: World, machine: Machine) -> bool:
+    replica = world.replica(machine)
+    return replica is not None and replica.leads and replica.write_gate() is None
+
+
+def has_ended(world: World, machine: Machine) -> bool:
+    replica = world.replica(machine)
+    return replica is not None and replica.state.ended is not None
+
+
+async def miss_an_addition(world: World, loses_disk: bool = False) -> None:
+    _, n2, n3 = world.machines
+    world.crash(n2)
+    n4 = await replacing.replace_machine(world, n3)
+    if loses_disk:
+        world.wipe(n2)
+    await world.start(n2)
+    assert not node_admits(n2, "n9")
+    await world.until(lambda: world.is_formed() and world.is_converged(), LIMIT_S, "n2 follows n4")
+    assert world.leading() is n4
+    await write(n2, range(1))
+
+
+@pytest.mark.parametrize("loses_disk", [False, True])
+def test_a_node_that_missed_an_addition_follows_the_added_leader(loses_disk: bool) -> None:
+    simulate(lambda world: miss_an_addition(world, loses_disk))
+
+
+@pytest.mark.integration
+def test_the_simulation_finds_a_node_that_ignores_reported_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_watch, "_accept_members", lambda *_: None)
+    with pytest.raises(Violation, match="n2 follows n4"):
+        simulate(miss_an_addition)
+
+
+def test_a_reported_member_is_refused_after_its_removal() -> None:
+    async def script(world: World) -> None:
+        await miss_an_addition(world)
+        _, n2, n4 = world.machines
+        await replacing.replace_machine(world, n4)
+        assert node_admits(n2, "n5") and not node_admits(n2, "n4")
+
+    simulate(script)
+
+
+async def replace_two(world: World) -> list[Machine]:
+    for old in world.machines[1:]:
+        await replacing.replace_machine(world, old)
+    return world.machines
+
+
+def test_a_node_whose_peers_are_gone_advises_to_copy_peers() -> None:
+    async def script(world: World) -> None:
+        n1, _, _ = await replace_two(world)
+        world.wipe(n1)
+        await world.start(n1)
+        _, node = n1.running
+        assert COPY_PEERS in node.not_serving().remedy and not node_admits(n1, "n5")
+        n1.set_peers(world.machines)
+        await world.until(world.is_formed, LIMIT_S, "n1 votes again")
+
+    simulate(script)
+
+
+async def take_snapshot(world: World) -> None:
+    process, node = world.leading().running
+    await process.call(node.snapshot())
+    await asyncio.sleep(1)
+
+
+async def start_new_timeline(world: World, machine: Machine) -> None:
+    """As a restore does on a stopped machine that reaches no other. The rules of one timeline end here."""
+    for one in world.machines:
+        one.is_apart = one.is_stale = True
+    await asyncio.sleep(3)
+    process = machine.power_on()
+    machine.disk.remove_tree(machine.paths.raft)
+    voter = adopt.SoleVoter(machine.name, machine.address, machine.config.wal.segment_bytes_max)
+    process.run(adopt.adopt, machine.env(process), machine.paths, voter, adopt.Fork("a restore"))
+    machine.exit()
+    await world.start(machine)
+    await world.until(lambda: takes_writes(world, machine), LIMIT_S, "the new timeline serves")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_members_that_were_down_during_a_restore_take_no_writes(has_tls: bool) -> None:
+    async def script(world: World) -> None:
+        n1, *added = await replace_two(world)
+        await take_snapshot(world)
+        for machine in world.machines:
+            world.crash(machine)
+        await start_new_timeline(world, n1)
+        for machine in added:
+            machine.set_peers([])
+            await world.start(machine)
+        for _ in range(1000):
+            await asyncio.sleep(0.01)
+            assert not any(takes_writes(world, machine) for machine in added)
+        if has_tls:
+            n1.set_peers(world.machines)
+        await world.until(lambda: all(has_ended(world, one) for one in added), LIMIT_S, "they are fenced")
+        await world.until(lambda: takes_writes(world, n1), LIMIT_S, "the new timeline continues")
+
+    simulate(script, has_tls=has_tls)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("has_tls", "replaced"), [(False, 2), (True, 1)])
+def test_a_restore_beside_an_added_leader_is_fenced(has_tls: bool, replaced: int) -> None:
+    async def script(world: World) -> None:
+        n1, *others = world.machines
+        for old in others[:replaced]:
+            leader = await replacing.replace_machine(world, old)
+        await take_snapshot(world)
+        world.network.isolate(n1.name, [machine.name for machine in world.machines])
+        world.crash(n1)
+        await start_new_timeline(world, n1)
+        world.network.heal()
+        await world.until(lambda: has_ended(world, n1), 2 * LIMIT_S, "the new timeline is fenced")
+        await world.until(lambda: takes_writes(world, leader), LIMIT_S, "the old timeline continues")
+
+    simulate(script, has_tls=has_tls)
