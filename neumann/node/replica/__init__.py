@@ -20,8 +20,8 @@ archiving.py   the leader's side of the archive
 snapshots.py   takes and publishes snapshots; log_retention.py drops old log segments
 full_merge.py  decides when all table files are merged, to free the space of dead rows
 scrub.py       reads all files to detect corruption; repair.py fetches intact copies from peers
-pruning.py     removes old published snapshots, and does so early if disk space is short
-space.py       watches free disk space
+pruning.py     removes old published snapshots
+space.py       watches free disk space; shortage.py decides what to give up, and reclaimer.py removes it
 opening.py     opens a data directory and checks it
 waiters.py     wakes the tasks that wait for a state of the replica
 responses.py     delivers responses

@@ -11,6 +11,7 @@ from neumann.node.replica.context import Context
 from neumann.node.replica.snapshots import Snapshots
 from neumann.storage.wal import Drop
 from neumann.storage.wal.retention import entries_within, retain, unneeded_through
+from neumann.storage.wal.segment import SegmentInfo
 
 
 class LogRetention:
@@ -34,16 +35,34 @@ class LogRetention:
 
     def drop(self) -> None:
         """Drop the log that no snapshot, archive or follower needs."""
+        self._drop_through(self._droppable_through(self._context.config.wal.retain_entries))
+
+    def spare(self) -> list[SegmentInfo]:
+        """The segments that only `retain_entries` keeps, oldest first."""
+        through = self._droppable_through(retain_entries=0)
+        return [segment for segment in self._context.wal.segments()[:-1] if segment.last_index <= through]
+
+    def drop_spare(self, through: int) -> int:
+        """Drop the segments up to this index that are still spare, and return their size."""
+        segments = [segment for segment in self.spare() if segment.last_index <= through]
+        if segments:
+            self._drop_through(segments[-1].last_index)
+        return sum(segment.bytes for segment in segments)
+
+    def _droppable_through(self, retain_entries: int) -> int:
         if self._is_kept():
-            return
+            return 0
         wal, limits = self._context.wal, self._context.config.wal
         last_index = self._context.raft.last.index
         after_transfers = [last_index - index for index in self._snapshots.pruner.indexes_in_transfer()]
-        wanted = max([limits.retain_entries, *after_transfers])
+        wanted = max([retain_entries, *after_transfers])
         keep = min(wanted, entries_within(wal.segments(), limits.retain_bytes_max))
         is_shortened = self._context.config.wal.retain_entries < WalConfig().retain_entries
         watched = None if is_shortened else self._watched_after()
-        through = retain(wal.segments(), *self._needs(), retain_entries=keep, pinned_index=watched)
+        return retain(wal.segments(), *self._needs(), retain_entries=keep, pinned_index=watched)
+
+    def _drop_through(self, through: int) -> None:
+        wal = self._context.wal
         dropped = wal.drop_before(through) if through > wal.base.index else None
         if dropped is not None:
             self._unlink(dropped)

@@ -49,6 +49,7 @@ from neumann.node.replica.opening import DurableState
 from neumann.node.replica.peers import Peers
 from neumann.node.replica.proposer import BACKLOG_HOLDS_PROPOSALS, Proposer
 from neumann.node.replica.reader import Reader
+from neumann.node.replica.reclaimer import Reclaimer
 from neumann.node.replica.repair import ReplicaRepair, SealedSegments
 from neumann.node.replica.responses import Sink, end_all
 from neumann.node.replica.scrub import CorruptFiles, Scrub
@@ -140,8 +141,9 @@ class Replica(Context):
         self.snapshots = Snapshots(
             self, self.repair, opened.manifest, opened.manifest_digest, opened.published
         )
-        self.space = SpaceWatch(self, self.snapshots.pruner)
         self.retention = LogRetention(self, self.snapshots, lambda: changes.known_after)
+        reclaimer = Reclaimer(self, self.repair, self.peers, self.snapshots, self.retention)
+        self.space = SpaceWatch(self, reclaimer.reclaim)
         corrupt_files = CorruptFiles(self, self.snapshots, self.retention)
         is_corrupt = bool(opened.skipped_segments) or not self.wal.oldest().is_intact
         self.scrub = Scrub(self, self.repair, corrupt_files, is_urgent=is_corrupt)

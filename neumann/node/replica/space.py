@@ -1,16 +1,16 @@
-"""Watches free disk space, so that old snapshots are dropped, and then writes refused, before it is gone."""
+"""Watches free disk space, so that spare files are removed, and then writes refused, before it is gone."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 from neumann.config import Config
 from neumann.errors import DiskFull, NeumannError
 from neumann.node.replica.context import Context
 from neumann.node.replica.metrics import usage_of
-from neumann.node.replica.pruning import Pruner
 
 log = logging.getLogger("neumann.replica.space")
 
@@ -31,14 +31,14 @@ def hard_reserve(config: Config) -> int:
 class SpaceWatch:
     """Measures once a second. `refusal` is the error for client writes while there is too little space."""
 
-    def __init__(self, context: Context, pruner: Pruner) -> None:
-        self._pruner = pruner
+    def __init__(self, context: Context, reclaim: Callable[[int], Awaitable[int]]) -> None:
+        self._reclaim = reclaim
         self._context = context
         self._disk = context.env.disk
         self._root = context.paths.root
         self.free_bytes = self._disk.free_bytes(self._root)
         self.refusal: NeumannError | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
         self._stopped = False
         self._usage_due_ns: int | None = None
 
@@ -54,28 +54,41 @@ class SpaceWatch:
     def start(self) -> None:
         """Measure now, and then once a second."""
         if not self._stopped:
-            self._timer = asyncio.get_running_loop().call_later(_INTERVAL_S, self.start)
-            self._context.io_threads.io.submit(self._measure, self._measured)
+            self._task = asyncio.create_task(self._run())
 
     def stop(self) -> None:
         """Stop measuring."""
         self._stopped = True
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
-    def _measure(self) -> int:
-        """Return the free space after reclaiming what is possible. This runs in the I/O thread."""
-        free_bytes = self._disk.free_bytes(self._root)
+    async def _run(self) -> None:
         try:
-            if self._pruner.reclaim(free_bytes):
-                free_bytes = self._disk.free_bytes(self._root)
+            while True:
+                await self._check()
+                await asyncio.sleep(_INTERVAL_S)
+        except Exception as error:
+            self._context.fail(error)
+
+    async def _check(self) -> None:
+        """Measure the free space, and reclaim what is possible before any write is refused."""
+        run = self._context.io_threads.io.run
+        try:
+            free_bytes = await run(partial(self._disk.free_bytes, self._root))
+        except OSError as error:
+            log.warning("the free space under %s can't be determined: %s", self._root, error)
+            return
+        try:
+            free_bytes += await self._reclaim(free_bytes)
             if free_bytes < self._free_bytes_min:
-                self._refresh_usage()
+                await run(self._refresh_usage)
         except FileNotFoundError as error:
             log.debug("a file was removed while disk usage was measured; trying again: %s", error)
         except OSError as error:
             log.warning("cannot measure or reclaim disk space under %s; trying again: %s", self._root, error)
-        return free_bytes
+        self.free_bytes = free_bytes
+        self.update_refusal()
+        self._context.changed()
 
     def _refresh_usage(self) -> None:
         """The status of a full disk reports the usage, which is otherwise measured only once a minute."""
@@ -84,17 +97,6 @@ class SpaceWatch:
         if self._usage_due_ns is None or now_ns >= self._usage_due_ns:
             context.metrics.usage = usage_of(self._disk, context.paths)
             self._usage_due_ns = now_ns + _USAGE_INTERVAL_NS
-
-    def _measured(self, free_bytes: Any, error: BaseException | None) -> None:
-        if isinstance(error, OSError):
-            log.warning("the free space under %s can't be determined: %s", self._root, error)
-            return
-        if error is not None:
-            self._context.fail(error)
-            return
-        self.free_bytes = free_bytes
-        self.update_refusal()
-        self._context.changed()
 
     def update_refusal(self) -> None:
         """Compare the last measurement with the present setting."""
