@@ -55,6 +55,7 @@ nav:
       - internals/architecture.md
       - internals/raft.md
       - internals/decisions.md
+      - internals/merges.md
       - internals/format.md
       - internals/testing.md
       - internals/performance.md
