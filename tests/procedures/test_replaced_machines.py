@@ -1,0 +1,172 @@
+"""The runbook on a TLS cluster in which n4 and n5 have replaced n2 and n3, without an update of `peers`.
+
+The operator uses only the runbook's commands, and the commands and `peers` lines that neumann prints.
+Bug: a restore overlooked the added members, and both sides granted the same lock.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.cli import until
+from tests.support.cluster import Cluster, Member
+
+pytestmark = pytest.mark.timeout(300)
+PEERS_LINE = re.compile(r"peers = \[.*?\]")
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """n1, n4 and n5, whose `peers` all name n1, n2 and n3. The restore point `good` precedes the change."""
+    (tmp_path / "repository").mkdir()
+    sections = {
+        "backup": {"protect": str(tmp_path / "repository")},
+        "raft": {"heartbeat_ms": 50, "election_timeout_ms": 400},
+    }
+    with Cluster(tmp_path, sections=sections, is_closed=True) as cluster:
+        n1, n2, n3 = cluster.members
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+        n1.must_request("PUT", "/kv/t/k", "before")
+        n1.must_request("POST", "/admin/restore-points", {"name": "good"})
+        for node_id in ("n4", "n5"):
+            added = Member(node_id, tmp_path, is_closed=True)
+            added.write_config({old.id: old.address for old in (n1, n2, n3)}, sections)
+            cluster.members.append(added)
+            assert line_of(cluster) in n1.must_admin("member-add", f"{added.id}={added.address}")
+        cluster.start("--bootstrap")
+        cluster.wait_voters(5)
+        for removed in (n2, n3):
+            printed = n1.must_admin("member-remove", removed.id)
+            removed.kill()
+            cluster.members.remove(removed)
+            assert line_of(cluster) in printed
+        n1.must_request("PUT", "/kv/t/k", "after")
+        assert line_of(cluster) in wait_safe(cluster, "after")
+        yield cluster
+
+
+def line_of(cluster: Cluster) -> str:
+    return f"peers = {json.dumps([f'{member.id}={member.address}' for member in cluster.members])}"
+
+
+def copy_peers(printed: str, *members: Member) -> None:
+    """Put the printed line into the configuration files."""
+    (line,) = set(PEERS_LINE.findall(printed))
+    for member in members:
+        member.config.write_text(PEERS_LINE.sub(line, member.config.read_text()))
+
+
+def lose_disks(*members: Member) -> None:
+    for member in members:
+        member.kill()
+        shutil.rmtree(member.data)
+        member.data.mkdir()
+
+
+def wait_safe(cluster: Cluster, value: str) -> str:
+    """Wait for SAFE, check that the nodes are one cluster with this value, and return the printed status."""
+    printed = cluster["n1"].must_admin("status", "--wait", "100")
+    cluster.wait_serving()
+    assert len({member.must_request("GET", "/admin/cluster")["timeline"] for member in cluster.members}) == 1
+    for member in cluster.members:
+        assert [row["value"] for row in member.must_request("GET", "/kv/t")["rows"]] == [value]
+    return printed
+
+
+def wait_noted(cluster: Cluster, *node_ids: str) -> None:
+    def holds(status: dict) -> bool:
+        noted = re.findall(r"`peers` on (\w+)", json.dumps(status.get("notes")))
+        return status["verdict"] == "SAFE" and noted == list(node_ids)
+
+    cluster.wait_for(holds, f"SAFE, with a note about {node_ids}")
+
+
+@pytest.mark.integration
+def test_a_restore(cluster: Cluster) -> None:
+    n1, n4, n5 = cluster.members
+    restore = "restore", "--until-name", "good"
+    assert line_of(cluster) in n1.must_admin(*restore, "--dry-run")
+    n1.stop()
+    cluster.wait_serving()
+    beside_running = n1.admin(*restore)
+    assert beside_running.code == 7 and f"n4 at {n4.address}" in beside_running.err
+    cluster.stop()
+    refused = n1.admin(*restore)
+    assert refused.code == 7
+    copy_peers(refused.err, n1, n4, n5)
+    n1.must_admin(*restore)
+    for member in (n4, n5):
+        member.must_admin("rejoin", "--yes")
+    cluster.start("--bootstrap")
+    assert not PEERS_LINE.search(wait_safe(cluster, "before"))
+
+
+@pytest.mark.release
+def test_a_restore_fences_the_members_that_return_without_a_rejoin(cluster: Cluster) -> None:
+    """The operator also corrects `peers` only on the node that has refused."""
+    n1, n4, n5 = cluster.members
+    cluster.stop()
+    copy_peers(n1.admin("restore", "--until-name", "good").err, n1)
+    n1.must_admin("restore", "--until-name", "good")
+    for member in cluster.members:
+        member.start("--bootstrap")
+    for member in (n4, n5):
+        member.wait_live()
+        until(lambda member=member: "rejoin" in json.dumps(member.request("GET", "/health").body))
+        assert member.request("PUT", "/kv/t/k", "second side").status == 503
+    until(n1.serves)
+    for member in (n4, n5):
+        member.must_admin("rejoin", "--yes")
+    assert line_of(cluster) in wait_safe(cluster, "before")
+
+
+@pytest.mark.release
+def test_an_added_node_loses_its_disk_under_an_added_leader(cluster: Cluster) -> None:
+    cluster["n1"].must_admin("leader-transfer", "--to", "n4")
+    lose_disks(cluster["n5"])
+    cluster.start("--bootstrap")
+    wait_safe(cluster, "after")
+
+
+@pytest.mark.integration
+def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) -> None:
+    n1, n4, n5 = cluster.members
+    wait_noted(cluster, "n1", "n4", "n5")
+    copy_peers(n4.must_admin("status"), n4, n5)
+    for member in (n4, n5):
+        member.must_request("POST", "/admin/reload")
+    wait_noted(cluster, "n1")
+    lose_disks(n1)
+    n1.start("--bootstrap")
+    n1.wait_live()
+    cluster.wait_for(lambda status: status["verdict"] == "DEGRADED", "a leader misses n1")
+    until(lambda: "`peers`" in n1.request("GET", "/health").body["remedy"])
+    copy_peers(n4.admin("status").out, n1)
+    n1.must_admin("reload")
+    wait_safe(cluster, "after")
+    wait_noted(cluster)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("node_id", ["n1", "n4"])
+def test_a_majority_is_lost(cluster: Cluster, node_id: str) -> None:
+    survivor = cluster[node_id]
+    lose_disks(*(member for member in cluster.members if member is not survivor))
+    command = re.compile(rf"neumann-admin (restore .*?) on {node_id}")
+    cluster.wait_for(lambda status: bool(command.search(status["remedy"])), "the remedy is a restore")
+    restore = shlex.split(command.findall(survivor.admin("cluster-status").out)[0])
+    survivor.stop()
+    first = survivor.admin(*restore)
+    assert first.code == (7 if node_id == "n1" else 0)  # The `peers` of n4 lacks only one voter.
+    copy_peers(first.err, *cluster.members)
+    survivor.must_admin(*restore)
+    cluster.start("--bootstrap")
+    assert not PEERS_LINE.search(wait_safe(cluster, "after"))
