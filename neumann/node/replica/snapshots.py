@@ -202,6 +202,7 @@ class Snapshots:
     async def _publish(self, manifest: Manifest, *, asked: bool) -> None:
         """Try again for as long as the disk is full (R9). Any other error ends the replica."""
         while True:
+            began_ns = self._clock.monotonic_ns()
             try:
                 await self._io_thread.run(partial(self._link_and_prune, manifest, asked))
                 break
@@ -215,7 +216,7 @@ class Snapshots:
                 log.warning("a snapshot waits to be published: %s", error)
             await asyncio.sleep(DISK_FULL_RETRY_S)
         self.published = manifest
-        self.published_ns = self._clock.monotonic_ns()
+        self.published_ns = began_ns
 
     def _link_and_prune(self, manifest: Manifest, asked: bool) -> None:
         """This runs in the I/O thread. The replica may have ended while it was queued there."""
