@@ -105,6 +105,7 @@ def execute(stage: Stage, names: list[str]) -> list[Row]:
             PROCEDURES[row.procedure](stage, row)
         except FAILURES as error:
             row.problem = str(error) or repr(error)
+            stage.report_crashes()
         outcome = f"FAILED: {row.problem}" if row.problem else f"passed, all {row.rows_found:,} rows match"
         stage.terminal.say(f"{row.procedure}: {outcome}")
     try:

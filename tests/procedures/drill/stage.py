@@ -131,6 +131,14 @@ class Stage:
         self.cluster.stop()
         self.record.close()
 
+    def report_crashes(self) -> None:
+        """Print the log of each node that exited unexpectedly, because the drill deletes its directory."""
+        for member in self.cluster.members:
+            if member.process is not None and not member.is_running():
+                self.say(
+                    f"{member.id} exited with {member.process.exit_code()}:\n{member.process.log_tail()}"
+                )
+
     def follower(self) -> Member:
         """A member that does not lead: what works there works on any node."""
         leader = self.cluster.leader()
