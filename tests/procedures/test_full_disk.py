@@ -1,9 +1,10 @@
-"""The runbook's procedure for a full disk, on a file system that really runs short."""
+"""The runbook's procedure for a full disk, on three nodes whose file systems really run short."""
 
 import os
 import shutil
 import subprocess
 import tomllib
+from contextlib import ExitStack
 
 import pytest
 
@@ -11,50 +12,64 @@ import neumann.sync
 from neumann.config import StoreConfig
 from neumann.errors import DiskFull
 from tests.support.cluster import Cluster, must
+from tests.support.open_files import deleted_table_files
 from tests.support.pages import DOCS, blocks
 from tests.support.site import Site, dialogue
 
+pytestmark = pytest.mark.integration
 SECTION = "A disk is full"
-MIB = 1 << 20
+RESERVE = StoreConfig().disk_free_bytes_min
+USABLE_BYTES = 96 << 20
+"""Less than the rows take, so that nothing but their deletion ends the refusal. More than the log that
+watches keep, which is `watch_bytes_max` rounded up to whole segments."""
 
 
 @pytest.fixture
 def site(tmp_path):
     site = Site(tmp_path, DOCS / "runbook.md", {})
-    site.cluster = Cluster(tmp_path, ["n1"], {"snapshot": {"interval_entries": 100, "publish_interval_s": 0}})
-    data = site.cluster["n1"].data
-    data.mkdir(parents=True, exist_ok=True)
-    mount = ["mount", "-t", "tmpfs", "-o", "size=1g,mode=700", "neumann-test", data]
-    if subprocess.run(mount, capture_output=True).returncode:
-        pytest.skip("needs root, to mount a small tmpfs")
-    yield site
-    site.close()
-    subprocess.run(["umount", "--lazy", data], check=True)
+    site.cluster = Cluster(tmp_path)
+    with ExitStack() as cleanup:
+        for node in site.cluster.members:
+            mount = ["mount", "-t", "tmpfs", "-o", "size=1g,mode=700", "neumann-test", node.data]
+            if subprocess.run(mount, capture_output=True).returncode:
+                pytest.skip("needs root, to mount a small tmpfs")
+            cleanup.callback(must, ["umount", "--lazy", node.data])
+        cleanup.callback(site.close)
+        yield site
 
 
 def test_the_procedure_frees_the_space_of_deleted_rows(site):
-    node = site.cluster["n1"]
+    cluster = site.cluster
+    peers = {node.id: node.address for node in cluster.members}
     settings, freeing, ending = (block for block in blocks(site.page) if block.section == SECTION)
-    site.cluster.start("--bootstrap")
-    with neumann.sync.connect(node.address, timeout_s=60) as db:
+    lowered = tomllib.loads(settings.text)
+    assert [key for keys in lowered.values() for key in keys] == ["disk_free_bytes_min"]
+    cluster.start("--bootstrap")
+    cluster.wait_voters(3)
+    with neumann.sync.connect(cluster.contact, timeout_s=60, **cluster.access) as db:
         db.put("events", "2024-01", "kept")
-        for month in range(1, 7):
-            db.batch([neumann.Put("events", f"2023-{month:02}/{n}", os.urandom(30_000)) for n in range(100)])
-        db.compact()  # Afterwards, nothing in the background changes the disk usage.
-        size = shutil.disk_usage(node.data).used + StoreConfig().disk_free_bytes_min - 8 * MIB
-        must(["mount", "-o", f"remount,size={size}", node.data])
-        site.cluster.wait_for(lambda status: status["verdict"] == "DEGRADED", "the disk is full")
-        for refused in db.compact, lambda: db.delete("events", "2023-01/0"):
-            with pytest.raises(DiskFull):
-                refused()
+        for month in range(1, 13):
+            for day in range(3):
+                keys = [f"2023-{month:02}/{day}/{n}" for n in range(100)]
+                db.batch([neumann.Put("events", key, os.urandom(30_000)) for key in keys])
+        db.compact()  # A published snapshot now pins the rows, as in any store of some age.
+        for node in cluster.members:
+            must(["mount", "-o", f"remount,size={RESERVE + USABLE_BYTES}", node.data])
+        cluster.wait_for(
+            lambda status: all((one["free_bytes"] or RESERVE) < RESERVE for one in status["members"]),
+            "all disks are full",
+        )
+        with pytest.raises(DiskFull):
+            db.delete("events", "2023-01/0/0")
 
-        usual = tomllib.loads(node.config.read_text())["snapshot"]
-        lowered = tomllib.loads(settings.text)
-        lowered["snapshot"] |= usual
-        for sections, block in (lowered, freeing), ({"snapshot": usual}, ending):
-            node.write_config({node.id: node.address}, sections)
+        for sections, block in (lowered, freeing), ({}, ending):
+            for node in cluster.members:
+                node.write_config(peers, sections)
             for typed in dialogue(block):
-                site.type(typed._replace(machines=("n1",)), block.line)
+                site.type(typed, block.line)
         db.put("events", "2024-02", "new")
         assert [row.value for row in db.scan("events")] == ["kept", "new"]
+    for node in cluster.members:
+        assert shutil.disk_usage(node.data).free > RESERVE
+        assert not deleted_table_files(node.process.pid, node.data)
     assert not site.problems, "\n\n".join(site.problems)
