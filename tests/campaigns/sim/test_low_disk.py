@@ -30,6 +30,7 @@ from tests.campaigns.sim.test_full_merge import (
 )
 from tests.campaigns.sim.world import World
 
+pytestmark = pytest.mark.integration
 FULL_TIER = "abcdefgh"
 """As many tables of live rows as cause a merge without an order."""
 EXPIRES_S = 5.0
