@@ -19,6 +19,7 @@ from neumann.errors import (
     NotLeader,
     OutcomeUnknown,
     TimelineChanged,
+    Unauthorized,
     Unavailable,
     WrongHistory,
 )
@@ -367,9 +368,13 @@ async def request_read_index(context: Context) -> int:
     if not address:
         raise Unavailable("no leader", remedy="is a majority of the voters up and connected?")
     timeout_s = _REPLY_TIMEOUTS * context.config.raft.election_timeout_ms / 1000
-    index: Any = await context.env.net.call(
-        address, READ_INDEX, [own.cluster_id, str(own.timeline)], timeout_s
-    )
+    try:
+        index: Any = await context.env.net.call(
+            address, READ_INDEX, [own.cluster_id, str(own.timeline)], timeout_s
+        )
+    except Unauthorized as error:
+        # A former leader that has lost its disk knows only its `peers`. The client's credential is valid.
+        raise Unavailable(f"{address} refuses this node: {error.message}") from error
     if type(index) is not int:
         raise Unavailable(f"invalid response from {address} to a read index request: {index!r:.80}")
     return index

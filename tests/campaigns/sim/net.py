@@ -41,6 +41,8 @@ UNACKNOWLEDGED_S = 5.0
 """After this long without an acknowledgement, TCP gives a connection up."""
 STALLED_MESSAGES_MAX = 256
 STALLED_SHARE = 0.5
+_ALWAYS_ADMITTED = ("hello", "leader.write", "leader.write_if")
+"""A forwarded write follows a successful probe on its connection, and a server admits a connection once."""
 
 Serve = Callable[[str, tuple[Any, ...]], Coroutine[Any, Any, Any]]
 """Answers calls at an address: (method, params) -> result, or raises a NeumannError."""
@@ -336,7 +338,7 @@ class Network:
         method, params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
         error, result = None, None
         try:
-            if method != "hello" and self._refuses(listener, source):
+            if method not in _ALWAYS_ADMITTED and self._refuses(listener, source):
                 raise Unauthorized(f"{method} needs the certificate of a node")
             result = await listener.serve(method, params)
         except NeumannError as raised:

@@ -101,6 +101,21 @@ def test_a_node_whose_peers_are_gone_advises_to_copy_peers() -> None:
     simulate(script)
 
 
+def test_a_read_outlasts_a_former_leader_that_refuses_its_node() -> None:
+    """The client got the refusal, as if its own token were invalid."""
+
+    async def script(world: World) -> None:
+        n1, n4, _ = await replace_two(world)
+        await replacing.transfer_to(world, n1)
+        await write(n4, range(1))
+        world.wipe(n1)
+        await world.start(n1)
+        process, node = n4.running
+        assert await process.call(node.get("t", "00000")) is not None
+
+    simulate(script)
+
+
 async def take_snapshot(world: World) -> None:
     process, node = world.leading().running
     await process.call(node.snapshot())
