@@ -256,7 +256,7 @@ def set_reserve(world: World, free_bytes_min: int) -> None:
     for machine in world.machines:
         store = replace(machine.config.store, disk_free_bytes_min=free_bytes_min)
         machine.config = replace(machine.config, store=store)
-        if machine.is_up:
+        if machine.node is not None:
             process, node = machine.running
             process.run(node.take_config, machine.config)
 

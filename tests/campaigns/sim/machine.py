@@ -203,6 +203,8 @@ class Machine:
         node = await process.call(Node.start(self.config, env, bootstrap=True))
         assert self._net is not None
         self.node = node
+        if node.config is not self.config:  # it was changed during the start
+            process.run(node.take_config, self.config)
         self._callers = process.run(Callers, node, Random(self._random.getrandbits(64)), self.short_paths)
         self._network.listen(
             self.address, process, self._serve, self._net, node.connection_closed, node.is_member
