@@ -18,7 +18,7 @@ from neumann.format.ids import Configuration, Timeline
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.storage.store.manifests import kept_manifests
-from neumann.storage.wal.segment_file import configuration_entries
+from neumann.storage.wal.segment_file import End, configuration_entries
 
 
 class Membership(NamedTuple):
@@ -64,7 +64,7 @@ def newest_membership(
         return Recorded(Configuration(), errors or [f"{paths.store} has no readable manifest"])
     base = max(found)
     with _collecting(errors):
-        found.extend(_changes_after(base, Catalog(disk, paths.wal)))
+        found.extend(_changes_after(base, Catalog(disk, "", tail=paths.wal)))
     if archive is not None:
         with _collecting(errors):
             found.extend(_changes_after(base, archive))
@@ -91,12 +91,16 @@ def _on_current_timeline(archive: Catalog, snapshots: list[Membership]) -> list[
 
 
 def _changes_after(base: Membership, log: Catalog) -> Iterator[Membership]:
-    """Yields the changes in the usable segments, and then raises Corrupt if any segment was unusable."""
+    """Yields the changes that can be read, and then raises Corrupt if others may be hidden."""
     timeline, first_index = base.timeline, base.log_index + 1
     unread = {index for _, index in log.keys(timeline, first_index, NO_END)}
     for segment in log.walk(timeline, first_index, bodies=True):
-        unread.remove(segment.first_index)
-        for header, configuration in configuration_entries(log.reader.read(segment), segment.path):
-            yield Membership(timeline, header.term, header.last_index, configuration)
+        scan = log.scan(segment, bodies=True)  # A plan has already scanned the segments that it replays.
+        if scan.end is not End.BROKEN:
+            unread.remove(segment.first_index)
+        if scan.may_change_members:
+            for header, configuration in configuration_entries(log.reader.read(segment), segment.path):
+                if header.last_index <= scan.last.index:
+                    yield Membership(timeline, header.term, header.last_index, configuration)
     if unread:
-        raise Corrupt(f"the segment at index {min(unread)} in {log.directory} cannot be read")
+        raise Corrupt(f"the segment at index {min(unread)} in {log.directory or log.tail} is unreadable")

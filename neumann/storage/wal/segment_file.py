@@ -75,6 +75,8 @@ class SegmentScan(NamedTuple):
     points: tuple[RestorePoint, ...]
     ended_ns: int | None
     seal: Seal | None
+    may_change_members: bool = True
+    """False if it has no configuration entry. A repository's header cache does not record that."""
 
 
 def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = False) -> SegmentScan:
@@ -109,6 +111,7 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
         tuple(_restore_points(data, frames)),
         next((frame.time_ns for frame in frames if frame.kind is Kind.ENDED), None),
         seal_in(data[-SEAL_BYTES_MAX:]) if end is End.SEALED else None,
+        any(frame.kind is Kind.CONFIGURATION for frame in frames),
     )
 
 

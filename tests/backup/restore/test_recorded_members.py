@@ -14,7 +14,9 @@ from neumann.backup.restore.roster import roster_of_restore
 from neumann.env.disk import RealDisk
 from neumann.errors import InUse
 from neumann.format.ids import VOTER, Configuration, Member
-from tests.support.cli import files
+from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.format.special import Ended
+from tests.support.cli import files, flip
 from tests.support.histories import SEGMENT_BYTES, Cluster, Peers, make_env
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
@@ -121,8 +123,19 @@ async def test_an_unlisted_member_blocks_only_if_it_serves_this_cluster(cluster,
     assert report.adopted
 
 
-async def test_an_unreadable_membership_gets_a_note(cluster):
-    max(Path(cluster.paths.wal).glob("*.wal")).write_bytes(b"corrupt" * 100)
+async def test_a_fenced_timeline_does_not_hide_the_members(cluster, tmp_path):
+    await restored(cluster, to=str(tmp_path / "trial"))
+    trial = Cluster.restored(cluster, str(tmp_path / "trial"), {})
+    trial.write_special(Ended(cluster.manifest.history.timeline, "fenced"))
+    trial.seal()
+    trial.log.close()
+    with pytest.raises(InUse, match="n4 at h4:7878"):
+        await restored(cluster, serving(cluster))
+
+
+@pytest.mark.parametrize("offset", [20, SEGMENT_HEADER_BYTES + 10, SEGMENT_HEADER_BYTES + 100])
+async def test_an_unreadable_membership_gets_a_note(cluster, offset):
+    flip(max(Path(cluster.paths.wal).glob("*.wal")), offset)
     report, notes = await restored(cluster, peers=addresses(2, 3))
     assert report.adopted and cluster.paths.wal in notes
 
