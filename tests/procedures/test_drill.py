@@ -52,6 +52,7 @@ def drill(where: Path, *words: str, **environ: str) -> subprocess.CompletedProce
     )
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(600)
 def test_every_procedure_brings_everything_back(tmp_path: Path) -> None:
     table = tmp_path / "table.json"
@@ -85,6 +86,7 @@ def test_it_imports_no_tool_of_the_tests() -> None:
     assert not {"pytest", "hypothesis", "botocore", "apsw", "yaml"} & set(imported)
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(180)
 def test_an_archive_command_that_drops_files_is_found_out(tmp_path: Path) -> None:
     """consul#4738: every backup reported success, but none could be restored. A drill restores them."""
