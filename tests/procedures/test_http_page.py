@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 import shlex
 import shutil
 import socket
 import socketserver
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,6 +25,8 @@ from tests.support.ports import first_readable
 from tests.support.process import Process
 
 PRINTED = "http://127.0.0.1:9090"
+_HEALTH_CHECKS_S = 1.2
+"""HAProxy takes a node for healthy until its first check."""
 
 
 def test_the_commands_say_what_is_printed(tmp_path: Path) -> None:
@@ -109,15 +111,17 @@ def test_the_program_lists_again_after_the_cluster_was_created_anew(tmp_path: Pa
             program.kill()
 
 
-def test_nginx_passes_on_odd_keys_large_batches_and_the_origin(tmp_path: Path) -> None:
-    programs.require("nginx", "curl")
-    puts = [{"put": {"table": "large", "key": key, "value": "x" * 900_000}} for key in "ab"]
-    (tmp_path / "batch").write_text(json.dumps({"ops": puts}))
-    with Cluster(tmp_path, ids=("n1",), is_closed=False) as cluster, guide.proxy(cluster) as address:
+@pytest.mark.integration
+@pytest.mark.parametrize("balancer", guide.BALANCERS)
+def test_a_balancer_without_tls_passes_on_odd_keys_and_the_origin(tmp_path: Path, balancer: str) -> None:
+    programs.require(balancer, "curl")
+    with Cluster(tmp_path, ids=("n1",), is_closed=False) as cluster:
         cluster.start("--bootstrap")
-        url = f"http://{address}"
-        must(["curl", "-fsS", "-d", f"@{tmp_path}/batch", f"{url}/kv"])
-        must(["curl", "-fsS", "-X", "PUT", "-H", f"Origin: {url}", "-d", "1", f"{url}/kv/t/a//b%3F"])
+        with guide.BALANCERS[balancer](cluster) as address:
+            url = f"http://{address}"
+            must(["curl", "-fsS", "-X", "PUT", "-H", f"Origin: {url}", "-d", "1", f"{url}/kv/t/a//b%3F"])
+            time.sleep(_HEALTH_CHECKS_S)
+            must(["curl", "-fsS", f"{url}/kv"])
         assert [row["key"] for row in cluster["n1"].must_request("GET", "/kv/t")["rows"]] == ["a//b?"]
 
 
@@ -134,7 +138,7 @@ def test_an_event_source_is_reopened_after_a_502(tmp_path: Path) -> None:
         watch("/kv/t", () => lists++, (kind, change) => keys.push(change.key));"""
     with (
         Cluster(tmp_path, ids=("n1",), is_closed=False) as cluster,
-        guide.proxy(cluster, page) as address,
+        guide.behind_nginx(cluster, page) as address,
         Browser(tmp_path / "profile") as browser,
     ):
         cluster.start("--bootstrap")

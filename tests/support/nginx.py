@@ -28,3 +28,4 @@ def nginx(directory: Path, http_section: str) -> Iterator[None]:
         yield
     finally:
         process.kill()
+        pid_file.unlink(missing_ok=True)

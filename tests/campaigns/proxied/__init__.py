@@ -1,1 +1,1 @@
-"""HTTP clients that follow the guide, behind nginx, while the leaders of a real cluster fail."""
+"""HTTP clients that follow the guide, behind a load balancer, while leaders fail and writes are paused."""

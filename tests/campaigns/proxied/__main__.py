@@ -1,8 +1,10 @@
-"""Runs the HTTP guide's Node program behind the guide's nginx, while leaders are killed and stopped.
+"""Runs the HTTP guide's Node program behind the guide's load balancer, on a cluster with TLS, while leaders
+are killed, stopped and frozen, and writes are paused.
 
-After each fault, every counter must equal its acknowledged increments, and every copy that listed and then
-watched a table must equal that table. Exits 1 otherwise, as it does with --release 0.7.0. It needs the Debian
-packages nginx and nodejs.
+After each fault, every client must continue, every counter must equal its acknowledged increments, and every
+copy that listed and then watched a table must equal that table. No follower may keep waiting for a frozen
+leader, and behind HAProxy no client may. Exits 1 otherwise, as it does with --release 0.8.0. It needs the
+Debian packages nodejs, and haproxy or nginx.
 """
 
 from __future__ import annotations
@@ -15,7 +17,8 @@ import tempfile
 from pathlib import Path
 from random import Random
 
-from tests.campaigns.proxied.scenario import KILL, STOP, SUSPEND, THIS_RELEASE, run
+from tests.campaigns.proxied.guide import BALANCERS
+from tests.campaigns.proxied.scenario import FREEZE, KILL, PAUSE, STOP, SUSPEND, THIS_RELEASE, run
 from tests.procedures.releases import RELEASED, check_out
 
 
@@ -24,17 +27,23 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/campaign http", description=__doc__)
     parser.add_argument("--kills", type=int, default=10, metavar="N", help="leaders that get SIGKILL (10)")
     parser.add_argument("--stops", type=int, default=5, metavar="N", help="leaders that get SIGTERM (5)")
-    parser.add_argument("--suspends", type=int, default=5, metavar="N", help="leaders that get SIGSTOP (5)")
+    parser.add_argument("--suspends", type=int, default=5, metavar="N", help="leaders frozen for 2 s (5)")
+    parser.add_argument("--freezes", type=int, default=5, metavar="N", help="leaders frozen for 15 s (5)")
+    parser.add_argument("--pauses", type=int, default=5, metavar="N", help="pauses of writes for 1 s (5)")
+    parser.add_argument(
+        "--balancer", choices=BALANCERS, default="haproxy", help="the load balancer (haproxy)"
+    )
     parser.add_argument("--seed", type=int, default=1, metavar="S", help="decides their order and times (1)")
     parser.add_argument("--release", choices=RELEASED, help="run the nodes of an earlier release")
     given = parser.parse_args()
     faults = [KILL] * given.kills + [STOP] * given.stops + [SUSPEND] * given.suspends
+    faults += [FREEZE] * given.freezes + [PAUSE] * given.pauses
     Random(given.seed).shuffle(faults)
     root = Path(tempfile.mkdtemp(prefix="neumann-http-"))
     print(f"The logs are in {root}, which is kept if the campaign fails.")
     launcher = check_out(root, given.release).launcher if given.release else THIS_RELEASE
     increments = copies = problems = 0
-    for number, result in enumerate(run(root, faults, given.seed, launcher), 1):
+    for number, result in enumerate(run(root, faults, given.seed, given.balancer, launcher), 1):
         summary = f"{number}. {result.fault}: {result.increments} increments, {result.copies} copies"
         print(summary, *result.problems, sep="\n  WRONG: ", flush=True)
         increments += result.increments

@@ -1,19 +1,22 @@
-"""The nginx configuration and the Node program of docs/guides/http.md, with this machine's addresses."""
+"""The load balancers and the Node program of docs/guides/http.md, with this machine's addresses."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import cycle
 
 from tests.support.cluster import Cluster
+from tests.support.haproxy import haproxy
 from tests.support.nginx import nginx
 from tests.support.pages import DOCS, blocks
 from tests.support.ports import free_ports
 
 PAGE = DOCS / "guides/http.md"
 _PROXY = "127.0.0.1:8080"
-_NODES = ("h1:9090", "h2:9090", "h3:9090")
+_NODES = ("10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090")
+_CA_FILE = "/etc/ssl/neumann-ca.pem"
 
 
 def printed(section: str, language: str, replaced: dict[str, str]) -> str:
@@ -25,15 +28,33 @@ def printed(section: str, language: str, replaced: dict[str, str]) -> str:
     return text
 
 
-@contextmanager
-def proxy(cluster: Cluster, locations: str = "") -> Iterator[str]:
-    """Run nginx in front of the cluster, perhaps with further locations, and yield its address."""
-    address = f"127.0.0.1:{free_ports(1)[0]}"
+def _configuration(section: str, language: str, cluster: Cluster, port: int, ca_file: str) -> str:
+    """Return a balancer's block. For a cluster without TLS, it has the changes that the page describes."""
     nodes = cycle(f"{member.host}:{member.admin_port}" for member in cluster.members)
-    replaced = {name: next(nodes) for name in _NODES}
-    replaced |= {_PROXY: address, "location / ": f"{locations} location / "}
-    with nginx(cluster.root, printed("Behind nginx", "nginx", replaced)):
-        yield address
+    replaced = {name: next(nodes) for name in _NODES} | {_PROXY: f"127.0.0.1:{port}"}
+    if cluster.access:
+        return printed(section, language, replaced | {_CA_FILE: ca_file or cluster.access["ca_file"]})
+    return re.sub(r".*ssl.*\n", "", printed(section, language, replaced)).replace("https:", "http:")
+
+
+@contextmanager
+def behind_haproxy(cluster: Cluster, *, ca_file: str = "") -> Iterator[str]:
+    """Run HAProxy in front of the cluster, and yield its address."""
+    [port] = free_ports(1)
+    with haproxy(cluster.root, _configuration("Behind HAProxy", "haproxy", cluster, port, ca_file), port):
+        yield f"127.0.0.1:{port}"
+
+
+@contextmanager
+def behind_nginx(cluster: Cluster, locations: str = "", *, ca_file: str = "") -> Iterator[str]:
+    """Run nginx in front of the cluster, perhaps with further locations, and yield its address."""
+    [port] = free_ports(1)
+    text = _configuration("Behind nginx", "nginx", cluster, port, ca_file)
+    with nginx(cluster.root, text.replace("location / ", f"{locations} location / ")):
+        yield f"127.0.0.1:{port}"
+
+
+BALANCERS = {"haproxy": behind_haproxy, "nginx": behind_nginx}
 
 
 def program(address: str) -> str:

@@ -1,28 +1,35 @@
-"""In each round, clients start, the leader fails and returns, and the clients' results are checked."""
+"""In each round, clients start, a fault begins and ends, and the clients' results are checked."""
 
 from __future__ import annotations
 
 import json
+import os
 import signal
 import time
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from tests.campaigns.proxied import guide
-from tests.support.cluster import BIN, Cluster, Command
+from tests.support.cluster import BIN, Cluster, Command, Member
 from tests.support.process import Process
 
-KILL, STOP, SUSPEND = "kill", "stop", "suspend"
+KILL, STOP, SUSPEND, FREEZE, PAUSE = "kill", "stop", "suspend", "freeze", "pause"
 THIS_RELEASE = (BIN / "neumann",)
 _CLIENTS = Path(__file__).with_name("clients.mjs")
 _OLD_ROWS = 1200
 """A list has several pages."""
 _SECTIONS = {"store": {"cache_bytes_max": 0}}
 """As with a large table, a list reads from the disk, while writes are applied."""
-_SUSPENDED_S = 2.0
+_SUSPENDED_S, _FROZEN_S, _PAUSED_S = 2.0, 15.0, 1.0
+_FORWARDED_LATE_S = 4.0
+"""How long a forwarded write may still wait after its node has served another one."""
+_RECOVERED_S = 10.0
+"""After this much of a freeze, health checks have moved all clients to the other nodes."""
 _LIMIT_S = 180.0
 
 
@@ -35,35 +42,44 @@ class Round(NamedTuple):
     problems: list[str]
 
 
-def run(root: Path, faults: Iterable[str], seed: int, launcher: Command = THIS_RELEASE) -> Iterator[Round]:
+def run(
+    root: Path, faults: Iterable[str], seed: int, balancer: str, launcher: Command = THIS_RELEASE
+) -> Iterator[Round]:
     """Yield one round for each fault, all on one cluster."""
     random = Random(seed)
-    with Cluster(root, sections=_SECTIONS, is_closed=False) as cluster, guide.proxy(cluster) as address:
+    with (
+        Cluster(root, sections=_SECTIONS, is_closed=True) as cluster,
+        guide.BALANCERS[balancer](cluster) as address,
+    ):
         cluster.start("--bootstrap", launcher=launcher)
         cluster.wait_voters(3)
         puts = [{"put": {"table": "items", "key": f"m{n}", "value": n}} for n in range(_OLD_ROWS)]
-        _request(cluster, "POST", "/kv", {"ops": puts})
-        _request(cluster, "POST", "/admin/snapshot")
+        _request(cluster.leader(), "POST", "/kv", {"ops": puts})
+        _request(cluster.leader(), "POST", "/admin/snapshot")
         (root / "guide.mjs").write_text(guide.library(address))
         for number, fault in enumerate(faults, 1):
-            yield _round(cluster, number, fault, random.uniform(0, 0.5), launcher)
+            yield _round(cluster, number, fault, random.uniform(0, 0.5), balancer, launcher)
 
 
-def _round(cluster: Cluster, number: int, fault: str, delay_s: float, launcher: Command) -> Round:
-    root, before = cluster.root, _rows(cluster, "counters")
+def _round(
+    cluster: Cluster, number: int, fault: str, delay_s: float, balancer: str, launcher: Command
+) -> Round:
+    root, before = cluster.root, _rows(cluster.leader(), "counters")
     command = ["node", _CLIENTS, root / "guide.mjs", str(number), root / "result.json"]
-    clients = Process("the clients", command, root / f"clients-{number}.log")
+    environ = os.environ | {"TOKEN": cluster.access["token"]}
+    clients = Process("the clients", command, root / f"clients-{number}.log", environ)
     try:
         clients.wait_until(lambda: "all clients are working" in clients.log.read_text(), _LIMIT_S, "working")
         time.sleep(delay_s)
-        _fail_leader(cluster, fault)
+        problems = _inject(cluster, fault, balancer)
         cluster.start(launcher=launcher)
-        assert clients.stop(_LIMIT_S) == 0, f"the clients failed or did not finish:\n{clients.log_tail(30)}"
+        if clients.stop(_LIMIT_S) != 0:
+            problems.append(f"the clients failed or did not finish:\n{clients.log_tail(30)}")
+            return Round(fault, 0, 0, problems)
     finally:
         clients.kill()
     result = json.loads((root / "result.json").read_text())
-    counters, items = _rows(cluster, "counters"), _rows(cluster, "items")
-    problems = []
+    counters, items = _rows(cluster.leader(), "counters"), _rows(cluster.leader(), "items")
     for key, acknowledged in result["acknowledged"].items():
         if (stored := counters.get(key, 0) - before.get(key, 0)) != acknowledged:
             problems.append(f"counter {key}: {acknowledged} increments were acknowledged, {stored} stored")
@@ -73,34 +89,73 @@ def _round(cluster: Cluster, number: int, fault: str, delay_s: float, launcher: 
     return Round(fault, sum(result["acknowledged"].values()), len(result["copies"]), problems)
 
 
-def _fail_leader(cluster: Cluster, fault: str) -> None:
-    leader = cluster.leader()
+def _inject(cluster: Cluster, fault: str, balancer: str) -> list[str]:
+    """Cause the fault, and return what was wrong while it lasted."""
+    leader, problems = cluster.leader(), []
     if fault == KILL:
         leader.kill()
     elif fault == STOP:
         leader.stop()
+    elif fault == SUSPEND:
+        with _frozen(leader):
+            time.sleep(_SUSPENDED_S)
+    elif fault == FREEZE:
+        follower = next(member for member in cluster.members if member is not leader)
+        problems = _freeze(leader, follower, has_health_checks=balancer == "haproxy")
     else:
-        leader.process.send(signal.SIGSTOP)
-        time.sleep(_SUSPENDED_S)
-        leader.process.send(signal.SIGCONT)
+        _request(leader, "POST", "/admin/writes/pause")
+        time.sleep(_PAUSED_S)
+        _request(leader, "POST", "/admin/writes/resume")
     for member in cluster.members:
         assert member.process is None or member.is_running(), f"{member.id}: {member.process.log_tail()}"
+    return problems
 
 
-def _rows(cluster: Cluster, table: str) -> dict[str, Any]:
+@contextmanager
+def _frozen(member: Member) -> Iterator[None]:
+    member.process.send(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        member.process.send(signal.SIGCONT)
+
+
+def _freeze(leader: Member, follower: Member, *, has_health_checks: bool) -> list[str]:
+    """Freeze the leader for longer than a request's timeout, and report who kept waiting for it."""
+    problems = []
+    _request(follower, "PUT", "/kv/probes/earlier", 1)
+    with ThreadPoolExecutor(1) as thread, _frozen(leader):
+        began_s = time.monotonic()
+        forwarded = thread.submit(follower.request, "PUT", "/kv/probes/forwarded", 1)
+        _request(follower, "GET", "/kv/probes/earlier")  # This waits for the next leader.
+        _request(follower, "PUT", "/kv/probes/later", 1)
+        served_s = time.monotonic()
+        forwarded.result()
+        if (late_s := time.monotonic() - served_s) > _FORWARDED_LATE_S:
+            problems.append(f"a forwarded write waited {late_s:.0f} s after {follower.id} had a new leader")
+        time.sleep(max(0, began_s + _RECOVERED_S - time.monotonic()))
+        before = _rows(follower, "counters")
+        time.sleep(_FROZEN_S - _RECOVERED_S)
+        stalled = sorted(key for key, _ in before.items() & _rows(follower, "counters").items())
+    if stalled and has_health_checks:
+        problems.append(f"the counters {', '.join(stalled)} stalled while {leader.id} was frozen")
+    return problems
+
+
+def _rows(member: Member, table: str) -> dict[str, Any]:
     """Read a table without the proxy and the program under test."""
     rows, cursor = {}, ""
     while cursor is not None:
-        page = _request(cluster, "GET", f"/kv/{table}?limit=10000&cursor={quote(cursor)}")
+        page = _request(member, "GET", f"/kv/{table}?limit=10000&cursor={quote(cursor)}")
         rows |= {row["key"]: row["value"] for row in page["rows"]}
         cursor = page["cursor"]
     return rows
 
 
-def _request(cluster: Cluster, method: str, path: str, body: object = None) -> Any:
+def _request(member: Member, method: str, path: str, body: object = None) -> Any:
     """Repeat an idempotent request, because a busy machine may cause further elections."""
     deadline = time.monotonic() + _LIMIT_S
-    while (response := cluster.leader().request(method, path, body)).status != 200:
+    while (response := member.request(method, path, body)).status != 200:
         assert response.status in (503, 504) and time.monotonic() < deadline, response
         time.sleep(0.1)
     return response.body

@@ -1,0 +1,89 @@
+"""The load balancers of docs/guides/http.md, in front of a cluster with TLS as in docs/guides/deploy.md."""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.campaigns.proxied import guide
+from tests.support import programs
+from tests.support.cluster import BIN, Cluster, must, run
+
+pytestmark = pytest.mark.integration
+each_balancer = pytest.mark.parametrize("balancer", guide.BALANCERS)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    programs.require("curl", *guide.BALANCERS)
+    with Cluster(tmp_path_factory.mktemp("cluster"), is_closed=True) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+        yield cluster
+
+
+def curl(cluster: Cluster, url: str, *options: str) -> tuple[int, str]:
+    """Send a request with a token. Return the status, 0 if there is none, and the node that responded."""
+    command = ["curl", "-s", "-m", "30", "-o", "/dev/null", "-w", "%{http_code} %header{x-neumann-node}"]
+    status, _, node = run([*command, *options, url], cluster["n1"].environ).out.partition(" ")
+    return int(status), node
+
+
+def wait_until_served_by(cluster: Cluster, address: str, nodes: set[str]) -> None:
+    """Wait until six reads in a row succeed promptly, and exactly these nodes serve them."""
+    deadline = time.monotonic() + 60
+    expected = {(200, node) for node in nodes}
+    while (responses := {curl(cluster, f"http://{address}/kv", "-m1") for _ in range(6)}) != expected:
+        assert time.monotonic() < deadline, responses
+
+
+@each_balancer
+def test_odd_keys_large_batches_and_the_origin_pass(cluster: Cluster, tmp_path: Path, balancer: str) -> None:
+    puts = [{"put": {"table": "large", "key": key, "value": "x" * 900_000}} for key in "ab"]
+    (tmp_path / "batch").write_text(json.dumps({"ops": puts}))
+    with guide.BALANCERS[balancer](cluster) as address:
+        wait_until_served_by(cluster, address, {"n1", "n2", "n3"})
+        url, environ = f"http://{address}", cluster["n1"].environ
+        must(["curl", "-fsS", "-d", f"@{tmp_path}/batch", f"{url}/kv"], environ)
+        must(["curl", "-fsSXPUT", "-H", f"Origin: {url}", "-d1", f"{url}/kv/{balancer}/a//b%3F"], environ)
+        assert json.loads(must(["curl", "-s", f"{url}/kv"]))["code"] == "unauthorized"
+    assert [row["key"] for row in cluster["n1"].must_request("GET", f"/kv/{balancer}")["rows"]] == ["a//b?"]
+
+
+@each_balancer
+def test_reads_continue_while_writes_are_paused(cluster: Cluster, balancer: str) -> None:
+    with guide.BALANCERS[balancer](cluster) as address:
+        wait_until_served_by(cluster, address, {"n1", "n2", "n3"})
+        cluster.leader().must_request("POST", "/admin/writes/pause")
+        try:
+            for _ in range(6):
+                assert curl(cluster, f"http://{address}/kv/t/k", "-XPUT", "-d1")[0] == 503
+                assert curl(cluster, f"http://{address}/kv")[0] == 200
+                assert curl(cluster, f"http://{address}/health/ready?serving=true")[0] == 200
+        finally:
+            cluster.leader().must_request("POST", "/admin/writes/resume")
+
+
+@each_balancer
+def test_a_node_of_another_authority_gets_no_request(cluster: Cluster, tmp_path: Path, balancer: str) -> None:
+    must([BIN / "neumann-admin", "cert-create", "--dir", tmp_path, "n1=127.0.0.1"])
+    with guide.BALANCERS[balancer](cluster, ca_file=str(tmp_path / "ca.pem")) as address:
+        assert curl(cluster, f"http://{address}/kv") in [(502, ""), (503, "")]
+
+
+def test_haproxy_drops_a_hung_follower_until_it_returns(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    hung, other = (member for member in cluster.members if member is not leader)
+    with guide.behind_haproxy(cluster) as address:
+        wait_until_served_by(cluster, address, {"n1", "n2", "n3"})
+        hung.process.send(signal.SIGSTOP)
+        try:
+            wait_until_served_by(cluster, address, {leader.id, other.id})
+        finally:
+            hung.process.send(signal.SIGCONT)
+        wait_until_served_by(cluster, address, {"n1", "n2", "n3"})
