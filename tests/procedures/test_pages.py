@@ -11,7 +11,7 @@ EXECUTED = {
     "guides/monitoring.md": {"python"},  # tests/embedded/test_pages.py
     "guides/without-a-volume.md": {"console", "python"},  # tests/embedded/test_applications_page.py
     "guides/frameworks.md": {"python"},  # tests/contrib/test_frameworks.py
-    "guides/http.md": {"console", "js", "nginx"},  # test_http_page.py
+    "guides/http.md": {"console", "haproxy", "js", "nginx"},  # test_http_page.py, test_balancers.py
     "guides/import-and-export.md": {"console"},  # test_import_page.py
     "guides/standard-tools.md": {"console", "toml"},  # test_procedures_page.py
     "guides/repositories.md": {"sh", "toml"},  # test_repositories_page.py
@@ -33,7 +33,7 @@ EXECUTED = {
 }
 
 
-TYPED = {"bash", "console", "js", "nginx", "python", "sh", "toml"}
+TYPED = {"bash", "console", "haproxy", "js", "nginx", "python", "sh", "toml"}
 
 
 def test_every_block_is_executed_by_a_test() -> None:
