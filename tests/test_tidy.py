@@ -48,7 +48,7 @@ LAYERS = {
     "neumann.offline": (("changes", "tools"),),
     "neumann.client": (("transactions",), ("queues",), ("locks", "typed", "undo", "rpc")),
     "neumann.node": (("protection",), ("admin",), ("reads",), ("lifecycle",), ("discovery",), ("replica",)),
-    "neumann.backup": (("retention",), ("files",), ("restore",), ("archive",)),
+    "neumann.backup": (("retention",), ("restore",), ("files",), ("archive",)),
     "neumann.storage": (("query", "snapshot"), ("store", "wal"), ("machine",)),
 }
 PACKAGES_MAX = 16

@@ -16,7 +16,7 @@ automatic_restore.py   the restore of `restore_if_missing`
 standing.py   what a restore of `latest` would do with a running cluster's timeline, or with a directory
 
 retention/  the retention policy
-files/      the layout of a repository, and its records
 restore/    plans and executes a restore
+files/      the layout of a repository, and its records
 archive/    writes and reads the archived log
 """

@@ -40,11 +40,11 @@ from neumann.backup.files.check_records import READ, Check, read_checks, write_c
 from neumann.backup.files.copy_records import CopyRun, last_success, record_copy
 from neumann.backup.files.expired import track_expired
 from neumann.backup.files.extent import missing_log, note_log
-from neumann.backup.files.losses import read_losses
 from neumann.backup.files.repository import BACKUP, CLUSTER, LOG, PIN, Backup, RepositoryFiles
 from neumann.backup.files.retire import shared_writes
 from neumann.backup.integrity import missing_backup, read_backup
 from neumann.backup.manage import write_pin
+from neumann.backup.restore.losses import read_losses
 from neumann.backup.retention import inventory
 from neumann.backup.tables import BackupTables
 from neumann.backup.verify import Scope, verify

@@ -27,8 +27,8 @@ from neumann.backup.files.check_records import remove_checks
 from neumann.backup.files.expired import note_expired
 from neumann.backup.files.extent import forget_log
 from neumann.backup.files.header_cache import open_log, remember_log
-from neumann.backup.files.losses import read_losses
 from neumann.backup.files.repository import BEGUN, LOG, MARKED, PIN, Backup, RepositoryFiles
+from neumann.backup.restore.losses import read_losses
 from neumann.backup.retention import inventory, policy
 from neumann.backup.retention.inventory import Inventory
 from neumann.backup.retention.inventory_cache import InventoryCache

@@ -1,7 +1,7 @@
 """Plans a restore from a repository: backups as recovery targets, and the comparison with the cluster.
 
-`restore/` does the restore. It reads only the log and the snapshots, and knows nothing of a repository's
-records, where the names of backups are.
+`restore/` finds the path through the log and the snapshots. This module supplies what a repository's records
+add: the names of backups, which of them are corrupt, and the evidence of lost log.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from itertools import islice
 from neumann.backup.archive import backups_only
 from neumann.backup.archive.catalog import Catalog, restore_points
 from neumann.backup.archive.targets import Target, TargetKind
-from neumann.backup.files.evidence import recorded_evidence
 from neumann.backup.files.header_cache import known_files, open_log, remember_read
-from neumann.backup.files.losses import is_loss, read_losses
 from neumann.backup.files.repository import BACKUP, Backup, RepositoryFiles
 from neumann.backup.files.verdict import verdict_of
 from neumann.backup.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
 from neumann.backup.restore.destination import Destination, RestorePlan, with_destination
+from neumann.backup.restore.evidence import recorded_evidence
+from neumann.backup.restore.losses import is_loss, read_losses
 from neumann.backup.restore.lost_end import LOST_END
 from neumann.backup.restore.path import RESTORABLE_INDEX
 from neumann.backup.restore.plan import (

@@ -6,8 +6,6 @@ check_records.py  the records of verifications and drills
 copy_records.py   the records of copies to other repositories
 extent.py         the first and last segment of each timeline
 probe_cache.py    what the leader's probe has read
-evidence.py       how far a timeline went, according to these records
-losses.py         known losses
 verdict.py        whether a backup is good; backup_records.py collects its input
 expired.py        what `expire` has deleted in a copy
 retire.py         retires a timeline

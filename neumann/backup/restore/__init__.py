@@ -6,6 +6,8 @@ path.py           finds the snapshot and the log that lead to a target, and the 
 bases.py          preselects backups by their names
 newest_backup.py  `latest` in a backups-only copy
 lost_end.py       refuses `latest` if the end of the log is known to be missing
+evidence.py       how far the log went, according to a repository's records
+losses.py         known losses, which a restore of `latest` does not need
 clock_errors.py   unreliable timestamps
 entries.py        describes the entries around a target
 plan.py           the request, and the way to its target

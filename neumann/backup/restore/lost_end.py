@@ -1,7 +1,7 @@
 """Refuses `latest` when its timeline is known to have gone further than the restore reaches.
 
 A log that has lost its last files, as after an interrupted rsync, looks complete. Only a later backup or a
-record (files/evidence.py) can show the loss.
+record (evidence.py) can show the loss.
 """
 
 from __future__ import annotations

@@ -19,7 +19,6 @@ from neumann.backup.archive.writes import last_time_ns
 from neumann.backup.files.backup_records import BackupRecords
 from neumann.backup.files.check_records import Check, read_checks
 from neumann.backup.files.header_cache import open_log, with_histories
-from neumann.backup.files.losses import Losses, read_losses
 from neumann.backup.files.repository import (
     BACKUP,
     BEGUN,
@@ -31,6 +30,7 @@ from neumann.backup.files.repository import (
     RepositoryFiles,
 )
 from neumann.backup.files.verdict import State, Verdict
+from neumann.backup.restore.losses import Losses, read_losses
 from neumann.backup.retention.policy import BackupItem, Contents, SegmentItem, TimelineItem
 from neumann.errors import ColdObject, NotFound, WrongHistory
 from neumann.format import names

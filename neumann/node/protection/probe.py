@@ -23,10 +23,10 @@ from neumann.backup.archive import claim, writer
 from neumann.backup.archive.catalog import NO_END
 from neumann.backup.archive.log_keys import first_index_of
 from neumann.backup.files.check_records import Check, check_names, read_check
-from neumann.backup.files.losses import Losses, read_losses
 from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.files.verdict import Verdict, verdict_of
+from neumann.backup.restore.losses import Losses, read_losses
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import manifest as manifest_format
 from neumann.format import names

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from neumann.backup.files.check_records import DRILL, Check
-from neumann.backup.files.losses import Losses
+from neumann.backup.restore.losses import Losses
 from neumann.errors import ColdObject, NeumannError, RefusedByState, WrongHistory
 from neumann.format.status import DamageStatus, Problem, ProtectionStatus, RestorableWindow, StepResult
 from neumann.node.node import Node

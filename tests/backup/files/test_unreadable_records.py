@@ -11,9 +11,10 @@ import pytest
 from neumann import Repository
 from neumann.backup import manage, verify
 from neumann.backup.copy import copy
-from neumann.backup.files import extent, losses
+from neumann.backup.files import extent
 from neumann.backup.files.check_records import read_checks
 from neumann.backup.files.repository import BACKUP, RepositoryFiles
+from neumann.backup.restore import losses
 from neumann.backup.retention import inventory
 from neumann.backup.retention.policy import DAY_NS
 from neumann.errors import Corrupt

@@ -1,4 +1,4 @@
-"""How far a timeline went, according to the records of a repository. See restore/lost_end.py.
+"""How far a timeline went, according to the records of a repository. See lost_end.py.
 
 No restore needs a record, so one that cannot be read is skipped with a warning. A transient error is raised.
 """
