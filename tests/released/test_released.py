@@ -27,6 +27,7 @@ def test_the_files_of_every_release_are_there() -> None:
         "v3.2",
         "v3.3",
         "v3.4",
+        "v4",
     ]
 
 
