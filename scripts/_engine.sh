@@ -80,14 +80,12 @@ make_base() {
     rm -rf --one-file-system "$tree"
 }
 
-# Wheels of the product only, so that no container needs a compiler.
+# Only wheels, so that no container needs a compiler.
 fetch_wheels() {
     say "packages: fetching wheels"
     rm -rf "$wheels.part"
     pip download -qq --python-version 3.11 --only-binary=:all: --dest "$wheels.part" \
-        "${root}[all]" setuptools >&2
-    # Two packages for developers have no wheels, so these are for the version of Python in .venv.
-    pip download -qq --find-links "$wheels.part" --dest "$wheels.part" "${root}[all,dev]" >&2
+        "${root}[all,drill]" setuptools >&2
     mv "$wheels.part" "$wheels"
 }
 

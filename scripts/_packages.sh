@@ -10,12 +10,11 @@
 
 etcd_raft=/usr/share/gocode/src/go.etcd.io/etcd/raft
 
-drill_tools=(rsync)
 test_tools=(aws curl rsync strace)
 engine_tools=(curl debootstrap docker-compose dockerd ip iptables)
-# Only CI installs these, because the packages of sshd, nginx and dockerd start servers, and Go and Chromium are
-# large. Without them, the tests that need them are skipped.
-ci_tools=("${test_tools[@]}" "$etcd_raft" chromedriver chromium go jq nginx node rclone ssh sshd systemd-analyze)
+# Only CI installs these, because the packages of sshd, the balancers and dockerd start servers, and Go and Chromium
+# are large. Without them, the tests that need them are skipped.
+ci_tools=("${test_tools[@]}" "$etcd_raft" chromedriver chromium go haproxy jq nginx node rclone ssh sshd systemd-analyze)
 ci_root_tools=("${engine_tools[@]}" mkfs.ext4)
 
 declare -A package_of=( # only where the package has another name than the tool

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import uvloop
 
 import neumann
+from bench.harness.peers import require_module
 from bench.harness.processes import Together
 from neumann.errors import QueueTimeout
 
@@ -69,9 +70,7 @@ async def _in_store(
 
 def open_huey(path: Path) -> tuple[Any, Callable[[str], object]]:
     """Return a huey that syncs every commit, and the function that adds a job to it."""
-    from huey import SqliteHuey
-
-    huey = SqliteHuey(QUEUE, filename=str(path), fsync=True, timeout=60, results=False)
+    huey = require_module("huey").SqliteHuey(QUEUE, filename=str(path), fsync=True, timeout=60, results=False)
     return huey, huey.task(name="nothing")(lambda _: None)
 
 
