@@ -1,7 +1,6 @@
 """Data losses and near misses that users of other systems reported about backups, and our tests against them.
 
-Each named test has a thread of its row in its name or its docstring (`pgbackrest#817`).
-tests/test_backup_lessons.py checks that, and that every row has a test or a reason. Rows keep their numbers.
+tests/test_indexes.py checks that every row has an existing test or a reason. Rows keep their numbers.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Bugs of other Raft systems, and our tests against each: the index of `Bug N`.
 
-tests/test_known_bugs.py checks that every row has an existing test or a reason. Rows keep their numbers.
+tests/test_indexes.py checks that every row has an existing test or a reason. Rows keep their numbers.
 tests/campaigns/mutations/table.py plants some of these bugs.
 """
 

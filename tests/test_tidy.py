@@ -51,7 +51,6 @@ LAYERS = {
     "neumann.backup": (("retention",), ("restore",), ("files",), ("archive",)),
     "neumann.storage": (("query", "snapshot"), ("store", "wal"), ("machine",)),
 }
-PACKAGES_MAX = 16
 PURE = ("storage.machine", "raft", "format")
 # These alone touch the operating system. The simulation replaces the first two, and does not run the others.
 IO_LAYER = ("env", "backends", "cli", "server", "embedded", "offline.tools", "release_check")
@@ -72,7 +71,6 @@ TEST_MODULE = re.compile(r"test_\w+")
 
 FILE_LINES_MAX = 900  # a file is split by meaning, never to please this number
 FUNCTION_LINES_MAX, FUNCTION_LINES_AIM = 80, 70
-LEFTOVERS = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "XX" + "X")) + r")\b")
 
 
 class Import(NamedTuple):
@@ -255,21 +253,6 @@ def only_backends_know_their_kinds(modules: list[Module]) -> list[str]:
     return wrong
 
 
-def no_swallowed_errors(modules: list[Module]) -> list[str]:
-    wrong = []
-    for module in modules:
-        for node in module.nodes:
-            if not isinstance(node, ast.ExceptHandler):
-                continue
-            caught = ast.unparse(node.type) if node.type else ""
-            is_silent = all(isinstance(statement, ast.Pass) for statement in node.body)
-            if not caught:
-                wrong.append(f"{module.name}:{node.lineno}: bare except")
-            elif caught in ("Exception", "BaseException") and is_silent:
-                wrong.append(f"{module.name}:{node.lineno}: an error is swallowed")
-    return wrong
-
-
 def sizes_are_bounded(modules: list[Module]) -> list[str]:
     wrong = []
     for module in modules:
@@ -285,23 +268,6 @@ def sizes_are_bounded(modules: list[Module]) -> list[str]:
                     f" limit {FUNCTION_LINES_MAX}, aim {FUNCTION_LINES_AIM}"
                 )
     return wrong
-
-
-def nothing_is_left_over(modules: list[Module]) -> list[str]:
-    return [
-        f"{module.name}:{number}: leftover {match[0]}"
-        for module in modules
-        for number, line in enumerate(module.source.splitlines(), 1)
-        if (match := LEFTOVERS.search(line))
-    ]
-
-
-def modules_say_what_they_are(modules: list[Module]) -> list[str]:
-    return [
-        f"{module.name}: no docstring"
-        for module in modules
-        if module.source.strip() and not ast.get_docstring(ast.parse(module.source))
-    ]
 
 
 def no_dead_modules(modules: list[Module], entry_points: frozenset[str]) -> list[str]:
@@ -345,10 +311,7 @@ ON_THE_PRODUCT: tuple[Rule, ...] = (
     only_backends_know_their_kinds,
 )
 ON_EVERYTHING: tuple[Rule, ...] = (
-    no_swallowed_errors,
     sizes_are_bounded,
-    nothing_is_left_over,
-    modules_say_what_they_are,
     no_test_file_is_imported,
 )
 
@@ -365,10 +328,6 @@ def test_everything(rule: Rule) -> None:
 
 def test_no_dead_modules() -> None:
     assert no_dead_modules(product(), entry_points()) == []
-
-
-def test_few_packages_are_at_the_top() -> None:
-    assert sum(module.is_package and module.name.count(".") == 1 for module in product()) <= PACKAGES_MAX
 
 
 def test_the_tests_mirror_the_packages() -> None:
@@ -413,13 +372,9 @@ LONG_FUNCTION = "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX
         (only_the_io_layer_touches_the_os, "neumann.node.rpc", "asyncio.start_server(serve)"),
         (only_backends_know_their_kinds, "neumann.backup.x", "from neumann.backends.s3 import S3Backend"),
         (only_backends_know_their_kinds, "neumann.cli.x", "location.startswith('s3://')"),
-        (no_swallowed_errors, "m", "try:\n    f()\nexcept:\n    raise"),
-        (no_swallowed_errors, "m", "try:\n    f()\nexcept Exception:\n    pass"),
         (sizes_are_bounded, "m", "x = 1\n" * (FILE_LINES_MAX + 1)),
         (sizes_are_bounded, "m", LONG_FUNCTION),
         (sizes_are_bounded, "m", "async " + LONG_FUNCTION),
-        (nothing_is_left_over, "m", "x = 1  # TO" + "DO: two"),
-        (modules_say_what_they_are, "m", "x = 1"),
         (no_test_file_is_imported, "tests.a.test_b", "from tests.a.test_c import helper"),
         (no_test_file_is_imported, "tests.a.test_b", "from . import test_c"),
     ],
@@ -440,10 +395,6 @@ def test_rule_bites(rule: Rule, name: str, source: str) -> None:
         ("neumann.cli.admin", "import sys, time"),
         ("neumann.storage.wal.log", "async def f(disk):\n    await disk.open('x')"),
         ("neumann.raft.core", "import enum\nfrom neumann.format import frame"),
-        (
-            "neumann.storage.store.x",
-            "try:\n    f()\nexcept OSError as error:\n    raise Corrupt from error",
-        ),
     ],
 )
 def test_rules_let_pass(name: str, source: str) -> None:

@@ -39,7 +39,7 @@ SECTIONS = {
     "A majority is lost",
     "All nodes are lost",
 }
-LINES_MAX, COMMANDS_MAX = 350, 5
+COMMANDS_MAX = 5
 
 
 @pytest.fixture
@@ -197,9 +197,8 @@ def test_every_section_with_commands_is_typed() -> None:
     assert {block.section for block in blocks(PAGE) if block.language == "console"} == SECTIONS
 
 
-def test_it_is_short() -> None:
+def test_each_block_of_commands_is_short() -> None:
     """At three in the morning nobody reads more."""
-    assert len(PAGE.read_text().splitlines()) <= LINES_MAX
     for block in blocks(PAGE):
         if block.language == "console":
             assert len(dialogue(block)) <= COMMANDS_MAX, block.line

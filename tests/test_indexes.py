@@ -1,30 +1,35 @@
-"""The index of the paper's rules is complete, and the tests in it name their rule."""
+"""The tests and functions that the three indexes and the Raft page name exist."""
 
 from __future__ import annotations
 
 import pydoc
 import re
+from pathlib import Path
 
 import pytest
 
+from tests.backup_lessons import LESSONS
+from tests.campaigns.mutations.table import MUTATIONS
+from tests.known_bugs import BUGS
 from tests.paper_rules import RULES
-from tests.support.index import is_answered, said
 from tests.support.pages import DOCS
 
 READING_PATH = DOCS / "internals/raft.md"
 
 
-def test_no_rule_is_without_a_test_or_a_reason() -> None:
-    assert len({rule.place for rule in RULES}) == len(RULES)
-    assert all(map(is_answered, RULES))
+@pytest.mark.parametrize("rows", [BUGS.values(), RULES, LESSONS.values()], ids=["bugs", "rules", "lessons"])
+def test_every_row_names_existing_tests_or_a_reason(rows) -> None:
+    for row in rows:
+        assert bool(row.tests) != bool(row.reason), row
+        for test in row.tests:
+            file, _, name = test.partition("::")
+            assert f"def {name}(" in (Path(__file__).parent / file).read_text(), test
 
 
-@pytest.mark.parametrize("place", [rule.place for rule in RULES if rule.tests])
-def test_the_tests_of_a_rule_name_it(place: str) -> None:
-    rule = next(rule for rule in RULES if rule.place == place)
-    source = place.partition(",")[0]
-    for test in rule.tests:
-        assert source in said(test).lower(), f"{test} does not name {source}"
+def test_a_planted_bug_is_found_by_the_tests_of_its_row() -> None:
+    for mutation in MUTATIONS:
+        named = {test for number in mutation.bugs for test in BUGS[number].tests}
+        assert {test.removeprefix("tests/") for test in mutation.tests} <= named or not mutation.bugs
 
 
 def test_the_functions_of_the_reading_path_exist() -> None:
