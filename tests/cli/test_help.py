@@ -182,7 +182,7 @@ def test_the_completion_script_calls_this_program(admin: Admin, shell: str) -> N
 
 def test_bash_completes_commands_and_flags() -> None:
     script = (
-        f"source <({BIN}/neumann-admin completion bash)\n"
+        f"source <('{BIN}'/neumann-admin completion bash)\n"
         + """
         complete_it() {
             COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)) COMPREPLY=()

@@ -34,7 +34,7 @@ def test_a_node_serves_while_its_log_is_not_writable(tmp_path: Path) -> None:
 def test_closed_streams_are_no_files_of_the_data(tmp_path: Path) -> None:
     """Bug: after `neumann >&- 2>&-`, files of the data were standard output and standard error."""
     server = Server(tmp_path)
-    words = f"exec {NEUMANN} --config {server.config} --bootstrap >&- 2>&-"
+    words = f"exec '{NEUMANN}' --config '{server.config}' --bootstrap >&- 2>&-"
     with subprocess.Popen(["/bin/sh", "-c", words]) as process:
         try:
             until(lambda: process.poll() is not None or server.serves())
@@ -53,7 +53,7 @@ def test_a_command_needs_no_standard_streams() -> None:
         (">&- 2>&-", "config-check", 2),
     ):
         ended = subprocess.run(
-            ["/bin/sh", "-c", f"exec {NEUMANN}-admin {words} {closed}"], capture_output=True, text=True
+            ["/bin/sh", "-c", f"exec '{NEUMANN}-admin' {words} {closed}"], capture_output=True, text=True
         )
         assert (ended.returncode, "Traceback" in ended.stderr) == (code, False), (closed, ended)
 

@@ -58,12 +58,12 @@ def test_conditions(online: Admin) -> None:
 
 
 def test_values_that_are_no_json(online: Admin) -> None:
-    refused = online("put", "t", "k", "Berlin")
+    refused = online("put", "t", "refused", "Berlin")
     assert refused.code == 2
     assert "quotes" in refused.err
-    assert online("put", "t", "k", "NaN").code == 2
-    assert online("put", "t", "k", '{"host_id": 9085e20999}').code == 2
-    assert online("get", "t", "k").code == 10
+    assert online("put", "t", "refused", "NaN").code == 2
+    assert online("put", "t", "refused", '{"host_id": 9085e20999}').code == 2
+    assert online("get", "t", "refused").code == 10
 
 
 def test_a_value_above_every_limit(online: Admin) -> None:

@@ -142,7 +142,7 @@ def test_a_signal_while_it_starts_is_remembered(tmp_path: Path, monkeypatch: pyt
     """Bug: SIGHUP ended a server that was still starting, since the default action ends the process."""
     program = tmp_path / "neumann"
     program.write_text(
-        f"""#!{sys.executable}
+        f"""#!/usr/bin/env -S '{sys.executable}'
 import os, signal
 from neumann.cli import server
 from neumann.node.node import Node
@@ -178,7 +178,7 @@ def test_the_default_file_must_stay_readable(
     token.write_text("secret\n")
     node.config.write_text(f"{node.config.read_text()}\n[security]\ntoken_file = '{token}'\n")
     program.write_text(
-        f"""#!{sys.executable}
+        f"""#!/usr/bin/env -S '{sys.executable}'
 import sys
 from neumann.cli import server, settings
 

@@ -251,7 +251,7 @@ def test_a_remedy_can_be_copied_and_run(browser, tmp_path):
         command = browser.clipboard()
         assert command.startswith("neumann-admin init-cluster")
         member.stop()
-        must(["bash", "-c", f"{BIN}/{command} --yes"], member.environ)
+        must(["bash", "-c", f"'{BIN}'/{command} --yes"], member.environ)
         waiting.start()
 
 
@@ -350,7 +350,7 @@ def test_the_table_of_backups(browser, faulty):
     browser.click("#backups button")
     assert browser.run("return how.hidden")
     browser.click("#backups tr:last-child button")
-    must(["bash", "-c", f"{BIN}/{browser.run('return command.innerText')} --dry-run"], faulty.environ)
+    must(["bash", "-c", f"'{BIN}'/{browser.run('return command.innerText')} --dry-run"], faulty.environ)
 
 
 def test_stored_text_stays_text(browser, cluster):
@@ -460,4 +460,4 @@ def test_an_embedded_store_shows_fields_tuple_keys_and_its_directory(browser, tm
         browser.click("#backups button")
         command = browser.wait("command.innerText")
     assert command.endswith(f"--data-dir '{data}'")
-    must(["bash", "-c", f"{BIN}/{command}"], dict(os.environ))
+    must(["bash", "-c", f"'{BIN}'/{command}"], dict(os.environ))

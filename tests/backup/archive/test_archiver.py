@@ -320,7 +320,7 @@ async def test_an_archived_history_is_only_written_for_an_operator(world: World)
     assert history_format.decode((world.root / "raft" / HISTORY_NAME).read_bytes(), "here") == HISTORY
 
 
-@pytest.mark.parametrize("command", ["cp %p {place}/%f", f"{ADMIN} wal-push %p {{place}}"])
+@pytest.mark.parametrize("command", ["cp %p {place}/%f", f"'{ADMIN}' wal-push %p {{place}}"])
 async def test_the_next_leader_archives_the_history_that_the_first_one_could_not(
     real: World, env: Env, command: str
 ) -> None:

@@ -27,7 +27,7 @@ ADMIN = Path(sys.executable).parent / "neumann-admin"
 
 
 def wal_push(world: World, timeout_s: float = 60.0, before: str = "") -> Settings:
-    return Settings(f"{before}{ADMIN} wal-push %p {world.archive}", timeout_s)
+    return Settings(f"{before}'{ADMIN}' wal-push %p {world.archive}", timeout_s)
 
 
 def is_intact(world: World) -> bool:
