@@ -1,4 +1,8 @@
-"""Fixtures for all packages of tests: directories on a real disk, ports on loopback, a host and a bucket."""
+"""The tiers of the tests, and the fixtures for all of them: directories, ports, a host and a bucket.
+
+A test is in the default tier unless it is marked `integration` or `release`. pytest has no marks for
+fixtures, so an expensive fixture requests the fixture `integration`, which marks every test that uses it.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,6 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.support import ports, remotes
-from tests.support.quick import is_quick
 
 # A slow machine is no failure: bench/ measures times, and no test asserts them.
 settings.register_profile("random", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -36,16 +39,42 @@ os.environ.update(
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add `--rewrite`; see tests/raft/test_scenarios.py."""
-    parser.addoption("--rewrite", action="store_true", help="write down what the scenarios do now")
+    parser.addoption("--full", action="store_true", help="run the integration tier too")
+    parser.addoption("--all", action="store_true", help="run the integration and release tiers too")
+    parser.addoption("--shuffle", type=int, metavar="SEED", help="run files and their tests in random order")
+    parser.addoption("--rewrite", action="store_true", help="write down what the Raft scenarios do now")
+
+
+def _omitted_tiers(config: pytest.Config) -> set[str]:
+    """A selection by path or keyword includes the integration tier, and `-m` decides alone."""
+    if config.option.all or config.option.markexpr:
+        return set()
+    names_a_part = any(Path(__file__).parent in Path(path).resolve().parents for path in config.args)
+    if config.option.full or config.option.keyword or names_a_part:
+        return {"release"}
+    return {"integration", "release"}
+
+
+def _shuffle(items: list[pytest.Item], seed: int) -> None:
+    """The tests of a file stay together, so that they still share its fixtures."""
+    random.Random(seed).shuffle(items)
+    position = {item.path: number for number, item in enumerate(items)}
+    items.sort(key=lambda item: position[item.path])
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests of tests/quick.txt."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep the tests of the requested tiers."""
+    omitted_tiers, kept, omitted = _omitted_tiers(config), [], []
     for item in items:
-        if is_quick(item.nodeid):
-            item.add_marker("quick")
+        if "integration" in item.fixturenames:
+            item.add_marker("integration")
+        is_omitted = any(mark.name in omitted_tiers for mark in item.iter_markers())
+        (omitted if is_omitted else kept).append(item)
+    config.hook.pytest_deselected(items=omitted)
+    items[:] = kept
+    if config.option.shuffle is not None:
+        _shuffle(items, config.option.shuffle)
 
 
 @pytest.hookimpl(tryfirst=True)  # before the fixtures
@@ -62,6 +91,11 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(scope="session")
+def integration() -> None:
+    """A fixture requests this one to move all of its tests to the integration tier."""
+
+
+@pytest.fixture(scope="session")
 def free_ports() -> Callable[[int], list[int]]:
     """`free_ports(n)`: n loopback TCP ports that nothing listens on, different at each call."""
     return ports.free_ports
@@ -74,14 +108,14 @@ def data_dirs(tmp_path: Path) -> Callable[[int], list[Path]]:
 
 
 @pytest.fixture(scope="session")
-def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[remotes.SshHost]:
+def host(integration: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[remotes.SshHost]:
     """`backup:`, which is this machine through an sshd."""
     with remotes.ssh_host(tmp_path_factory.mktemp("sshd")) as found:
         yield found
 
 
 @pytest.fixture(scope="session")
-def bucket() -> Iterator[remotes.Store]:
+def bucket(integration: None) -> Iterator[remotes.Store]:
     """s3://backups."""
     with remotes.store() as found:
         yield found

@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parents[1]
 
 DATA = {"neumann/py.typed", *(str(path.relative_to(ROOT)) for path in ROOT.glob("neumann/server/console/*"))}
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 
 def must(*command: str | Path, cwd: Path) -> str:

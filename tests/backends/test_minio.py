@@ -112,7 +112,7 @@ def test_the_off_site_job_writes_only_its_record_at_the_source(minio, policy, lo
             assert restored.get("t", "k").value == 1
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_lock_of_an_old_table_file_is_extended(minio):
     programs.require("aws", "jq")
     client = minio.client()

@@ -18,7 +18,7 @@ from tests.support import programs, remotes
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def rclone(root, port):

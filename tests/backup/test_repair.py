@@ -349,7 +349,7 @@ def test_the_intact_copy_of_another_backup_repairs_a_file_that_the_node_lacks(mo
 
 
 @pytest.mark.parametrize(
-    "location", ["directory", pytest.param("host", marks=pytest.mark.slow)], indirect=True
+    "location", ["directory", pytest.param("host", marks=pytest.mark.release)], indirect=True
 )
 def test_a_repair_that_was_killed_halfway_is_completed(repository, tmp_path):
     """The intact copy and the corrupt one then have the same number of links."""

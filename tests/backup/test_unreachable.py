@@ -64,7 +64,7 @@ def test_every_call_refuses_a_dangling_directory(months, second, tmp_path, part)
 
 
 @pytest.mark.parametrize(
-    "location", ["directory", pytest.param("host", marks=pytest.mark.slow)], indirect=True
+    "location", ["directory", pytest.param("host", marks=pytest.mark.release)], indirect=True
 )
 def test_a_dangling_log_is_refused_on_every_file_system(location, tmp_path):
     dangle(tmp_path / "repo/wal")

@@ -21,7 +21,7 @@ def test_every_question_has_its_figures() -> None:
     assert sorted(name for name in named if name != "name") == sorted(questions())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_command(tmp_path: Path) -> None:
     programs.require("go")
     [block] = [block for block in blocks(PAGE) if block.language == "sh"]

@@ -31,7 +31,7 @@ def test_each_measured_ratio_has_a_line_with_its_median():
     assert lines == [["q", "2.00x", "first"], ["q", "20.00x", "third"]]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_shared(tmp_path_factory):
     root = tmp_path_factory.mktemp("b")  # short, for Valkey's socket
     result = shared.measure(Stage(root, rounds=1, seconds=0.2, warmup_s=0.0, quick=True))
@@ -41,7 +41,7 @@ def test_shared(tmp_path_factory):
     assert all(0 < value < math.inf for value in figures["ours"].values())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_litestream(tmp_path):
     """The benchmark itself compares every restored row."""
     result = litestream.measure(Stage(tmp_path, rounds=1, quick=True))
@@ -54,7 +54,7 @@ def test_litestream(tmp_path):
         assert result.ratio is None
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_store_size(tmp_path_factory):
     """The benchmark itself compares the restored and the reverted rows."""
     root = tmp_path_factory.mktemp("b")
@@ -64,14 +64,14 @@ def test_store_size(tmp_path_factory):
     assert store_size.measure(Stage(root, large=True, megabytes=20)).ratio > 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_ycsb(tmp_path_factory):
     """The benchmark itself compares what both sides read."""
     result = ycsb.measure(Stage(tmp_path_factory.mktemp("b"), rounds=1, quick=True))
     assert len(result.ratio_line().splitlines()) == 6
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_aged_store(tmp_path):
     figures = aged_store.measure(Stage(tmp_path, quick=True)).to_json()
     assert figures["theirs"]["0.7.0_backup_worst"] > 3

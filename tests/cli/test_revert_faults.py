@@ -77,10 +77,10 @@ def test_a_batch_whose_response_is_lost_stays_in_the_undo_file(admin, db, tmp_pa
     "command",
     [
         "diff --from 0",
-        pytest.param("diff --from 0 --timeline {timeline}", marks=pytest.mark.slow),
-        pytest.param("expire --confirm", marks=pytest.mark.slow),
-        pytest.param("backup-delete latest", marks=pytest.mark.slow),
-        pytest.param("timeline-retire {timeline}", marks=pytest.mark.slow),
+        pytest.param("diff --from 0 --timeline {timeline}", marks=pytest.mark.release),
+        pytest.param("expire --confirm", marks=pytest.mark.release),
+        pytest.param("backup-delete latest", marks=pytest.mark.release),
+        pytest.param("timeline-retire {timeline}", marks=pytest.mark.release),
     ],
 )
 def test_a_silent_node_is_not_taken_for_a_stopped_one(admin, db, tmp_path, command):
@@ -135,7 +135,7 @@ def test_a_summary_does_not_spool_every_deleted_value(db, tmp_path):
     assert ended.returncode == 0 and "deleted" in ended.stdout, ended.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_stopped_store_that_is_open_for_long_logs_no_advice(db, tmp_path, caplog):
     db.put("t", "k", 1)
     db.wait_protected()

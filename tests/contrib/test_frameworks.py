@@ -96,7 +96,7 @@ def run(program, directory):
     return done.stdout.strip()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_session_outlives_its_process(tmp_path):
     setup = f"""{SETTINGS}
 from django.conf import settings
@@ -107,7 +107,7 @@ from django.contrib.sessions.backends.cache import SessionStore
     assert run(setup + f"print(SessionStore({session!r})['user'])", tmp_path) == "ann"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_leader_runs_the_job(tmp_path):
     assert run(SCHEDULER, tmp_path) == "the report has run"
 

@@ -242,7 +242,7 @@ def test_growth_into_a_cluster_and_writes_on_another_leader(tmp_path):
     run_growth(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(1800)
 def test_many_kills(tmp_path):
     run_faults(tmp_path, lambda workers: kills(workers, 10))
@@ -294,7 +294,7 @@ def test_each_planted_bug_still_applies():
         assert (ROOT / "neumann" / name).read_text().count(correct) == 1, bug
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("bug", _PLANTED)
 def test_a_planted_bug_is_found(tmp_path, bug):
     name, correct, planted, scenario = _PLANTED[bug]

@@ -73,7 +73,7 @@ def test_a_few_deleted_large_rows_among_many_small_ones_are_freed(tmp_path):
     assert raw_bytes(tmp_path) < MB
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("live_mb", [10, 70])
 def test_200_short_runs_do_not_pile_up_table_files(tmp_path, live_mb):
@@ -96,7 +96,7 @@ def test_200_short_runs_do_not_pile_up_table_files(tmp_path, live_mb):
 
 
 @pytest.mark.parametrize(
-    "live_mb", [2, pytest.param(60, marks=pytest.mark.slow), pytest.param(200, marks=pytest.mark.slow)]
+    "live_mb", [2, pytest.param(60, marks=pytest.mark.release), pytest.param(200, marks=pytest.mark.release)]
 )
 async def test_an_automatic_restore_finishes_only_a_small_pending_merge(tmp_path, live_mb):
     for name in "idle", "pending":

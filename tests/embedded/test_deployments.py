@@ -87,7 +87,7 @@ def test_a_script_does_not_take_the_directory_while_the_node_restarts(tmp_path):
         worker("db.close()")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_rotated_credentials_file_takes_effect_after_the_old_worker_is_killed(tmp_path, monkeypatch):
     data, credentials = tmp_path / "data", tmp_path / "credentials"
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(credentials))
@@ -168,7 +168,7 @@ def test_a_refused_open_leaves_the_node_running(tmp_path):
             assert node_pid(data) != first
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_refused_open_leaves_a_member_running(tmp_path):
     settings = cluster_settings("a", "b")
     with App(tmp_path / "a", **settings["a"]) as a, App(tmp_path / "b", **settings["b"]) as b:
@@ -184,7 +184,7 @@ def test_a_refused_open_leaves_a_member_running(tmp_path):
 
 @pytest.mark.parametrize(
     "ending",
-    ["application killed", "node terminated", pytest.param("archive_command", marks=pytest.mark.slow)],
+    ["application killed", "node terminated", pytest.param("archive_command", marks=pytest.mark.release)],
 )
 def test_the_node_uploads_at_once(tmp_path, ending):
     data, repository, site = tmp_path / "data", tmp_path / "repo", tmp_path / "site"
@@ -263,7 +263,7 @@ def test_a_store_that_another_worker_has_open_is_not_replaced(tmp_path):
             app.process.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_beside_an_application_of_0_3_0(tmp_path):
     data, repository = tmp_path / "data", tmp_path / "repo"
     (tmp_path / "old").mkdir()

@@ -64,7 +64,7 @@ write(db)
 
 
 class Cycle(NamedTuple):
-    """What a program does after its first write. `kind` is the store that is not left to the slow tests."""
+    """What a program does after its first write. `kind` is the store that CI runs it on."""
 
     kind: str
     program: str
@@ -158,7 +158,9 @@ def keys(directory):
 @pytest.mark.parametrize(
     ("cycle", "kind"),
     [
-        pytest.param(cycle, kind, id=f"{name}, {kind}", marks=() if kind == cycle.kind else pytest.mark.slow)
+        pytest.param(
+            cycle, kind, id=f"{name}, {kind}", marks=() if kind == cycle.kind else pytest.mark.release
+        )
         for name, cycle in CYCLES.items()
         for kind in KINDS
     ],

@@ -27,6 +27,6 @@ def test_the_blocks_in_order(page, tmp_path):
                 must([*here, "bash", "-ec", text])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_cluster(tmp_path):
     assert run_example_cluster(sys.executable, tmp_path, tmp_path / "backups") == ["{'country': 'DE'}\n"] * 3

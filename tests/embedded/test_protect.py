@@ -67,7 +67,7 @@ def test_an_unreadable_repository_is_never_taken_for_an_empty_one(tmp_path):
     assert not (tmp_path / "data/raft/vote").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_after_two_instances_overlapped_the_next_start_names_the_remedy(tmp_path):
     backups = tmp_path / "backups"
     backups.mkdir()

@@ -155,7 +155,7 @@ def test_the_newest_settings_win_while_their_application_runs(tmp_path):
         assert not accepts_large()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_another_release_replaces_the_node_process(tmp_path):
     with neumann.sync.open(tmp_path, shared=True) as old:
         first = node_pid(tmp_path)
@@ -262,7 +262,7 @@ def server_status(server):
     return until(lambda: server.serves() and server.status(), "the server has joined")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_a_single_store_grows_into_a_cluster_of_two(tmp_path):
     async with neumann.open(tmp_path / "a", node_id="a") as db:
         await db.put("t", "k", 1)
@@ -278,7 +278,7 @@ async def test_a_single_store_grows_into_a_cluster_of_two(tmp_path):
         assert (await b.get("t", "k")).value == 2
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_threads_open_one_directory_at_the_same_time(tmp_path):
     def work(number):
         with neumann.sync.open(tmp_path, shared=True) as db:

@@ -70,7 +70,7 @@ class Load:
         assert set(itertools.chain(*self.acknowledged.values())) <= set(stored)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_three_fastapi_instances_with_tls_and_s3(tmp_path, monkeypatch):
     (tmp_path / "blockable.py").write_text(BLOCKABLE)
     peers = cluster_settings(*"abc")["a"]["peers"]
@@ -147,7 +147,7 @@ def test_three_fastapi_instances_with_tls_and_s3(tmp_path, monkeypatch):
         assert [instance.request("GET", "/carts") for instance in instances.values()] == [carts] * 3
 
 
-@pytest.mark.parametrize("preload", ["--preload", pytest.param("", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("preload", ["--preload", pytest.param("", marks=pytest.mark.release)])
 def test_flask_under_gunicorn_without_a_volume(tmp_path, preload):
     command = f"gunicorn {preload} --workers 3 --max-requests 30 --bind 127.0.0.1:{{port}} flask_service:app"
     environ = {"BACKUPS": str(tmp_path / "backups"), "HOME": str(tmp_path)}

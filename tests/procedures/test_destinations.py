@@ -56,7 +56,7 @@ QUICK = ("aws",)
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in COMMANDS]
+    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.release) for name in COMMANDS]
 )
 def test_archived_and_brought_back(
     name: str,

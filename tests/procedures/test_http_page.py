@@ -125,8 +125,7 @@ def test_a_balancer_without_tls_passes_on_odd_keys_and_the_origin(tmp_path: Path
         assert [row["key"] for row in cluster["n1"].must_request("GET", "/kv/t")["rows"]] == ["a//b?"]
 
 
-@pytest.mark.slow
-@pytest.mark.ci
+@pytest.mark.integration
 def test_an_event_source_is_reopened_after_a_502(tmp_path: Path) -> None:
     programs.require("nginx")
     page = "location = /page { default_type text/html; return 200 '<p>'; }"

@@ -17,7 +17,7 @@ from tests.procedures.releases import check_out, version_of
 from tests.support.cluster import Cluster, must
 from tests.support.programs import require
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci]
+pytestmark = pytest.mark.integration
 
 CURL = "http/curl@127.0.0.1"
 

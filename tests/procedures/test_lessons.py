@@ -27,7 +27,7 @@ def test_rqlite_2050_1088_a_follower_is_asked_for_a_backup(cluster: Cluster, arc
     assert {"point-0", "point-1"} <= {point["name"] for point in listed["restore_points"]}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_etcd_6361_members_that_join_a_restored_node_have_its_data(cluster: Cluster, archive: Path) -> None:
     """A cluster was restored on one member, but the members that were added later served other data.
 

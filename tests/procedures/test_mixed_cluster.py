@@ -9,7 +9,7 @@ from tests.procedures.disks import compare_disks
 from tests.procedures.releases import check_out, copy_this, version_of
 from tests.support.cluster import Cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci]
+pytestmark = pytest.mark.integration
 
 SECTIONS = {"wal": {"retain_entries": 0}, "snapshot": {"publish_interval_s": 0}}
 

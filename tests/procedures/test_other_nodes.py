@@ -99,7 +99,7 @@ def test_a_member_of_the_old_timeline_comes_back(cluster: Cluster, archive: Path
     watch(cluster, non_member(cluster, old, archive, "n3"), archive)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_sibling_that_was_restored_elsewhere(cluster: Cluster, archive: Path, tmp_path: Path) -> None:
     """Somebody else restored it from the same archive, and started it with the live cluster's peers."""
     elsewhere = tmp_path / "elsewhere"

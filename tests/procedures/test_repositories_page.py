@@ -54,7 +54,7 @@ def back_up_one_row(directory, location):
         db.backup(location)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp_path, monkeypatch):
     programs.require("aws", "jq", "rclone")
     run_block("put-bucket-versioning")
@@ -81,7 +81,7 @@ def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp
         assert db.get("cities", "berlin").value == "DE"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_lifecycle_rule_is_added_to_the_existing_ones(run_block):
     programs.require("aws", "jq")
     client = botocore.session.Session().create_client("s3", endpoint_url=os.environ["AWS_ENDPOINT_URL"])

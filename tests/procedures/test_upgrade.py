@@ -39,8 +39,13 @@ BUILT = {"90.0": FEATURE_LEVEL, "91.0": FEATURE_LEVEL + 1}
 """This release and the next one: a made-up version, which /metrics shows -> its feature level."""
 THIS, NEXT = BUILT
 WRITERS = 3
+UPGRADES = [
+    *(pytest.param(version, THIS, marks=pytest.mark.release) for version in list(RELEASED)[:-2]),
+    *((version, THIS) for version in list(RELEASED)[-2:]),
+    (THIS, NEXT),
+]
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.integration
 
 
 def build(root: Path, version: str) -> Release:
@@ -93,18 +98,19 @@ def restart(cluster: Cluster, member: Member, release: Release) -> None:
     assert version_of(member) == release.version
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("old", "new"), [*((version, THIS) for version in RELEASED), (THIS, NEXT)])
+@pytest.mark.parametrize(("old", "new"), UPGRADES)
 def test_upgrade_node_by_node_under_load(tmp_path, release_of, old, new):
     with Cluster(tmp_path, sections={"snapshot": {"interval_entries": 60}}) as cluster:
         cluster.start("--bootstrap", launcher=release_of(old).launcher)
         cluster.wait_voters(3)
         upgrade(cluster, release_of(old), release_of(new))
-        refuses_downgrade(cluster, release_of(old), release_of(new))
+        if release_of(old).level == release_of(new).level:
+            upgrade(cluster, release_of(new), release_of(old))  # The same steps lead back.
+        else:
+            refuses_downgrade(cluster, release_of(old), release_of(new))
 
 
-@pytest.mark.slow
 def test_an_older_node_refuses_find_and_still_runs_transactions(tmp_path, release_of):
     with Cluster(tmp_path) as cluster:
         cluster.start("--bootstrap", launcher=release_of("0.4.0").launcher)
@@ -118,7 +124,6 @@ def test_an_older_node_refuses_find_and_still_runs_transactions(tmp_path, releas
             assert db.get("t", "a").value == {"n": 1}
 
 
-@pytest.mark.slow
 def test_find_works_beside_a_leader_of_release_0_5(tmp_path, release_of):
     class User(pydantic.BaseModel):
         team: int
@@ -158,7 +163,6 @@ def test_find_works_beside_a_leader_of_release_0_5(tmp_path, release_of):
             assert db.transact(functools.partial(find_and_put, db, [])) == ["a"]
 
 
-@pytest.mark.slow
 def test_http_pages_of_find_alternate_between_release_0_5_and_this_one(tmp_path, release_of):
     keys = ["a", "a\1", "aa", "b", "é"]
     with Cluster(tmp_path / "old", ids=["n1"]) as old, Cluster(tmp_path / "new", ids=["n1"]) as new:
@@ -179,7 +183,8 @@ def test_http_pages_of_find_alternate_between_release_0_5_and_this_one(tmp_path,
 
 
 def upgrade(cluster: Cluster, old: Release, new: Release) -> None:
-    writers = [Writer(f"w{number}", cluster.members) for number in range(WRITERS)]
+    rises_on_request = new.version == THIS and old.level < new.level
+    writers = [Writer(f"{new.version}-w{number}", cluster.members) for number in range(WRITERS)]
     for writer in writers:
         writer.start()
     last = cluster.leader()
@@ -193,11 +198,11 @@ def upgrade(cluster: Cluster, old: Release, new: Release) -> None:
     while cluster.leader() is last:
         restart(cluster, last, old)
     run_side_by_side(cluster, last, old.level)  # a new node leads
-    if new.version == THIS:
+    if rises_on_request:
         refused = first.admin("compact", "--upgrade")
         assert refused.code == RefusedByState.exit_code, refused
     restart(cluster, last, new)
-    if new.version == THIS:
+    if rises_on_request:
         request_the_new_level(cluster, old, new)
     cluster.wait_for(lambda _: {level_of(one) for one in cluster.members} == {new.level}, "the new level")
     add_and_delete_rows(first)

@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
     return made
 
 
-@pytest.fixture(params=["host", pytest.param("bucket", marks=pytest.mark.slow)])
+@pytest.fixture(params=["host", pytest.param("bucket", marks=pytest.mark.release)])
 def location(
     request: pytest.FixtureRequest, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> tuple[Path, str]:

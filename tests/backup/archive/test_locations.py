@@ -424,7 +424,7 @@ def test_a_connection_that_ends_in_the_middle_of_a_file(
     places.close()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_sigkill_at_random_moments_and_the_same_command_again(ground: Ground, tmp_path: Path) -> None:
     node = make_node(DISK, str(tmp_path / "node"), segments=1)
     admin = Path(sys.executable).parent / "neumann-admin"

@@ -88,7 +88,7 @@ def node(tmp_path: Path) -> Node[RealDisk]:
     return make_node(DISK, str(tmp_path / "node"))
 
 
-@pytest.mark.parametrize("early", [pytest.param(False, marks=pytest.mark.slow), True])
+@pytest.mark.parametrize("early", [pytest.param(False, marks=pytest.mark.release), True])
 def test_a_put_whose_connection_breaks_is_retried(proxy: Proxy, node: Node[RealDisk], early: bool) -> None:
     """The store may have taken the put. The next one, which needs a free name, then finds the file itself."""
     root = f"s3://{remotes.BUCKET}/lost-{early}"

@@ -96,7 +96,7 @@ def test_a_few_kill_times(tmp_path: Path) -> None:
     rounds(6, tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(1200)
 def test_fifty_kill_times(tmp_path: Path) -> None:
     rounds(50, tmp_path)

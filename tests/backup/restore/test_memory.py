@@ -41,7 +41,7 @@ def resident_bytes(pid):
     return pages * os.sysconf("SC_PAGESIZE")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("make_value", "is_encrypted"),
     [(os.urandom, False), (os.urandom, True), (bytes, True)],

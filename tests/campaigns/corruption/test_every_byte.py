@@ -58,7 +58,7 @@ def test_a_sample_of_lengths(case: Case, kind: str) -> None:
     assert tally.total("named") + tally.total("room") == tally.total("cut") >= 20
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_flip(case: Case, kind: str) -> None:
@@ -68,7 +68,7 @@ def test_every_flip(case: Case, kind: str) -> None:
     assert tally.total("named") == tally.total("flipped") == size
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_length(case: Case, kind: str) -> None:

@@ -1,5 +1,5 @@
 """Restarts a whole node after the changes of its disk, with subsets of what was not synced. Here is a bounded
-part; the slow tests and `scripts/campaign crashes` try everything.
+part; the release tier and `scripts/campaign crashes` try everything.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def test_a_slice_of_the_beginnings(seen: Witness) -> None:
     assert tally.counts["restarts"] >= 60
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(1800)
 def test_every_beginning(seen: Witness) -> None:
     tally = Tally()

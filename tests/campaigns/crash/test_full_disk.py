@@ -1,7 +1,7 @@
 """No room at one point after the other: nothing is lost, the node stays up, and continues by itself.
 
-Here are a bounded part and each bug that this found. The slow tests and `scripts/campaign crashes --full` try
-all points.
+Here are a bounded part and each bug that this found. The release tier and `scripts/campaign crashes --full`
+try all points.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def test_a_slice_of_the_points(name: str) -> None:
         run_into(name, point)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", RUNS)
 def test_every_point(name: str) -> None:
@@ -33,7 +33,7 @@ def test_every_point(name: str) -> None:
         run_into(name, point)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", RUNS)
 def test_every_write_in_place(name: str) -> None:

@@ -39,7 +39,7 @@ def test_a_short_run(tmp_path: Path) -> None:
     assert report["failures"] == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_leader_whose_disk_hangs() -> None:
     """It continues with the others' disks for ten election timeouts, and then abdicates; nothing is lost."""
     command = [sys.executable, "-m", "tests.campaigns.faults.frozen"]
@@ -55,7 +55,7 @@ def test_a_leader_whose_disk_hangs() -> None:
     assert found["missing"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_a_longer_run(tmp_path: Path) -> None:
     report = soak(tmp_path, "--minutes", "8", "--kills", "60", "--partitions", "25", timeout_s=590)

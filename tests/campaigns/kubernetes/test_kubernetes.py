@@ -22,7 +22,7 @@ BASE = DOCS.parent / "deploy/kubernetes"
 
 @pytest.mark.skipif(why_impossible() != "", reason=why_impossible())
 @pytest.mark.parametrize(
-    "flags", [[], pytest.param(["--all"], marks=[pytest.mark.slow, pytest.mark.timeout(1500)])]
+    "flags", [[], pytest.param(["--all"], marks=[pytest.mark.release, pytest.mark.timeout(1500)])]
 )
 def test_the_guide(tmp_path, flags):
     command = [sys.executable, "-m", "tests.campaigns.kubernetes", tmp_path, *flags]
@@ -80,7 +80,7 @@ def kubectl(tmp_path, monkeypatch):
         yield run
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_api_server_admits_the_pods_under_the_restricted_policy(kubectl):
     kubectl("apply", "-f", BASE / "namespace.yaml")
     kubectl("apply", "--validate=strict", "-k", BASE)
@@ -156,7 +156,7 @@ def apply(kubectl, tmp_path):
         process.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_rollout_stops_no_healthy_pod_while_another_is_down(kubectl, apply):
     kubelet = Kubelet(kubectl)
     kubelet.broken = {"broken"}
@@ -183,7 +183,7 @@ def test_a_rollout_stops_no_healthy_pod_while_another_is_down(kubectl, apply):
     assert kubelet.report() == {0: "old", 1: "old", 2: "old"}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_guide_waits_only_until_the_restore_has_ended(kubectl, apply):
     guide = (DOCS / "guides/kubernetes.md").read_text()
     ended, completed = map(shlex.split, re.findall(r"kubectl (wait .* job/restore .*)", guide))

@@ -23,7 +23,7 @@ def test_each_patch_still_applies_and_names_a_test():
     assert [bug.name for bug in BUGS if (ROOT / "neumann" / bug.file).read_text().count(bug.old) != 1] == []
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_a_planted_bug_is_found(bug, tmp_path):
     for name in ("neumann", "tests"):
@@ -31,7 +31,7 @@ def test_a_planted_bug_is_found(bug, tmp_path):
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     path = tmp_path / "neumann" / bug.file
     path.write_text(path.read_text().replace(bug.old, bug.new))
-    command = [sys.executable, "-m", "pytest", "-q", "-x", f"tests/{bug.test}"]
+    command = [sys.executable, "-m", "pytest", "-q", "-x", "--all", f"tests/{bug.test}"]
     environ = {**os.environ, "PYTHONPATH": str(tmp_path)}
     ended = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
     assert ended.returncode == TESTS_FAILED and f"FAILED tests/{bug.test}" in ended.stdout, ended.stdout

@@ -21,6 +21,8 @@ def calls(node_id: str) -> Iterator[Callable[[], Any]]:
     assert not inspect.iscoroutinefunction(test)
     choices = []
     for mark in getattr(test, "pytestmark", []):
+        if mark.name != "parametrize":
+            continue
         names = mark.args[0] if isinstance(mark.args[0], tuple) else (mark.args[0],)
         rows = [row if isinstance(mark.args[0], tuple) else (row,) for row in mark.args[1]]
         choices.append([dict(zip(names, row, strict=True)) for row in rows])

@@ -137,7 +137,7 @@ def test_a_repository_that_cannot_be_restored_means_wait():
 
 
 @pytest.mark.parametrize(
-    "operation", [n if n % 40 == 0 else pytest.param(n, marks=pytest.mark.slow) for n in range(2, 160, 2)]
+    "operation", [n if n % 40 == 0 else pytest.param(n, marks=pytest.mark.release) for n in range(2, 160, 2)]
 )
 def test_a_power_failure_during_the_restore(operation):
     async def script(world, n1, *others):

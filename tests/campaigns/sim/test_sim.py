@@ -42,7 +42,7 @@ def test_corruption_is_repaired() -> None:
     assert report.counts["repaired"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_kind_of_fault_alone(kind: str) -> None:
@@ -50,7 +50,7 @@ def test_each_kind_of_fault_alone(kind: str) -> None:
     check(scenario.run(1, (kind,)))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(7200)
 def test_everything_happens_within_some_seeds(tmp_path: Path) -> None:
     """If a report counts a fault or an event that never comes, nobody tests it."""

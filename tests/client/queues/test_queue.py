@@ -292,7 +292,7 @@ async def test_an_idle_worker_does_not_poll(db):
     assert counts.total() <= 10
 
 
-@pytest.mark.parametrize("size", [3000, pytest.param(40_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size", [3000, pytest.param(40_000, marks=pytest.mark.release)])
 async def test_the_cost_of_a_job_grows_with_neither_age_nor_length(db, monkeypatch, size):
     """With `size` finished and as many waiting jobs, it counts requests, and the rows and tombstones that
     scans pass over. Those are read in blocks of some 300."""
@@ -314,7 +314,7 @@ async def test_the_cost_of_a_job_grows_with_neither_age_nor_length(db, monkeypat
         assert passed >= size if number == size else passed < 1000  # the first scan finds the tombstones
 
 
-@pytest.mark.parametrize(("jobs", "kills"), [(120, 1), pytest.param(10_000, 8, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("jobs", "kills"), [(120, 1), pytest.param(10_000, 8, marks=pytest.mark.release)])
 async def test_each_job_takes_effect_once_while_leaders_are_killed(tmp_path, jobs, kills):
     done = []
 

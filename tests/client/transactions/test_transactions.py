@@ -445,7 +445,7 @@ async def test_a_node_without_the_methods_is_named_as_too_old(tmp_path):
                 await node.call(method, params)
 
 
-@pytest.mark.parametrize("kills", [1, pytest.param(8, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kills", [1, pytest.param(8, marks=pytest.mark.release)])
 async def test_invariants_hold_on_three_nodes_whose_leader_is_killed(tmp_path, kills):
     rng, done, users, is_over = random.Random(kills), [], [], False
 

@@ -77,7 +77,7 @@ def test_both_tables_have_the_parameters_of_the_store():
         assert tables == [store[:1] + store[2:]] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_type_checker_knows_the_values(tmp_path):
     (tmp_path / "program.py").write_text("""
 from dataclasses import dataclass

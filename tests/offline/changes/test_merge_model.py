@@ -36,7 +36,7 @@ def programs(root):
 
 
 def seeds(quick, total):
-    return [pytest.param(seed, marks=() if seed < quick else pytest.mark.slow) for seed in range(total)]
+    return [pytest.param(seed, marks=() if seed < quick else pytest.mark.release) for seed in range(total)]
 
 
 def random_table(programs, name, seed, writes=40):
