@@ -2,8 +2,12 @@
 
 import logging
 
+import pytest
+
 import neumann.embedded.node_process
 import neumann.sync  # noqa: F401
+
+pytestmark = pytest.mark.integration
 
 
 def test_the_loggers_that_the_manual_names_exist():

@@ -23,7 +23,7 @@ SERVERS = {"ssh": "host", "s3": "bucket", "minio": "minio"}
 
 
 @pytest.fixture(scope="session")
-def minio(tmp_path_factory):
+def minio(integration, tmp_path_factory):
     with remotes.minio(tmp_path_factory.mktemp("minio")) as server:
         yield server
 
@@ -40,7 +40,11 @@ def backends():
         yield made
 
 
-@pytest.fixture(scope="module", params=KINDS + ENCRYPTED)
+def with_tier(kind):
+    return pytest.param(kind, marks=pytest.mark.integration if kind.partition(",")[0] in SERVERS else ())
+
+
+@pytest.fixture(scope="module", params=[with_tier(kind) for kind in KINDS + ENCRYPTED])
 def connected(request):
     """A kind, and connections that its tests share."""
     server = SERVERS.get(request.param.partition(",")[0])

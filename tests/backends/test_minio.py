@@ -19,6 +19,8 @@ from tests.campaigns.losses.scenario import Disasters, Place, environment
 from tests.support import programs, remotes
 from tests.support.cluster import BIN, Cluster, must
 
+pytestmark = pytest.mark.integration
+
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy/s3"
 
 

@@ -22,6 +22,8 @@ from tests.support import remotes
 from tests.support.cli import run_admin, until
 from tests.support.credentials import Credentials
 
+pytestmark = pytest.mark.integration
+
 ROOT = f"s3://{remotes.BUCKET}"
 DOWN = error(503, "ServiceUnavailable")
 TRIES = 4

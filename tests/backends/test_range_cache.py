@@ -11,6 +11,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import ColdObject
 from tests.support.bucket import LOCATION, serving
 
+pytestmark = pytest.mark.integration
+
 SIZE = 24 * 2**20 + 123
 READ_BYTES = 20_000
 

@@ -120,6 +120,7 @@ REPLIES = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("reply", REPLIES)
 def test_s3_classifies_a_reply_to_each_request_of_each_operation(store, reply):
     """The reply comes for one request, and for all requests of its kind from that one on."""
@@ -204,6 +205,7 @@ def test_a_copy_takes_no_short_body_for_a_whole_part(store, tmp_path):
     assert shortened
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("reply", [REPLIES["bare 404"], (302, HTML | {"Location": "/login"}, PAGE)])
 def test_s3_finds_nothing_missing_while_a_proxy_replies_to_everything(store, reply):
     store.reset(lambda number, request: reply)
@@ -273,6 +275,7 @@ def shell(tmp_path, monkeypatch):
         yield host
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", SSH_OPERATIONS)
 def test_ssh_reports_each_failure_of_each_program_of_an_operation(shell, name):
     operation = SSH_OPERATIONS[name]
@@ -286,6 +289,7 @@ def test_ssh_reports_each_failure_of_each_program_of_an_operation(shell, name):
             assert not is_done or program == "head", "only `head` can be done without"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "program", "failure"),
     [

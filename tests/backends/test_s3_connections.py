@@ -8,6 +8,8 @@ from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from tests.support.bucket import LOCATION, serving
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def bucket(tmp_path, monkeypatch):

@@ -17,6 +17,8 @@ from tests.backends.quirks import LOCATION
 from tests.backends.scripted_s3 import OLD, error, tag, xml
 from tests.campaigns.losses.scenario import environment
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def config(store, tmp_path):

@@ -9,6 +9,8 @@ import pytest
 from neumann.backends import ssh
 from neumann.backends.prefetch import Prefetcher
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def commands(host, monkeypatch):

@@ -10,6 +10,8 @@ import pytest
 from neumann.backends import ssh
 from neumann.errors import Unavailable
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     "setting",

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import shutil
 
+import pytest
+
 from neumann.errors import RefusedByState, WrongHistory
 from tests.backup.months import files_in
 from tests.support.cli import Server, run_admin
 from tests.support.cluster import Cluster
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_disk_copy_stores_no_backup_next_to_the_log_of_the_original(tmp_path, monkeypatch):

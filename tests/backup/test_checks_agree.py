@@ -16,6 +16,8 @@ import neumann.sync
 from tests.backup.corrupting import zero_seal
 from tests.support.cli import Server, run_admin
 
+pytestmark = pytest.mark.integration
+
 ALL = {"headers", "log", "backups", "newest tables", "tables"}
 SCOPES = {
     ("wal-verify",): {"headers", "log"},

@@ -21,6 +21,8 @@ from tests.backup.months import Months, files_in
 from tests.support.histories import segment_files
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 
+pytestmark = pytest.mark.integration
+
 
 def backed_up(tmp_path, name, *keys):
     """The repository of the store `name`, with one more backup for each key."""

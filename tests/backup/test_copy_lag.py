@@ -1,8 +1,12 @@
 """The oldest write that no copy has."""
 
+import pytest
+
 from neumann.backup.copy_lag import first_write_ns
 from tests.backup.months import DAY, Months
 from tests.support.histories import T0
+
+pytestmark = pytest.mark.integration
 
 
 def test_the_search_follows_the_lineage_and_leaves_out_abandoned_writes(tmp_path):

@@ -20,6 +20,8 @@ from tests.backup.steps import Killed, before_step, kill
 from tests.support.histories import SECOND, T0
 from tests.support.remotes import BUCKET, Store
 
+pytestmark = pytest.mark.integration
+
 HOUR = 3600 * SECOND
 KEEP = Keep(2, 3, 4)
 

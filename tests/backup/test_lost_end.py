@@ -302,6 +302,7 @@ def test_a_record_that_is_newer_than_the_listing_is_not_a_loss(months):
         assert plan.path.cut.index == months.cluster.archived_end.last
 
 
+@pytest.mark.integration
 def test_the_record_of_a_lost_backup_counts_without_any_log(tmp_path):
     (tmp_path / "repo").mkdir()
     with neumann.sync.open(tmp_path / "data") as db:
@@ -313,6 +314,7 @@ def test_the_record_of_a_lost_backup_counts_without_any_log(tmp_path):
         Repository(tmp_path / "repo").open_at("latest")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("directory", ["the first", "an empty one"])
 def test_starts_work_again_after_the_printed_command(months, monkeypatch, directory):
     def start(name):
@@ -331,6 +333,7 @@ def test_starts_work_again_after_the_printed_command(months, monkeypatch, direct
         assert [row.key for row in db.scan("t")] == ["after", "k1", "k2", "last"]
 
 
+@pytest.mark.integration
 def test_an_outdated_directory_does_not_serve_in_place_of_a_run_whose_log_is_lost(months, monkeypatch):
     def start(name):
         return neumann.sync.open(months.root / name, protect=months.path, restore_if_missing=True)
@@ -353,6 +356,7 @@ def test_an_outdated_directory_does_not_serve_in_place_of_a_run_whose_log_is_los
         assert [row.key for row in db.scan("t")] == ["k1", "k2", "last", "late"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("flag", "code"), [("--dry-run", 0), ("--as-new-cluster", 2)])
 def test_neither_a_dry_run_nor_a_clone_becomes_latest(months, monkeypatch, flag, code):
     before = set(months.path.rglob("*"))
@@ -362,6 +366,7 @@ def test_neither_a_dry_run_nor_a_clone_becomes_latest(months, monkeypatch, flag,
     assert not (months.root / "new").exists()
 
 
+@pytest.mark.integration
 def test_a_recorded_segment_that_arrived_without_its_seal_is_not_left_out(months):
     note_log(months.repository())
     last = segments(months)[-1]

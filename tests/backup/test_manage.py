@@ -25,6 +25,8 @@ from tests.backup.steps import Killed, before_step, kill
 from tests.support.cli import run_admin
 from tests.support.histories import SECOND, T0, segment_files
 
+pytestmark = pytest.mark.integration
+
 HOUR = 3600 * SECOND
 
 

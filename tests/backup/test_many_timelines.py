@@ -30,6 +30,8 @@ from neumann.runtime import file_env
 from tests.support.bucket import LOCATION, Bucket, serving
 from tests.support.many_starts import put, run_job, write_log, write_starts
 
+pytestmark = pytest.mark.integration
+
 RUNS = 20
 
 

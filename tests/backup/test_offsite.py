@@ -27,6 +27,8 @@ from tests.support.cli import files, flip, run_admin
 from tests.support.histories import T0
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 
+pytestmark = pytest.mark.integration
+
 SHORT = Keep(snapshot_days=2, full_days=2, weekly_days=2)
 
 

@@ -7,6 +7,8 @@ from neumann.errors import AccessDenied, Corrupt, DiskFull
 from tests.backup.files.loss_faults import months
 from tests.backup.months import in_memory
 
+pytestmark = pytest.mark.integration
+
 __all__ = ["months"]
 
 

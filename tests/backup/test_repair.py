@@ -32,6 +32,8 @@ from tests.campaigns.protection.scenario import new_key_file
 from tests.support.histories import T0
 from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE
 
+pytestmark = pytest.mark.integration
+
 
 class Backups:
     """An open store with three verified backups in a directory. They share one large table file."""

@@ -25,6 +25,8 @@ from neumann.env.disk import RealDisk
 from tests.backup.months import Months, in_memory
 from tests.support.histories import SECOND, segment_files
 
+pytestmark = pytest.mark.integration
+
 
 def with_segments(root, count):
     root.mkdir(exist_ok=True)

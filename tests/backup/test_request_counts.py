@@ -14,6 +14,8 @@ from tests.support.aged_repository import LAST_POINT, TABLE, time_of, write_aged
 from tests.support.bucket import LOCATION, serving
 from tests.support.cli import run_admin
 
+pytestmark = pytest.mark.integration
+
 SEGMENTS, RECENT = 200, 40
 OVERHEAD = 70
 """Listings, records, manifests and table files. It is far below the number of old segments."""

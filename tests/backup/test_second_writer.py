@@ -172,6 +172,7 @@ def test_the_plan_warns_a_node_that_will_write_to_its_source(tmp_path):
     assert not warns(protect=str(months.path), as_new_cluster=True) and not warns(protect="/elsewhere")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("production_writes", [False, True])
 def test_retiring_a_staging_timeline_restores_latest(staged, tmp_path, production_writes):
     months, staging = staged

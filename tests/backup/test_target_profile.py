@@ -10,6 +10,8 @@ from tests.backup.months import Months
 from tests.support import remotes
 from tests.support.cli import run_admin
 
+pytestmark = pytest.mark.integration
+
 LOCATION = f"s3://{remotes.BUCKET}/app"
 
 

@@ -9,6 +9,8 @@ from tests.support.aged_repository import write_aged
 from tests.support.bucket import LOCATION, serving
 from tests.support.cli import run_admin
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("storage_class", ["GLACIER", "INTELLIGENT_TIERING"])
 @pytest.mark.parametrize("cold", [["wal"], ["tables"], ["wal", "tables"]])

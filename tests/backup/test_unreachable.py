@@ -125,6 +125,7 @@ def test_a_corrupt_history_file_that_the_source_cannot_replace_fails_the_copy(mo
     assert files_in(root) == before
 
 
+@pytest.mark.integration
 def test_no_backup_is_stored_beside_a_log_that_has_vanished(tmp_path):
     """Only the repository's record shows that the log was archived here."""
     (tmp_path / "repo").mkdir()

@@ -21,6 +21,8 @@ from tests.support import remotes
 from tests.support.cli import Admin, Server, run_admin
 from tests.support.cluster import BIN, Cluster
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:

@@ -7,6 +7,8 @@ import pytest
 
 from bench.__main__ import exit_on_signal
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_signal_lets_the_current_step_of_an_event_loop_finish():
     steps = []

@@ -13,6 +13,8 @@ from bench.__main__ import questions
 from tests.support import programs
 from tests.support.pages import DOCS, blocks
 
+pytestmark = pytest.mark.integration
+
 PAGE = DOCS / "internals/performance.md"
 
 

@@ -9,6 +9,8 @@ from bench.harness.load import Missing, require_conda
 from bench.harness.measured import Measured
 from bench.harness.stage import OURS, Stage
 
+pytestmark = pytest.mark.integration
+
 
 def is_installed(program):
     try:

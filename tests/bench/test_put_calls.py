@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from bench.harness.stage import Stage
 from bench.put_calls import Counted
+
+pytestmark = pytest.mark.integration
 
 LEADER_CALLS_MAX = 480
 """Some 400, and more if every put lasts longer than the 5 ms for which the other follower waits for its

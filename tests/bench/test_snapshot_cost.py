@@ -1,7 +1,11 @@
 """The bytes that the benchmark attributes to a snapshot."""
 
+import pytest
+
 from bench import snapshot_cost
 from bench.harness.stage import Stage
+
+pytestmark = pytest.mark.integration
 
 
 def test_the_bytes_include_the_changed_rows(tmp_path):

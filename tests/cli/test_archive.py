@@ -47,6 +47,7 @@ def bounds_hold(admin: Admin, cluster: Cluster, window: dict[str, object], beyon
     assert admin(*words, "--until-index", last + 1).code == beyond
 
 
+@pytest.mark.integration
 def test_what_wal_list_prints_is_what_a_restore_accepts(admin: Admin, cluster: Cluster) -> None:
     (window,) = admin("wal-list", "--wal-dir", cluster.archive, "--format", "json").json["windows"]
     assert (window["first_index"], window["last_index"]) == (0, 12)
@@ -244,6 +245,7 @@ def test_wal_push_and_its_refusals(admin: Admin, tmp_path: Path, monkeypatch: py
 # --- asking the leader ---------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_archive_check_reads_back_what_was_archived(online: Admin, server: Server, tmp_path: Path) -> None:
     assert online("cluster-status", "--wait", "10", "--for", "healthy").code == 0
     assert online("put", "t", "k", "1").code == 0
@@ -272,6 +274,7 @@ def test_archiving_does_not_begin_in_another_clusters_archive(
     assert online("archive-check", "--begin", "--wal-dir", server.archive).code == 0
 
 
+@pytest.mark.integration
 def test_archive_stop_is_refused_while_a_command_is_set(online: Admin) -> None:
     assert online("archive-stop").code == 2
     refused = online("archive-stop", "--reason", "why not", "--yes")

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.restore import swap
 from tests.backup.archive.restored import number_of, restored
 from tests.backup.restore.restoring import DISK, recover, request, run_restore
 from tests.support.cli import Admin
 from tests.support.histories import Cluster, rows_in
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_state_that_a_restore_has_left_returns_as_a_new_timeline(admin: Admin, tmp_path: Path) -> None:

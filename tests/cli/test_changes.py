@@ -16,6 +16,8 @@ from neumann.backends.keys import create_key_file
 from neumann.errors import BadInput, BeyondArchive, ConditionFailed
 from neumann.format.command import pack_value
 
+pytestmark = pytest.mark.integration
+
 ODD = {1: b"\xff", "n": [2**64 - 1, 5.0, float("nan"), None], "tag": {"$bytes": "é\u2028"}}
 
 

@@ -15,6 +15,8 @@ from tests.cli.sole_node import write
 from tests.support.cli import Admin, Server
 from tests.support.histories import segment_files
 
+pytestmark = pytest.mark.integration
+
 CHECKS: dict[str, tuple[object, ...]] = {
     "wal-verify": (),
     "verify-checksums": (),

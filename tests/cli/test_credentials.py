@@ -15,6 +15,8 @@ from tests.support.cluster import BIN, must, run
 from tests.support.ports import free_ports
 from tests.support.process import Process
 
+pytestmark = pytest.mark.integration
+
 ADMIN = BIN / "neumann-admin"
 
 

@@ -18,6 +18,8 @@ from neumann.cli.row_keys import key_cell, key_of, key_text
 from neumann.errors import BadInput, ConditionFailed, Corrupt, NeumannError, NotFound, Unavailable
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.integration
+
 
 def files_in(directory):
     paths = [directory, *directory.rglob("*")]

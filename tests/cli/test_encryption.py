@@ -94,6 +94,7 @@ def test_a_key_change_prints_the_command_for_each_copy(admin, site, tmp_path):
     assert admin("backup-list", "--repo", offsite, KEY, site / "other").code == 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "pattern", ["wal/*.wal", "wal/*.history", "snapshots/*/*.table", "snapshots/*/manifest", "key.2"]
 )
@@ -125,6 +126,7 @@ def test_a_node_with_a_key_refuses_an_archive_command_in_clear_text():
         config.load(text, "config.toml", {}, {})
 
 
+@pytest.mark.integration
 async def test_a_store_with_a_key_takes_encrypted_backups(site, tmp_path):
     (tmp_path / "repo").mkdir()
     async with neumann.open(tmp_path / "data", encryption_key_file=site / "key") as db:

@@ -58,6 +58,7 @@ def test_values_have_one_key_if_and_only_if_one_condition_matches_them():
             assert (match_key(one) == match_key(other)) == matches(other, wanted), (one, other)
 
 
+@pytest.mark.integration
 def test_each_value_has_a_line_whose_command_selects_what_it_counts(log, history):
     news = [{"x": value, "other": number} for alike in ALIKE for value in alike for number in (0, 1)]
     news += [{"x": "once"}, *[{"x": "long" * 5000}, {"x": "3." + "0" * 5000}, {}, "not a map"] * 2]

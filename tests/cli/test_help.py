@@ -161,6 +161,7 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
     return given.get(name, [])
 
 
+@pytest.mark.integration
 def test_every_command_speaks_json(server: Server, archived: Path, online: Admin, tmp_path: Path) -> None:
     for name in EXAMPLES:
         ended = online(name, *words_of(name, server, archived, tmp_path), "--format", "json", "--quiet")
@@ -173,6 +174,7 @@ def test_every_command_speaks_json(server: Server, archived: Path, online: Admin
 # --- completion ----------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_the_completion_script_calls_this_program(admin: Admin, shell: str) -> None:
     printed = admin("completion", shell)
@@ -180,6 +182,7 @@ def test_the_completion_script_calls_this_program(admin: Admin, shell: str) -> N
     assert COMPLETION_VARIABLE in printed.out and "neumann-admin" in printed.out
 
 
+@pytest.mark.integration
 def test_bash_completes_commands_and_flags() -> None:
     script = (
         f"source <('{BIN}'/neumann-admin completion bash)\n"
@@ -246,6 +249,7 @@ def test_a_bar_of_unknown_length_is_a_number() -> None:
     assert output.bar("exporting", 1500, UNKNOWN, 1.0) == "exporting  1,500"
 
 
+@pytest.mark.integration
 def test_verify_checksums_reports_progress(server: Server, archived: Path) -> None:
     progress: list[tuple[int, int]] = []
     verify_directory(RealDisk(), str(server.data_dir), lambda done, of: progress.append((done, of)))
@@ -253,6 +257,7 @@ def test_verify_checksums_reports_progress(server: Server, archived: Path) -> No
     assert {of for _, of in progress} == {progress[0][1]} != {0}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("words", "code"), [((), 2), (("token-create", "x", "read"), 0)])
 def test_no_class_of_a_newer_click_is_needed(words, code):
     """Click 8.1 has no NoArgsIsHelpError, and every command crashed on its way out."""

@@ -97,6 +97,7 @@ def groups(ended):
     }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("table", "incident", "rows", "word"),
     [
@@ -123,6 +124,7 @@ def test_updates_without_a_common_value_have_an_example(run, shop):
         assert new_value in {order["seen"] for order in shop.orders.values()}
 
 
+@pytest.mark.integration
 def test_the_bounds_of_a_line_lead_down_to_single_entries(run, shop):
     (since, until), rows = shop.incidents["zero_totals"], 600
     while rows > 1:
@@ -133,6 +135,7 @@ def test_the_bounds_of_a_line_lead_down_to_single_entries(run, shop):
     assert until == since + 1
 
 
+@pytest.mark.integration
 def test_json_has_the_selected_changes(run, shop):
     lines = run("history", "orders", "--where", "total=0", "--format=json").out.splitlines()
     assert [json.loads(line)["key"] for line in lines] == [str(number) for number in range(600)]

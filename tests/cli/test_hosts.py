@@ -13,6 +13,8 @@ from neumann.cli.options import local
 from tests.support.cli import NEUMANN, Server, run_admin, until
 from tests.support.process import StartFailed
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_node_serves_while_its_log_is_not_writable(tmp_path: Path) -> None:
     """Bug: with a full disk under `neumann >> log` the node did not start, and its exit code was 120."""

@@ -43,6 +43,7 @@ def paths(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_file_of_each_kind(admin: Admin, paths: dict[str, Path], kind: str) -> None:
     for words in ((), ("--entries",)):

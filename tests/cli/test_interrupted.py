@@ -16,6 +16,8 @@ from neumann.storage.snapshot import renames
 from tests.cli.replaying import make_one_of_two, replay
 from tests.support.cli import Admin, files, until
 
+pytestmark = pytest.mark.integration
+
 
 def interrupt(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, *, before: bool) -> None:
     """Press Ctrl-C when this function is called, or when it has returned."""

@@ -10,6 +10,8 @@ from neumann.format.job_rows import LEASES
 from neumann.format.job_states import STATES
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.integration
+
 
 def add_failed(queue, value):
     job_id = queue.put(value)

@@ -14,6 +14,8 @@ from neumann.format.checksum import crc32c
 from neumann.format.table import decode_content
 from tests.support.cluster import BIN, Ended, run
 
+pytestmark = pytest.mark.integration
+
 HOLE_BYTES = 3 * 1024**3
 
 

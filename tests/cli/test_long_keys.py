@@ -7,6 +7,8 @@ import pytest
 from neumann.format.limits import KEY_BYTES_MAX
 from tests.support.cli import Server
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):

@@ -11,6 +11,8 @@ from neumann.node import status
 from neumann.node.replica.metrics import Metrics
 from tests.support.cli import Server, run_admin, until
 
+pytestmark = pytest.mark.integration
+
 MINUTE_NS = 60_000_000_000
 
 

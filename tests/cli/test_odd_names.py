@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.cli import Admin, Server
 
+pytestmark = pytest.mark.integration
+
 NAMES = [
     *("two\nlines", "\r", "\t", "\x1b[31m", "\u2028", "\x85", "\ud7ff\ue000", "é", "e\u0301"),
     *(

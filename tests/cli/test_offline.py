@@ -17,6 +17,8 @@ from neumann.node.discovery.decision import look
 from tests.cli.replaying import make_one_of_two
 from tests.support.cli import Admin, files, find, flip, run_admin
 
+pytestmark = pytest.mark.integration
+
 # --- inspect ------------------------------------------------------------------------------------------
 
 

@@ -113,6 +113,7 @@ def test_cluster_info_is_always_json(online, tmp_path, monkeypatch, free_ports):
     assert online("cluster-info", "--output", tmp_path / "missing" / "x").code == 1
 
 
+@pytest.mark.integration
 def test_cluster_info_on_another_host(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,6 +133,7 @@ def test_cluster_info_on_another_host(
         assert refused.code == 1 and "missing/x" in refused.err
 
 
+@pytest.mark.integration
 def test_cluster_info_in_the_home_of_another_host(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,6 +231,7 @@ def test_a_restore_over_a_running_server_is_refused(online: Admin, server: Serve
     assert online("put", "t", "still", "1").code == 0
 
 
+@pytest.mark.integration
 def test_members_are_added_listed_and_removed(online: Admin) -> None:
     assert online("member-promote", "n9").code == 10
     only = online("member-remove", "n1")

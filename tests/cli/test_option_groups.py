@@ -8,6 +8,8 @@ from click.testing import CliRunner
 
 from neumann.cli.commands import group
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     ("name", "first"),

@@ -35,6 +35,7 @@ def online(cities: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
     return lambda *words: run_admin(words, {"NEUMANN_ADMIN": cities.url}, monkeypatch)
 
 
+@pytest.mark.integration
 def test_a_count(online: Admin) -> None:
     ended = online("query", "SELECT COUNT(*) FROM cities")
     assert (ended.code, ended.out) == (0, "COUNT(*)\n       3\n")
@@ -80,6 +81,7 @@ def test_a_hidden_field_is_pointed_out(online, admin, cities):
     assert (ended.out.split(), ended.err) == (["key", "berlin"], "")
 
 
+@pytest.mark.integration
 def test_mixed_types_are_pointed_out_once(admin, tmp_path, monkeypatch):
     server, sql = Server(tmp_path), "SELECT key FROM posts WHERE author = 2"
     with server.running("--bootstrap"):
@@ -116,6 +118,7 @@ def test_a_snapshot_in_any_directory(admin: Admin, cities: Server, tmp_path: Pat
     ]
 
 
+@pytest.mark.integration
 def test_time_is_bounded_on_files_too(admin: Admin, cities: Server) -> None:
     endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
     ended = admin("query", endless, "--data-dir", cities.data_dir, "--timeout", "0.1", "--format", "json")

@@ -138,6 +138,7 @@ def test_a_signal_does_the_same(online: Admin, server: Server) -> None:
     assert online("put", "t", "k", "3").code == 0
 
 
+@pytest.mark.integration
 def test_a_signal_while_it_starts_is_remembered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: SIGHUP ended a server that was still starting, since the default action ends the process."""
     program = tmp_path / "neumann"
@@ -170,6 +171,7 @@ server.main()
         assert starting.stop() == 0
 
 
+@pytest.mark.integration
 def test_the_default_file_must_stay_readable(
     admin: Admin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,6 +25,8 @@ from neumann.server.connections import _Refusal
 from neumann.sync.transport import finish
 from tests.support.cluster import BIN
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def db(tmp_path):

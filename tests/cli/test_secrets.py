@@ -6,10 +6,14 @@ import urllib.error
 import urllib.request
 from dataclasses import fields
 
+import pytest
+
 from neumann.config import Config
 from neumann.server.admin import HANDLERS
 from neumann.server.routes import routes_of
 from tests.support.cli import Server
+
+pytestmark = pytest.mark.integration
 
 MARKER = "planted-xyzzy"
 

@@ -15,6 +15,8 @@ from neumann.cli.status import _status_text
 from neumann.config import Config, NodeConfig, SecurityConfig
 from neumann.errors import ConfigError
 
+pytestmark = pytest.mark.integration
+
 
 def configured(listen: str = "127.0.0.1:1", admin: str = "127.0.0.1:2", **security: object) -> Config:
     node = NodeConfig(id="n1", listen=listen, admin_listen=admin)

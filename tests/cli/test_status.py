@@ -10,6 +10,8 @@ from neumann.format.status import Problem, assess, down
 from tests.cli.sole_node import write
 from tests.support.histories import segment_files
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(("command", "start"), [("cluster-status", "SAFE"), ("status", "cluster:    SAFE")])
 def test_a_wait_includes_the_check_of_the_repository(

@@ -10,6 +10,8 @@ from tests.backup.months import Months
 from tests.support.bucket import LOCATION, serving
 from tests.support.cluster import BIN
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def repository(tmp_path_factory):

@@ -33,6 +33,8 @@ from neumann.offline.tools.export_rows import export_rows
 from tests.support.cli import Admin, Ended, Server
 from tests.support.cluster import BIN, Cluster, must
 
+pytestmark = pytest.mark.integration
+
 CITIES = {f"city {number:05}": {"number": number, "name": f"Città {number}"} for number in range(2500)}
 
 

@@ -84,6 +84,7 @@ def test_a_misspelt_command_never_suggests_a_restore(admin: Admin) -> None:
         assert ended.code == 2 and "backup-restore" not in ended.err
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("module", "words", "extra"),
     [

@@ -363,6 +363,7 @@ def test_locations_exclude_each_other(
 # --- running nodes ------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_a_directory_that_a_server_holds(online: Admin, admin: Admin, server: Server, data: Path) -> None:
     online("put", "t", "held", "1")
     held = online("verify-checksums", "--data-dir", server.data_dir, "--format", "json")
@@ -376,6 +377,7 @@ def verify_node(admin: Admin, server: Server, *words: Any) -> Any:
     return admin("verify-checksums", "--admin", server.url, *words)
 
 
+@pytest.mark.integration
 def test_a_running_node_reads_its_own_files(
     online: Admin, admin: Admin, server: Server, tmp_path: Path
 ) -> None:
@@ -397,6 +399,7 @@ def test_a_running_node_reads_its_own_files(
     assert online("verify-checksums").out.splitlines()[0] == server.url
 
 
+@pytest.mark.integration
 def test_corruption_below_a_running_node(admin: Admin, tmp_path: Path) -> None:
     """A sole voter has no peer that could repair it."""
     server = Server(tmp_path)
@@ -420,6 +423,7 @@ def test_corruption_below_a_running_node(admin: Admin, tmp_path: Path) -> None:
     assert verify_node(admin, server).code == 8
 
 
+@pytest.mark.integration
 def test_a_file_that_a_running_node_cant_read(admin: Admin, tmp_path: Path) -> None:
     """Bug: `no damage` and exit 0, although a read had failed and the rest had not been read."""
     server = Server(tmp_path)

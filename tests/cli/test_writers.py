@@ -201,6 +201,7 @@ def test_each_pass_over_the_log_reports_its_progress(log):
     assert list(shares.values()) == [1, 1, 1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_terminal", [True, False])
 def test_the_command_shows_the_time_left(log, is_terminal):
     log.write(log.open("job.py"), Put("t", "a", 1))
@@ -216,6 +217,7 @@ def test_the_command_shows_the_time_left(log, is_terminal):
     assert b" left" in shown and (b"\x1b[K" in shown) == is_terminal
 
 
+@pytest.mark.integration
 def test_the_shell_gets_stored_text_as_it_is(log, history, tmp_path):
     field, value = "`touch a`'\\\n\x1b\u202e", "$(touch b)"
     for text in ("good", value):
@@ -237,6 +239,7 @@ def test_unnamed_includes_the_http_clients_that_sent_no_name(log):
     assert keys(log.repo().history(writer=names[0])) == "b"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("text", ["--help", "--repo", "--", "-5", " ", "=a", "http/$(id)'!@fe80::1%eth0"])
 def test_any_name_survives_its_printed_command(log, history, text):
     log.write(log.open(name_like(text)), Put("t", "a", 1))

@@ -35,6 +35,7 @@ def handle(path):
         yield handle
 
 
+@pytest.mark.integration
 async def test_a_transaction_does_not_commit_after_its_client_was_closed_and_reopened(client):
     async def write(tx):
         tx.put("t", "closed", 1)
@@ -68,6 +69,7 @@ def test_an_exception_leaves_a_sync_transaction_unchanged(handle, kind):
     assert handle.get("t", "raised") is None
 
 
+@pytest.mark.integration
 def test_both_sides_of_a_fork_inside_a_transaction_commit(path):
     before = """
 import os
@@ -106,6 +108,7 @@ async def test_a_cancellation_beside_close_stays_a_cancellation(client):
     assert waiting.cancelled()
 
 
+@pytest.mark.integration
 async def test_a_burst_of_transactions_waits_in_the_client(client):
     async def scan(tx):
         return [row async for row in tx.scan("empty")]

@@ -8,6 +8,8 @@ import neumann
 import neumann.sync
 from neumann.errors import InUse
 
+pytestmark = pytest.mark.integration
+
 
 @dataclass
 class User:

@@ -37,6 +37,7 @@ def cache(request, tmp_path_factory, free_ports):
         django._stores.popitem()[1].close()
 
 
+@pytest.mark.integration
 def test_the_cache_holds_any_value(cache):
     values = {"none": None, "flag": True, "huge": 2**70, "bytes": b"x", "time": LATER, "zero": 0}
     cache.set_many(values, timeout=10**12)
@@ -70,6 +71,7 @@ def test_an_address_is_not_taken_for_a_directory(location):
         django.NeumannCache(location, {})
 
 
+@pytest.mark.integration
 def test_the_cache_follows_the_restore_of_its_cluster(tmp_path, free_ports):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     cache = django.NeumannCache(f"neumann://{address}", {})

@@ -6,9 +6,13 @@ import http.client
 from contextlib import closing
 from urllib.parse import quote
 
+import pytest
+
 from tests.embedded.web_instance import Instance
 from tests.support.apps import is_running, until
 from tests.support.ports import free_ports
+
+pytestmark = pytest.mark.integration
 
 # The example as one member of a cluster whose other members never start.
 WITHOUT_QUORUM = """

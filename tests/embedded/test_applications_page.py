@@ -14,6 +14,8 @@ from tests.support.apps import until
 from tests.support.cluster import BIN, must, run
 from tests.support.pages import DOCS, blocks
 
+pytestmark = pytest.mark.integration
+
 PAGES = DOCS / "guides/applications.md", DOCS / "guides/without-a-volume.md"
 BLOCKS = {block.section: block.text for page in PAGES for block in blocks(page) if block.language == "python"}
 SERVERS = {

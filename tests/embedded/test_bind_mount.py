@@ -4,7 +4,11 @@ import errno
 import os
 import stat
 
+import pytest
+
 from neumann.env import local
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_socket_without_its_own_mode_is_still_private(tmp_path, monkeypatch):

@@ -21,6 +21,8 @@ from tests.procedures.releases import ROOT, check_out, create_at_level_3
 from tests.support.apps import App, cluster_settings, is_running, node_pid, until
 from tests.support.cluster import BIN, must, run
 
+pytestmark = pytest.mark.integration
+
 _BEFORE = """
 import sys
 sys.path[:0] = {path!r}

@@ -13,6 +13,8 @@ from tests.embedded.driving import suspended
 from tests.embedded.transaction_load import COMMITS, KEYS, ROWS
 from tests.support.apps import App, node_pid, until
 
+pytestmark = pytest.mark.integration
+
 _IMPORT = "from tests.embedded.transaction_load import Load\n"
 _FIRST = Call("first", 0, 0, {}, dict.fromkeys(KEYS, "first"))
 _PLANTED = {

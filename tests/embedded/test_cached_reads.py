@@ -17,6 +17,8 @@ from tests.embedded.driving import is_cached, suspended
 from tests.procedures.releases import check_out
 from tests.support.apps import App, node_pid, until
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_cached_row_needs_no_node_and_is_the_callers_own(tmp_path):
     with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:

@@ -13,6 +13,8 @@ from neumann.client.turn import Turn
 from neumann.errors import Unavailable
 from tests.support.apps import until
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_job_that_its_worker_abandons_at_close_is_delivered_again(tmp_path):
     with neumann.sync.open(tmp_path) as db, neumann.sync.open(tmp_path) as worker:

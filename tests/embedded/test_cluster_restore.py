@@ -13,6 +13,8 @@ from neumann.errors import Unavailable
 from tests.support import bucket as buckets
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.integration
+
 VALUE = os.urandom(1_000_000)
 WAIT_S = 10
 

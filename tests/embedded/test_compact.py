@@ -11,6 +11,8 @@ from neumann.storage.store import compaction
 from neumann.storage.store.manifests import load_newest
 from tests.support.apps import until
 
+pytestmark = pytest.mark.integration
+
 MB = 1_000_000
 
 

@@ -24,6 +24,8 @@ from tests.support.apps import App, cluster_settings, is_running, node_pid, unti
 from tests.support.cluster import BIN, must
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.integration
+
 NOBODY = 65534
 
 

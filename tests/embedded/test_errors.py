@@ -12,6 +12,8 @@ from neumann.errors import BadInput, Unavailable
 from tests.embedded.driving import run
 from tests.support.apps import cluster_settings, until
 
+pytestmark = pytest.mark.integration
+
 
 def on_tmpfs(tmp_path, options, code):
     """The output of a program whose working directory is a file system in a mount namespace of its own."""

@@ -31,6 +31,8 @@ from neumann.node.replica import applier
 from neumann.raft import Raft, invariants
 from neumann.storage.store.store import COLD
 
+pytestmark = pytest.mark.integration
+
 
 async def test_another_thread_never_sees_rows_of_a_frame_that_is_being_applied(tmp_path, monkeypatch):
     seen, apply_data = [], applier.apply_data

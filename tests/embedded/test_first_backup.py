@@ -5,6 +5,8 @@ import pytest
 import neumann
 from neumann.errors import NotFound
 
+pytestmark = pytest.mark.integration
+
 
 async def test_a_backup_waits_for_the_directory_of_protect_but_for_no_other(tmp_path):
     async with neumann.open(tmp_path / "data", protect=tmp_path / "repo") as db:

@@ -12,6 +12,8 @@ from neumann.errors import InUse, NeumannError, StorageFailed, TooLarge, Unavail
 from tests.embedded.driving import run
 from tests.support.apps import is_running, until
 
+pytestmark = pytest.mark.integration
+
 both_kinds = pytest.mark.parametrize("shared", [False, True])
 
 

@@ -20,6 +20,8 @@ from tests.support.cli import run_admin
 from tests.support.histories import Cluster
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.integration
+
 
 def names_in(directory):
     return [path.name for path in directory.iterdir()]

@@ -10,6 +10,8 @@ from neumann.errors import Unavailable
 from tests.embedded.outage import Outage, is_uploaded
 from tests.support.apps import until
 
+pytestmark = pytest.mark.integration
+
 
 def write_in_outage(db, repository):
     until(lambda: db.status().protection.last_verification, "the first backup is verified")

@@ -25,6 +25,8 @@ from neumann.runtime import file_env
 from tests.embedded.driving import DAY_S, SHIFTED_CLOCK, keys
 from tests.support.apps import cluster_settings, node_pid, until
 
+pytestmark = pytest.mark.integration
+
 
 def start(name, protect="repo", **settings):
     return neumann.sync.open(name, protect=protect, restore_if_missing=True, **settings)

@@ -13,6 +13,8 @@ import pytest
 
 import neumann.sync
 
+pytestmark = pytest.mark.integration
+
 # The first process adopts all descendants of the program, and ends after the last one.
 PRELUDE = """
 import ctypes, os, sys

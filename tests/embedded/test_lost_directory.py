@@ -16,6 +16,8 @@ from neumann.format import journal, names
 from tests.node.lifecycle.losses import LOSSES, files_in
 from tests.support.apps import App, node_pid, until
 
+pytestmark = pytest.mark.integration
+
 
 def refuses(db):
     try:

@@ -10,6 +10,8 @@ import neumann.sync
 from neumann.errors import NotFound
 from tests.embedded.driving import admin, keys
 
+pytestmark = pytest.mark.integration
+
 
 def test_the_remedy_restores_a_backup(tmp_path):
     data, repo = tmp_path / "data", tmp_path / "repo"

@@ -13,6 +13,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.offline.tools.verify_directory import verify_directory
 
+pytestmark = pytest.mark.integration
+
 
 def admin(*words):
     command = [f"{sys.prefix}/bin/neumann-admin", *map(str, words)]

@@ -20,6 +20,8 @@ from tests.embedded.driving import run
 from tests.support.apps import node_pid, until
 from tests.support.process import command_line, open_files
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("shared", [False, True])
 def test_a_forked_child_can_not_write_through_its_parents_event_loop(tmp_path, shared):

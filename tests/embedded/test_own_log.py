@@ -13,6 +13,8 @@ from neumann.node.lifecycle import readiness
 from tests.campaigns.sim.interfaces import Pace
 from tests.node.protection.simulated import simulated
 
+pytestmark = pytest.mark.integration
+
 ROWS = 60
 
 

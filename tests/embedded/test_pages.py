@@ -11,6 +11,8 @@ from tests.support.apps import run_example_cluster
 from tests.support.cluster import BIN, must
 from tests.support.pages import DOCS, blocks
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", ["embedding", "monitoring"])

@@ -90,6 +90,7 @@ def test_after_two_instances_overlapped_the_next_start_names_the_remedy(tmp_path
         assert keys(db) == ["before", "old"]  # the first command keeps the older timeline
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("end", ["db.close()", "# the program ends"])
 def test_the_last_writes_are_uploaded_if_the_node_process_has_just_died(tmp_path, end):
     code = f"""

@@ -14,6 +14,8 @@ from neumann.contrib import django
 from neumann.errors import ConfigError
 from tests.embedded.driving import keys, run
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def in_a_new_directory(tmp_path, monkeypatch, no_node_process_is_left):

@@ -13,6 +13,8 @@ from neumann.env.io_thread import RealIoThread
 from neumann.errors import BadInput, StorageFailed, Unavailable
 from tests.embedded.driving import run
 
+pytestmark = pytest.mark.integration
+
 FOREVER = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c"
 USE = """
 import os, neumann.sync

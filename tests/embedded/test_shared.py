@@ -24,6 +24,8 @@ from tests.support.apps import App, cluster_settings, is_running, node_pid, unti
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.integration
+
 COUNT = "[db.update('t', 'n', lambda old: (old or 0) + 1) for _ in range({})]"
 
 

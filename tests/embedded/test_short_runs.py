@@ -20,6 +20,8 @@ from neumann.storage.store.manifests import load_newest
 from tests.support.apps import until
 from tests.support.pages import DOCS, blocks
 
+pytestmark = pytest.mark.integration
+
 
 def manifest_of(directory: Path) -> Manifest:
     manifest = load_newest(RealDisk(), f"{directory}/store")

@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.cluster import run
 
+pytestmark = pytest.mark.integration
+
 PROGRAM = """
 import neumann.sync
 

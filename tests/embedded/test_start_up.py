@@ -1,6 +1,10 @@
 """The node process starts whatever else happens in its interpreter."""
 
+import pytest
+
 import neumann.sync
+
+pytestmark = pytest.mark.integration
 
 AGENT = """
 import gc, sys

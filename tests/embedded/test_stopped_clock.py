@@ -13,6 +13,8 @@ import neumann.sync
 from neumann.errors import RefusedByState
 from tests.support.cluster import run
 
+pytestmark = pytest.mark.integration
+
 APPLICATION = Path(__file__).with_name("stopped_clock_app.py")
 MORNING = datetime(2024, 1, 15, 9, 30, tzinfo=UTC)
 

@@ -12,6 +12,8 @@ from neumann.errors import BadInput, RefusedByState, Unavailable
 from tests.embedded.outage import Outage, is_uploaded
 from tests.support.apps import cluster_settings
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_store_that_nothing_protects_refuses(tmp_path):
     with neumann.sync.open(tmp_path / "data") as db:

@@ -18,6 +18,8 @@ from tests.support import remotes
 from tests.support.apps import cluster_settings, is_running, node_pid, until
 from tests.support.cluster import BIN, must
 
+pytestmark = pytest.mark.integration
+
 # The FastAPI example, with two routes for the test.
 BLOCKABLE = """
 import ctypes

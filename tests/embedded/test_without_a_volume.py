@@ -18,6 +18,8 @@ from neumann.format import names
 from tests.embedded.driving import DAY_S, SHIFTED_CLOCK
 from tests.node.protection.simulated import new_history
 
+pytestmark = pytest.mark.integration
+
 FIRST = new_history(1)
 
 

@@ -44,6 +44,7 @@ async def test_a_failed_node_responds(tmp_path: Path) -> None:
                     await waiting
 
 
+@pytest.mark.integration
 async def test_forwarded_writes_are_bounded(tmp_path: Path) -> None:
     """Bug: a node that did not lead accepted any number of requests, with a task for each, and held them for
     seconds."""

@@ -2,9 +2,13 @@
 
 import asyncio
 
+import pytest
+
 from neumann.node import status
 from tests.node.replica.corrupting import flip, scrubbed, tables
 from tests.support.nodes import cluster, leads, until, write_rows
+
+pytestmark = pytest.mark.integration
 
 
 def leader_of(running):

@@ -28,6 +28,8 @@ from tests.support.nodes import (
     write_rows,
 )
 
+pytestmark = pytest.mark.integration
+
 
 async def test_a_session_is_known_after_a_restart(tmp_path: Path) -> None:
     """From the snapshot's manifest, and from the log after it."""

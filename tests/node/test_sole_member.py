@@ -105,6 +105,7 @@ async def test_only_a_lone_writer_is_answered_at_once(at_once):
     assert await at_once(writers[0]) == (0, 1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("turns", range(32, 36))
 @pytest.mark.parametrize("count", [2, 4])
 async def test_writers_that_take_turns_are_answered_at_once_until_they_come_together(at_once, count, turns):

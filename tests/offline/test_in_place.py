@@ -21,6 +21,8 @@ from tests.embedded.driving import admin
 from tests.support.bucket import LOCATION, serving
 from tests.support.histories import Cluster
 
+pytestmark = pytest.mark.integration
+
 KEYS = [f"k{number:04}" for number in range(600)]
 
 

@@ -18,6 +18,8 @@ import neumann.sync
 from neumann import errors
 from tests.support.cli import Server, run_admin
 
+pytestmark = pytest.mark.integration
+
 EXAMPLE = """
 import asyncio, sys
 from datetime import UTC, datetime

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.campaigns.advice.real import RealDeadEnd
+
+pytestmark = pytest.mark.integration
 
 
 def test_what_real_nodes_say_leads_out(tmp_path: Path) -> None:

@@ -5,9 +5,13 @@ from __future__ import annotations
 import sys
 import tomllib
 
+import pytest
+
 from tests.support.cluster import Cluster, must
 from tests.support.pages import DOCS, blocks
 from tests.support.site import Site
+
+pytestmark = pytest.mark.integration
 
 PAGE = DOCS / "guides/backup-and-restore.md"
 

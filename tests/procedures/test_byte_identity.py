@@ -17,6 +17,8 @@ from neumann.errors import ConditionFailed
 from tests.procedures.disks import assert_same_disks, compare_disks, read_disk
 from tests.support.cluster import Cluster, Member
 
+pytestmark = pytest.mark.integration
+
 ROWS, IN_FLIGHT, KEYS = 600, 64, 200
 SECTIONS = {
     "wal": {"retain_entries": 50, "segment_bytes_max": "64 KiB"},

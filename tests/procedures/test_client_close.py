@@ -5,8 +5,12 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
+
 import neumann.sync
 from tests.support.cluster import Cluster
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_tls_connection_to_a_frozen_server(tmp_path):

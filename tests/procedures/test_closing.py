@@ -22,6 +22,8 @@ from neumann.errors import Unavailable
 from tests.support.cluster import BIN, Cluster, Member, must, run
 from tests.support.pages import DOCS
 
+pytestmark = pytest.mark.integration
+
 PAGE = (DOCS / "guides/security.md").read_text()
 
 

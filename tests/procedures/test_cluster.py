@@ -58,6 +58,7 @@ def test_killed_leader_loses_no_acknowledged_write_and_disks_end_equal(cluster: 
     compare_disks(cluster)
 
 
+@pytest.mark.integration
 def test_three_voters_of_which_two_are_down_are_waited_for(cluster: Cluster) -> None:
     """Bug: `--wait --for voters=3` counted the configured voters, and exited with 0 beside `DOWN`."""
     alone, *others = cluster.members

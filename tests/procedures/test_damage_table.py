@@ -16,6 +16,8 @@ from tests.campaigns.advice.steps import steps
 from tests.support.cli import flip
 from tests.support.cluster import Cluster, Member
 
+pytestmark = pytest.mark.integration
+
 ROWS = 12
 SECTIONS = {
     "raft": {"election_timeout_ms": 300, "heartbeat_ms": 50},

@@ -12,6 +12,8 @@ from tests.support import remotes
 from tests.support.pages import DOCS, blocks
 from tests.support.site import Site
 
+pytestmark = pytest.mark.integration
+
 PAGE = DOCS / "guides/deploy.md"
 
 

@@ -18,6 +18,8 @@ import pytest
 from tests.support import programs, remotes
 from tests.support.cluster import BIN, Cluster, Member
 
+pytestmark = pytest.mark.integration
+
 ROWS = 30
 
 

@@ -8,9 +8,13 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import pytest
+
 from tests.support import programs
 from tests.support.cluster import Cluster, Member
 from tests.support.process import Process
+
+pytestmark = pytest.mark.integration
 
 CALLS = "fdatasync,sendto,sendmsg,writev,write"
 LINE = re.compile(

@@ -12,6 +12,8 @@ from tests.contract.driver import Driver
 from tests.procedures.releases import check_out
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.integration
+
 TEAMS = {"team": neumann.one_of([1, 2])}
 
 

@@ -14,6 +14,8 @@ from tests.support.cluster import BIN, must, run
 from tests.support.pages import DOCS
 from tests.support.site import Site
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def site(tmp_path):

@@ -24,6 +24,8 @@ from tests.support.pages import blocks
 from tests.support.ports import first_readable
 from tests.support.process import Process
 
+pytestmark = pytest.mark.integration
+
 PRINTED = "http://127.0.0.1:9090"
 _HEALTH_CHECKS_S = 1.2
 """HAProxy takes a node for healthy until its first check."""
@@ -111,7 +113,6 @@ def test_the_program_lists_again_after_the_cluster_was_created_anew(tmp_path: Pa
             program.kill()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("balancer", guide.BALANCERS)
 def test_a_balancer_without_tls_passes_on_odd_keys_and_the_origin(tmp_path: Path, balancer: str) -> None:
     programs.require(balancer, "curl")
@@ -125,7 +126,6 @@ def test_a_balancer_without_tls_passes_on_odd_keys_and_the_origin(tmp_path: Path
         assert [row["key"] for row in cluster["n1"].must_request("GET", "/kv/t")["rows"]] == ["a//b?"]
 
 
-@pytest.mark.integration
 def test_an_event_source_is_reopened_after_a_502(tmp_path: Path) -> None:
     programs.require("nginx")
     page = "location = /page { default_type text/html; return 200 '<p>'; }"

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
 from tests.support.site import Site
+
+pytestmark = pytest.mark.integration
 
 PAGE = DOCS / "guides/import-and-export.md"
 

@@ -12,6 +12,8 @@ import neumann.sync
 from tests.support.cli import run_admin
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.integration
+
 TABLES = ("customers", "orders", "invoices")
 STAMPS = ("updated_at", "version")
 ROWS = 40

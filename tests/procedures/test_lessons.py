@@ -10,6 +10,8 @@ import pytest
 from tests.procedures.disks import compare_disks
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.integration
+
 
 def test_rqlite_2050_1088_a_follower_is_asked_for_a_backup(cluster: Cluster, archive: Path) -> None:
     """A follower answered with junk, and reported success. Here each node returns what the leader would."""

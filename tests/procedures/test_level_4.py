@@ -11,6 +11,8 @@ from neumann.storage.store.manifests import load_newest
 from tests.procedures.releases import check_out, run_in
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.integration
+
 _SCRIPT = """
 import neumann.sync
 data, repo, target = {paths!r}

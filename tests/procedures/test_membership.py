@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.cluster import Cluster, Member
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 ROWS = 30
 
 

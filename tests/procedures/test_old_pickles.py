@@ -10,6 +10,8 @@ from neumann.old_names import FORWARDS
 from tests.procedures.old_process import field_names
 from tests.procedures.releases import RELEASED, check_out, copy_as_next, run_in
 
+pytestmark = pytest.mark.integration
+
 
 def assert_loads(samples):
     """Most values are pickled by position, so a new field could silently get the value of another one."""

@@ -15,6 +15,8 @@ import pytest
 
 from tests.support.cluster import Cluster, Member
 
+pytestmark = pytest.mark.integration
+
 BESIDE_S = 4.0
 """Several election timeouts of the default configuration."""
 

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.pages import DOCS, blocks
+
+pytestmark = pytest.mark.integration
 
 EXECUTED = {
     "guides/applications.md": {"python"},  # tests/embedded/test_applications_page.py

@@ -20,6 +20,8 @@ from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, Block, blocks
 from tests.support.site import NODES, Site, Typed, dialogue
 
+pytestmark = pytest.mark.integration
+
 PAGE = DOCS / "guides/standard-tools.md"
 TODAY = "20250630"
 """It is fixed because a run may cross midnight, and differs from the page's example date."""

@@ -20,6 +20,8 @@ from neumann.errors import ConditionFailed, NeumannError, TimelineChanged, Wrong
 from tests.support.cluster import Cluster, must
 from tests.support.pages import DOCS, blocks
 
+pytestmark = pytest.mark.integration
+
 ROOT = DOCS.parent
 PRINTED = "h1:7878,h2:7878,h3:7878"
 TOPICS = ("python", "rows", "typed-tables", "transactions", "queues", "watches-and-locks", "sql")

@@ -14,6 +14,8 @@ from tests.procedures.readme import ROOT
 from tests.support import programs
 from tests.support.cluster import Cluster, run
 
+pytestmark = pytest.mark.integration
+
 SMALL = {
     "scripts/drill": ("--only", "snapshot", "--rows", "300"),
     "scripts/test": ("tests/config/test_config.py",),

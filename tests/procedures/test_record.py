@@ -13,6 +13,8 @@ from neumann.format.table import Columns, content_bytes
 from tests.procedures.drill.record import Record, content_digest, pack
 from tests.procedures.drill.stage import differences
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def record(tmp_path: Path) -> Iterator[Record]:

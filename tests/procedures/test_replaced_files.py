@@ -28,6 +28,8 @@ from tests.procedures.releases import (
 from tests.support.apps import App, node_pid, until
 from tests.support.cluster import BIN, Cluster, must, run
 
+pytestmark = pytest.mark.integration
+
 LEGACY = ["0.4.0", "0.5.0"]
 """The releases that have no check of their own, and whose backups wait for the restart."""
 THIS = [neumann.__version__]

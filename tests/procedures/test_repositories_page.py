@@ -18,6 +18,8 @@ from tests.support.cluster import BIN, must
 from tests.support.pages import DOCS, blocks
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def run_block(tmp_path, monkeypatch):

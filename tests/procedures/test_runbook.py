@@ -11,6 +11,8 @@ import pytest
 from tests.support import programs
 from tests.support.cluster import BIN, Cluster, Ended, Member, run
 
+pytestmark = pytest.mark.integration
+
 NODES = ("n1", "n2", "n3")
 
 

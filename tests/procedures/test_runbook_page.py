@@ -23,6 +23,8 @@ from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
 from tests.support.site import Site, dialogue
 
+pytestmark = pytest.mark.integration
+
 PAGE = DOCS / "runbook.md"
 DEPLOY, UPGRADE, TOOLS = (DOCS / f"guides/{name}.md" for name in ("deploy", "upgrade", "standard-tools"))
 SECTIONS = {

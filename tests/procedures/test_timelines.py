@@ -6,7 +6,11 @@ import json
 import time
 from pathlib import Path
 
+import pytest
+
 from tests.support.cluster import Cluster, Member
+
+pytestmark = pytest.mark.integration
 
 
 def test_old_members_that_start_beside_a_restored_node_do_not_serve(cluster: Cluster, archive: Path) -> None:

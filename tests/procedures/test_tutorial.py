@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import os
 
+import pytest
+
 from tests.procedures.readme import dialogue
 from tests.support.cluster import BIN, run
 from tests.support.pages import DOCS, blocks
 from tests.support.ports import free_ports
 from tests.support.site import pattern
+
+pytestmark = pytest.mark.integration
 
 SEPARATOR = "=== next command ==="
 

@@ -17,6 +17,8 @@ import neumann.sync
 from tests.support.cluster import BIN, must, run
 from tests.support.pages import DOCS, blocks
 
+pytestmark = pytest.mark.integration
+
 PAGE = DOCS / "guides/undo.md"
 BOUNDS = re.compile(r"--from \d+ --to \d+")
 RUN = re.compile(r"offboard\.py:\d+")

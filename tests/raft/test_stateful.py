@@ -6,6 +6,7 @@ is a few readable lines.
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -159,6 +160,7 @@ def test_the_rules_hold_and_the_cluster_recovers() -> None:
     run_state_machine_as_test(Cluster, settings=SETTINGS)
 
 
+@pytest.mark.integration
 def test_it_finds_a_planted_bug() -> None:
     """Bug 7, planted: a leader counts entries that its own disk does not have yet.
 

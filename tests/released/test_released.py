@@ -47,7 +47,11 @@ def test_a_protected_repository_is_intact_and_restores(release: str, layout: str
         assert {"total_entries": restored.rows, "content_digest": restored.content_digest} == expected[name]
 
 
-@pytest.mark.parametrize("tarball", STORED, ids=lambda path: path.name)
+@pytest.mark.parametrize(
+    "tarball",
+    [*(pytest.param(path, marks=pytest.mark.integration) for path in STORED[:-1]), STORED[-1]],
+    ids=lambda path: path.name,
+)
 def test_a_cluster_goes_on_with_the_stored_data(tarball: Path, tmp_path: Path) -> None:
     must(["tar", "-xzf", tarball, "-C", tmp_path])
     expected = json.loads((tmp_path / "expected.json").read_text())["latest"]
@@ -61,6 +65,7 @@ def test_a_cluster_goes_on_with_the_stored_data(tarball: Path, tmp_path: Path) -
         assert cluster["n3"].must_request("GET", "/kv/cities/after") == 1
 
 
+@pytest.mark.integration
 def test_rows_do_not_expire_before_all_nodes_are_upgraded(tmp_path: Path) -> None:
     """The first release would not delete them. So a leader waits until each member has said that it can."""
     must(["tar", "-xzf", HERE / "v1.tar.gz", "-C", tmp_path])

@@ -97,6 +97,7 @@ METHOD_ROLES = by_name(
 )
 
 
+@pytest.mark.integration
 async def test_every_route_as_every_role(closed: Closed) -> None:
     url = f"https://{closed.config.node.admin_listen}"
     assert {f"{route.method} {route.plain_path}" for route in routes_of(*admin.HANDLERS)} == set(ROUTE_ROLES)
@@ -156,6 +157,7 @@ class Wire:
             self.unpacker.feed(data)
 
 
+@pytest.mark.integration
 async def test_every_method_as_every_role(closed: Closed) -> None:
     assert set(METHODS) == set(METHOD_ROLES)
     callers = {"": (None, "", frozenset()), "n2": (None, "n2", ROLES["operate"] | {"node"})}
@@ -220,6 +222,7 @@ async def test_a_certificate_of_another_authority(closed: Closed, tmp_path: Path
             pass
 
 
+@pytest.mark.integration
 async def test_from_open_to_closed_and_back_without_a_failed_write(closed: Closed) -> None:
     access, files = closed.reload.access, closed.files
     options = {"token": closed.tokens["write"], "ca_file": str(files / "ca.pem")}
@@ -365,6 +368,7 @@ async def test_a_replaced_authority_ends_the_connections_of_its_nodes(closed):
     wire.writer.close()
 
 
+@pytest.mark.integration
 async def test_an_authority_is_replaced_step_by_step(closed, tmp_path):
     """As docs/guides/security.md has it. In between, the nodes of both authorities come in."""
     old, new, both = tmp_path / "old", tmp_path / "new", tmp_path / "both.pem"

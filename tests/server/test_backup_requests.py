@@ -19,6 +19,8 @@ from neumann.node.admin import counting
 from neumann.node.admin.operations import OPERATIONS
 from neumann.storage.store.view import View
 
+pytestmark = pytest.mark.integration
+
 
 async def back_up_by_rpc(web, repository):
     return await back_up(

@@ -5,6 +5,8 @@ import pytest
 import neumann
 from neumann.errors import TooLarge
 
+pytestmark = pytest.mark.integration
+
 SIZES = pytest.mark.parametrize(("operations", "expiring"), [(11, 0), (7, 4)])
 
 

@@ -12,6 +12,8 @@ import neumann.sync
 from tests.server.browser import Browser
 from tests.support.cluster import Cluster, Member
 
+pytestmark = pytest.mark.integration
+
 until = Browser.until
 
 

@@ -117,6 +117,7 @@ async def test_a_silent_rpc_connection_ends(
         await server.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("length", "is_read"), [(32 << 20, True), (1 << 30, False)])
 async def test_the_rest_of_a_huge_body_is_not_read(
     node_config: Config, connect: Connect, length: int, is_read: bool

@@ -17,6 +17,8 @@ from neumann.storage.store.store import COLD
 from tests.server.wire import Wire
 from tests.support.nodes import cluster, config_of, leads, put, start, unhandled_errors, until
 
+pytestmark = pytest.mark.integration
+
 VALUE = "x" * 1_000_000
 COUNT = 90
 BUFFERED_BYTES_MAX = 16_000_000

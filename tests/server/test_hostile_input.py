@@ -34,6 +34,8 @@ from tests.server.conftest import serving
 from tests.support.cli import Server
 from tests.support.query_state import State, run_query
 
+pytestmark = pytest.mark.integration
+
 SEEDS = range(3)
 FLOOD_BYTES = 100_000
 JSON_PARTS = [

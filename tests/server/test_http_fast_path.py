@@ -15,6 +15,8 @@ from neumann.server import connections
 from neumann.server.http_fast_path import FastPathConnection
 from tests.server.conftest import Web, serving
 
+pytestmark = pytest.mark.integration
+
 _LAST = b"GET /health/live HTTP/1.1\r\nHost: n\r\nConnection: close\r\n\r\n"
 _TO_AIOHTTP = b"GET /health/live HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
 _CHANGES = re.compile(rb'((?i:revision|index|etag)"?:? "?)\d+|(Date: |"time": "|X-Neumann-Time: )[\w:., -]+')

@@ -10,6 +10,8 @@ import pytest
 
 from tests.server.conftest import serving
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("stale", ["false", "true"])
 @pytest.mark.parametrize("path", ["/kv", "/kv/t", "/kv/t/k"])
@@ -54,7 +56,6 @@ async def test_a_watch_selects_the_rows_that_a_list_does(web, bounds):
 
 
 @pytest.mark.parametrize("stale", ["false", "true"])
-@pytest.mark.integration
 async def test_a_watch_from_the_index_of_a_404_sees_the_row_appear(web, monkeypatch, stale):
     """The row is written after it was found missing, and before the response."""
     await web.request("PUT", "/kv/t/k", "earlier")

@@ -14,6 +14,8 @@ from neumann.config import SecurityConfig
 from neumann.env.tls import Certificates, Tls, client_context, tls_of
 from neumann.server import listener as listen
 
+pytestmark = pytest.mark.integration
+
 
 async def test_each_silent_connection_beyond_the_bound_ends_another(free_ports):
     """Bug: all that came at once ended the same one, so they could take every descriptor of the node."""

@@ -24,6 +24,8 @@ from neumann.server.query import QueryRoutes
 from neumann.server.routes import Routes, routes_of
 from tests.server.conftest import Planted, Reply, Web, serving
 
+pytestmark = pytest.mark.integration
+
 DATA_OPERATIONS = {route.name for route in routes_of(KvRoutes, FindRoutes, QueryRoutes)}
 
 

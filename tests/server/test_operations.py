@@ -9,6 +9,8 @@ from neumann.format.names import table_name
 from neumann.runtime import real_env
 from neumann.server import rpc
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 async def call(web):

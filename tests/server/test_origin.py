@@ -14,6 +14,8 @@ from neumann.server import admin
 from neumann.server.routes import Routes
 from tests.server.conftest import Planted, Reply, Web, serving
 
+pytestmark = pytest.mark.integration
+
 # What browsers send for a page of another origin. Over plain HTTP to another host they send only Origin.
 STRANGERS = (
     {"Sec-Fetch-Site": "cross-site", "Origin": "http://stranger.example"},

@@ -23,6 +23,8 @@ from tests.server.browser import Browser
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.integration
+
 TOKEN = "s3cret"
 
 

@@ -76,6 +76,7 @@ REFUSED: list[Any] = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("body", "expected"), REFUSED, ids=lambda value: str(value)[:60])
 async def test_refusals(cities: Web, body: Any, expected: str) -> None:
     reply = await cities.request("POST", "/query", body)

@@ -145,6 +145,7 @@ async def test_invalid_peer_messages_change_nothing(node: Node, dial: Dial) -> N
     assert replica.leads and replica.raft.term == term and not node.failed.done()
 
 
+@pytest.mark.integration
 async def test_a_message_that_does_not_end_is_refused_at_the_limit(dial: Dial) -> None:
     """Bug: only the undecoded rest of a message was limited, so a message of many small parts could grow
     without end."""

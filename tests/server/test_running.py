@@ -12,6 +12,8 @@ from neumann.format.message import Envelope, VoteRequest, encode
 from neumann.server.running import watch_callbacks
 from tests.support.nodes import config_of, one_node, put, until
 
+pytestmark = pytest.mark.integration
+
 
 async def test_an_unhandled_error_ends_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: the event loop only logged the error, and the node went on with a state that might be wrong."""

@@ -22,6 +22,8 @@ from neumann.env.interfaces import File
 from neumann.server import snapshots
 from tests.server.conftest import Reply, Web
 
+pytestmark = pytest.mark.integration
+
 
 class Snapshot(NamedTuple):
     """The files of a snapshot with one table, and the route to them."""

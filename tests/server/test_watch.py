@@ -72,6 +72,7 @@ async def test_it_resumes_after_a_restart_of_the_store(tmp_path: Path) -> None:
             await anext(db.watch("t", since=first + 10**6))
 
 
+@pytest.mark.integration
 async def test_what_is_no_longer_kept_is_listed_again(tmp_path: Path) -> None:
     async with neumann.open(str(tmp_path), watch_bytes_max="64 KiB") as db:
         first = await db.put("t", "gone", 0)
@@ -124,6 +125,7 @@ async def test_a_new_watcher_starts_over_if_it_stops_early(tmp_path: Path) -> No
             assert [change.since > 0 for change in await take(changes, 3)] == [False, False, True]
 
 
+@pytest.mark.integration
 async def test_who_reads_nothing_is_cut_off(node_config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
     """And costs the node no more than a page and the buffers of a socket."""
     monkeypatch.setattr("neumann.server.events._WRITE_S", 0.5)
@@ -210,6 +212,7 @@ async def test_the_id_of_a_quiet_stream_moves_on(web, monkeypatch):
         assert b"event:" not in await response.content.readuntil(f"id: {revision}\n\n".encode())
 
 
+@pytest.mark.integration
 async def test_watchers_of_a_busy_table_share_pages_and_each_gets_its_own_changes(tmp_path):
     """Bug: the node collected and packed each change once for each watcher."""
     async with neumann.open(str(tmp_path)) as db, asyncio.timeout(60):
@@ -312,6 +315,7 @@ async def behind_nginx(web, tmp_path):
         yield Web(web.session, f"http://{address}", web.node)
 
 
+@pytest.mark.integration
 async def test_events_and_conditions_pass_through_nginx(behind_nginx):
     proxy = behind_nginx
     async with asyncio.timeout(10), proxy.session.get(f"{proxy.url}/kv/t?watch=true") as response:

@@ -63,6 +63,7 @@ async def test_a_header_that_names_no_session_keeps_the_name(web):
     assert await name_for(web, b"X-Neumann-Session: 0/0", b"X-Neumann-Writer: job") == "job"
 
 
+@pytest.mark.integration
 async def test_the_command_line_writes_under_its_own_name(web):
     await asyncio.to_thread(must, [BIN / "neumann-admin", "put", "t", "k", "1", "--admin", web.url])
     _, revision, _ = await web.node.get("t", "k")

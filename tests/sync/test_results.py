@@ -3,9 +3,12 @@
 import inspect
 from dataclasses import dataclass
 
+import pytest
 from fastapi.encoders import jsonable_encoder
 
 import neumann.sync
+
+pytestmark = pytest.mark.integration
 
 
 @dataclass

@@ -17,6 +17,8 @@ from neumann.format.special import Break
 from tests.backup.archive.archiving import HISTORY, HISTORY_NAME, Log, World
 from tests.support.process import command_line
 
+pytestmark = pytest.mark.integration
+
 ADMIN = Path(sys.executable).parent / "neumann-admin"
 
 

@@ -12,6 +12,8 @@ from tests.backup.files.loss_faults import months
 from tests.support.cli import run_admin
 from tests.support.histories import segment_files
 
+pytestmark = pytest.mark.integration
+
 __all__ = ["months"]
 
 

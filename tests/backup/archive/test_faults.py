@@ -23,6 +23,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap
 from tests.backup.archive.archiving import RealLog, World
 
+pytestmark = pytest.mark.integration
+
 ADMIN = Path(sys.executable).parent / "neumann-admin"
 
 

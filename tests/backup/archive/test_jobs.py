@@ -21,6 +21,8 @@ from tests.support import programs, remotes
 from tests.support.histories import Cluster, make_env, rows_in
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Cluster:

@@ -147,6 +147,7 @@ def test_pgbackrest_842_what_was_written_is_not_what_is_there() -> None:
     assert push_to(disk, made.segments[0]).did == "copied"
 
 
+@pytest.mark.integration
 async def test_foundationdb_4640_the_jump_of_the_index_costs_the_archiver_nothing(world: World) -> None:
     """After a restore the version jumped far ahead, and caused a storm of empty work. Here it costs one
     comparison."""
@@ -166,6 +167,7 @@ def test_litestream_781_a_restored_cluster_continues_above_the_archive(node: Nod
     assert base.archiving.through == base.point.index
 
 
+@pytest.mark.integration
 async def test_litestream_753_847_the_archive_is_contiguous_when_it_is_written(world: World) -> None:
     """A gap in the log made an archive that looked good until somebody restored it."""
     world.log.add(3)
@@ -193,6 +195,7 @@ def test_litestream_0_5_0_a_setting_that_is_not_understood_is_refused() -> None:
         config.load(text, "config.toml", {}, {})
 
 
+@pytest.mark.integration
 async def test_tidb_53047_lag_grows_while_the_command_hangs(world: World) -> None:
     """It reported `NORMAL` with a checkpoint stuck for five hours. Here the lag counts what is not
     archived."""
@@ -225,6 +228,7 @@ def test_cockroachdb_34031_47050_the_log_waits_for_the_archive(archived: int) ->
     assert retain(segments, snapshot_index=100, archived_through=None, retain_entries=0) == 100
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("command", "reason"),
     [

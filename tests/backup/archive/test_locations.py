@@ -40,6 +40,8 @@ from tests.backup.archive.refusals import raises_with
 from tests.support import remotes
 from tests.support.pushing import make_node
 
+pytestmark = pytest.mark.integration
+
 DISK = RealDisk()
 
 

@@ -16,6 +16,8 @@ from neumann.errors import Unavailable
 from tests.support import remotes
 from tests.support.pushing import Node, make_node
 
+pytestmark = pytest.mark.integration
+
 DISK = RealDisk()
 
 

@@ -192,6 +192,7 @@ async def test_consul_6669_only_committed_frames_of_the_own_log_are_read(tmp_pat
         assert again[2] == b"" and asyncio.get_running_loop().time() - began >= 0.2
 
 
+@pytest.mark.integration
 async def test_a_log_that_was_dropped_before_it_was_received_is_a_gap(tmp_path: Path) -> None:
     async with node_at(tmp_path) as (node, receiving):
         await write_rows(node, range(10))
@@ -242,6 +243,7 @@ async def test_to_another_host_and_to_a_store(
         await net.close()
 
 
+@pytest.mark.integration
 async def test_sigkill_at_random_moments_under_load(tmp_path: Path) -> None:
     """The real program is killed and restarted: it never has less than it reported, and finally
     everything."""

@@ -37,6 +37,7 @@ def expire_twice(months):
     return [expire(months.repository(), KEEP, lambda at=at: at, confirm=True) for at in (T0, T0 + 2 * DAY)][1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", KINDS)
 def test_backups_listings_and_copies_continue(months, tmp_path, kind):
     repository = months.repository()

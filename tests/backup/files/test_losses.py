@@ -12,6 +12,8 @@ from neumann.backup import verify
 from tests.backup.files.loss_faults import FAULTS, flip, segment_with
 from tests.support.histories import segment_files
 
+pytestmark = pytest.mark.integration
+
 
 def restorable(repo):
     [timeline] = repo.list().timelines

@@ -1,11 +1,15 @@
 """The probe's cache keeps the stored form that other releases read and write."""
 
+import pytest
+
 from neumann.backup.files.access import opened
 from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.files.repository import LOG
 from neumann.format import names
 from neumann.format.ids import LogPoint
 from tests.node.protection.simulated import new_history
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_stored_cache_is_decoded_and_written_back_unchanged(tmp_path):

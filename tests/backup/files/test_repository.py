@@ -15,6 +15,8 @@ from neumann.errors import Corrupt, NotFound
 from neumann.storage.snapshot.publish import list_published
 from neumann.storage.snapshot.verify import verify_snapshot
 
+pytestmark = pytest.mark.integration
+
 
 def _snapshot(root: Path) -> str:
     """A published snapshot with rows; returns its directory."""

@@ -17,6 +17,8 @@ from neumann.format import claim
 from tests.embedded.driving import admin
 from tests.support.histories import Cluster
 
+pytestmark = pytest.mark.integration
+
 
 class Runs:
     """Runs of one application, each of which restores `latest` and writes one row with its name."""

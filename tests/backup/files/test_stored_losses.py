@@ -13,6 +13,8 @@ from tests.backup.files.loss_faults import FAULTS as CURRENT_FAULTS
 from tests.backup.files.loss_faults import flip, oldest
 from tests.support.histories import segment_files
 
+pytestmark = pytest.mark.integration
+
 RELEASED = Path(__file__).parents[2] / "released/losses-v3.json"
 """For each fault, the record that a verification by 0.3.0 wrote. `months` has the same files in each run."""
 FAULTS = CURRENT_FAULTS | {

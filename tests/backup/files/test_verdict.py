@@ -58,6 +58,7 @@ def test_the_blamed_file_does_not_depend_on_the_wording(message):
     assert blamed_tables(PASSED._replace(error=error)) == {A}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("bad", "code"), [([0, 1, 2], 5), ([0], 5), ([2], 0)], ids=["all", "newest", "oldest"]
 )

@@ -13,6 +13,8 @@ from neumann.backup.archive.targets import parse_target
 from tests.backup.restore.restoring import DISK, request, run_restore
 from tests.support.histories import Cluster, copy_tree, rows_in
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def mounted(tmp_path: Path) -> Iterator[Path]:

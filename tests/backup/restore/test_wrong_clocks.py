@@ -7,6 +7,8 @@ import pytest
 from neumann.backup.restore import plan
 from tests.backup.restore.wrong_clocks import KINDS, WrongResult, run_clocks
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_fixed_seeds(kind: str) -> None:

@@ -1,10 +1,14 @@
 """Retention against the reports in tests/backup_lessons.py."""
 
+import pytest
+
 from neumann.backup import manage
 from neumann.backup.retention.policy import Keep
 from tests.backup.months import Months
 from tests.backup.retention.expiring import HOUR, check_restores, run_expire
 from tests.support.histories import T0
+
+pytestmark = pytest.mark.integration
 
 
 def test_pg_probackup_150_a_pinned_backup_is_restored_after_its_log_has_expired(tmp_path):

@@ -25,6 +25,8 @@ from tests.backup.retention.expiring import HOUR, check_restores, run_expire
 from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, copy_tree, make_env
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
+pytestmark = pytest.mark.integration
+
 KEEP = Keep(1, 4, 4)
 
 

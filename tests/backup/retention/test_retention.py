@@ -10,6 +10,8 @@ import random
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from neumann.backup import expire
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
@@ -26,6 +28,8 @@ from tests.backup.months import DAY, Months, files_in
 from tests.backup.retention.expiring import HOUR, KEEP, check_restores, run_expire
 from tests.support.cluster import BIN, must
 from tests.support.histories import T0, segment_files
+
+pytestmark = pytest.mark.integration
 
 
 def test_two_runs_delete_what_the_first_one_marks(tmp_path: Path) -> None:

@@ -8,6 +8,8 @@ import pytest
 
 from tests.campaigns.corruption import __main__ as program
 
+pytestmark = pytest.mark.integration
+
 
 def test_forty_flips_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert program.campaign(tmp_path, 40, 11, 100.0) == 0

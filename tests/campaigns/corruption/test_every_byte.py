@@ -21,6 +21,8 @@ from tests.campaigns.corruption.directory import ROOT, files, kinds, load, make
 from tests.campaigns.corruption.every import KINDS, OPENS_MAX, Case, every_flip, every_length
 from tests.campaigns.corruption.judge import Served, Tally
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def case(tmp_path_factory: pytest.TempPathFactory) -> Case:

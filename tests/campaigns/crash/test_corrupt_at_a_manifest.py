@@ -19,6 +19,8 @@ from tests.campaigns.crash.runs import make
 from tests.campaigns.crash.witness import LIMIT_S, Witness
 from tests.campaigns.sim.machine import Machine, Rotten
 
+pytestmark = pytest.mark.integration
+
 
 def corruption(machine: Machine, how: str) -> int:
     """Damage the marker of the newest manifest, and return that manifest's index. Either flip a bit in its

@@ -15,6 +15,8 @@ from tests.campaigns.crash.witness import Promise, Witness
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.replay import Replay
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module", params=RUNS)
 def seen(request: pytest.FixtureRequest) -> Witness:

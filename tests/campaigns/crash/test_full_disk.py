@@ -14,6 +14,8 @@ from tests.campaigns.crash.full import Point, points, run_into
 from tests.campaigns.crash.runs import RUNS
 from tests.campaigns.sim.checkers.violation import Violation
 
+pytestmark = pytest.mark.integration
+
 EVERY = {"alone": 83, "member": 61}
 
 

@@ -13,6 +13,8 @@ from tests.campaigns.crash.enumerate import Bounds, Tally, go_through
 from tests.campaigns.crash.runs import witness
 from tests.campaigns.mutations.plant import Mutation, planted
 
+pytestmark = pytest.mark.integration
+
 RUNS_TRIED = 4
 """More seeds: whether a bug shows at all may depend on what coincided in a run."""
 

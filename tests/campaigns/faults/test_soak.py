@@ -14,7 +14,7 @@ from tests.campaigns.faults.world import why_impossible
 
 ROOT = Path(__file__).resolve().parents[3]
 
-pytestmark = pytest.mark.skipif(why_impossible() != "", reason=why_impossible())
+pytestmark = [pytest.mark.integration, pytest.mark.skipif(why_impossible() != "", reason=why_impossible())]
 
 
 def soak(tmp_path: Path, *words: str, timeout_s: float) -> dict[str, Any]:

@@ -12,6 +12,8 @@ from tests.campaigns.history.linear import Illegal, check_key
 from tests.campaigns.history.making import Making, correct_history, search_naively
 from tests.campaigns.history.record import DELETE, GET, INSERT, NEVER_NS, PUT, REPLACE, Operation, Outcome
 
+pytestmark = pytest.mark.integration
+
 
 def is_legal(operations: list[Operation]) -> bool:
     try:

@@ -18,6 +18,8 @@ from tests.campaigns.history.record import (
     read,
 )
 
+pytestmark = pytest.mark.integration
+
 
 def test_it_comes_back() -> None:
     file = io.StringIO()

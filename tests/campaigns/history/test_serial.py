@@ -4,6 +4,8 @@ import pytest
 
 from tests.campaigns.history.serial import Call, NotSerializable, check
 
+pytestmark = pytest.mark.integration
+
 WRITE = Call("write", 10, 20, {"c": None}, {"a": 1, "b": 1})
 ANOMALIES = {
     "read skew": ([WRITE], [Call("r", 0, 30, {"a": None, "b": 1}, {})]),

@@ -6,6 +6,8 @@ from tests.campaigns.instances.checker import Violation
 from tests.campaigns.instances.faults import FAULTS
 from tests.campaigns.instances.scenario import simulate
 
+pytestmark = pytest.mark.integration
+
 IDLE_SIBLINGS = 7100042
 """Two instances restore at once and write nothing. The directory of the lower one is then replaced."""
 ONLY_A_KILLED_START_IS_LEFT = 137

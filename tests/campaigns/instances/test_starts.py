@@ -10,6 +10,8 @@ from tests.campaigns.instances.instance import Instance
 from tests.campaigns.instances.world import World
 from tests.campaigns.sim.loop import SimLoop
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(("backups_appear_late", "node_starts"), [(False, 1), (True, 2)])
 def test_an_empty_directory_is_restored_before_its_node_starts(backups_appear_late, node_starts, monkeypatch):

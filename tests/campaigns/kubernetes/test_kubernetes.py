@@ -17,6 +17,8 @@ from tests.support import programs
 from tests.support.pages import DOCS
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.integration
+
 BASE = DOCS.parent / "deploy/kubernetes"
 
 

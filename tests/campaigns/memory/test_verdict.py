@@ -6,6 +6,8 @@ import pytest
 
 from tests.campaigns.memory.verdict import late_growth
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_cache_that_fills_and_a_spike_are_not_growth() -> None:
     assert late_growth([*range(50, 75), *[75] * 32, 120, 120, 75]) == 0

@@ -12,6 +12,8 @@ import pytest
 
 from tests.campaigns.mutations.backup_table import BUGS
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).resolve().parents[3]
 TESTS_FAILED = 1
 
@@ -23,7 +25,6 @@ def test_each_patch_still_applies_and_names_a_test():
     assert [bug.name for bug in BUGS if (ROOT / "neumann" / bug.file).read_text().count(bug.old) != 1] == []
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_a_planted_bug_is_found(bug, tmp_path):
     for name in ("neumann", "tests"):

@@ -13,6 +13,8 @@ import pytest
 from tests.campaigns.mutations.plant import Mutation, planted
 from tests.campaigns.mutations.table import MUTATIONS
 
+pytestmark = pytest.mark.integration
+
 
 def calls(node_id: str) -> Iterator[Callable[[], Any]]:
     """The test as plain calls, one for each set of parameters. It must not take fixtures."""

@@ -13,7 +13,10 @@ from tests.campaigns.oracle.differences import ALLOWED
 from tests.campaigns.oracle.etcd import Etcd
 from tests.campaigns.oracle.schedules import Different, Report, compare
 
-pytestmark = pytest.mark.skipif(bool(etcd.missing()), reason=etcd.missing() or "is there")
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(bool(etcd.missing()), reason=etcd.missing() or "is there"),
+]
 
 SCHEDULES = 150
 PLANTED_SCHEDULES = 150

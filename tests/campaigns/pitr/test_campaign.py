@@ -13,6 +13,8 @@ from neumann.backup.restore import path
 from neumann.backup.restore.path import Stop
 from tests.campaigns.pitr.campaign import WrongResult, run_seed
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("seed", [3, 8, 21, 34, 55, 89])
 def test_fixed_seeds(tmp_path: Path, seed: int) -> None:

@@ -5,6 +5,8 @@ import pytest
 from tests.campaigns.protection.lasting import FAULTS, Lasting
 from tests.campaigns.protection.scenario import new_key_file, simulate
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("seed", range(8))
 def test_a_seed(seed, tmp_path):

@@ -12,6 +12,8 @@ from tests.campaigns.protection.booting import PEERS, boot, is_ready, until
 from tests.campaigns.protection.world import TABLE, Host, World
 from tests.campaigns.sim.loop import SimLoop
 
+pytestmark = pytest.mark.integration
+
 
 def simulate(seed, script):
     """Run `script` on a cluster that has written and uploaded rows, and has then lost power."""

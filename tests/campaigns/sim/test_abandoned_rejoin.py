@@ -3,8 +3,12 @@
 import asyncio
 import gc
 
+import pytest
+
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
+
+pytestmark = pytest.mark.integration
 
 
 def test_its_refusal_is_not_an_unhandled_error():

@@ -6,6 +6,8 @@ import pytest
 
 from tests.campaigns.advice.simulated import DeadEnd
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("seed", [*range(5, 13), 20374, 30305, 70484])
 def test_what_the_nodes_say_leads_out(seed: int) -> None:

@@ -8,6 +8,8 @@ from collections.abc import Callable, Coroutine
 from random import Random
 from typing import Any
 
+import pytest
+
 from neumann.config import Config
 from neumann.errors import OutcomeUnknown
 from neumann.node.node import Node
@@ -17,6 +19,8 @@ from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.machine import Machine
 from tests.campaigns.sim.settings import make_config
 from tests.campaigns.sim.world import World
+
+pytestmark = pytest.mark.integration
 
 
 def _snapshots(world: World) -> int:

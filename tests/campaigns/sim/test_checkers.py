@@ -26,6 +26,8 @@ from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.checkers.watching import Seen, check_watched
 from tests.campaigns.sim.disk import SimDisk
 
+pytestmark = pytest.mark.integration
+
 BASE = LogPoint(0, 0, 7)
 TIMELINE = Timeline(1, 2)
 

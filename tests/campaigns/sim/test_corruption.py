@@ -27,6 +27,8 @@ from tests.campaigns.sim.rot import log_spots, rot
 from tests.campaigns.sim.settings import ARCHIVE, make_config
 from tests.campaigns.sim.world import World
 
+pytestmark = pytest.mark.integration
+
 
 async def _end(world: World, machine: Machine, path: str | None, *, asks: bool = True) -> None:
     """Stop its node because of damage in that file, which no reachable peer has."""

@@ -19,6 +19,8 @@ from tests.campaigns.sim.keeping import form, keep_all_up
 from tests.campaigns.sim.world import World
 from tests.support.restores import restore
 
+pytestmark = pytest.mark.integration
+
 LIMIT_S = 20.0
 ARCHIVED_SEEDS = ("disaster/0", "disaster/8")
 

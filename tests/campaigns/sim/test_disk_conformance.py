@@ -15,6 +15,8 @@ from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, InUse
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(params=["real", "simulated"])
 def location(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Disk, str]]:

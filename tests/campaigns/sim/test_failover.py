@@ -8,6 +8,8 @@ from neumann.format.command import encode_put, pack_value
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
 
+pytestmark = pytest.mark.integration
+
 LIMIT_S = 20.0
 
 

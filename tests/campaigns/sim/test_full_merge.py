@@ -22,6 +22,8 @@ from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.settings import make_config
 from tests.campaigns.sim.world import World
 
+pytestmark = pytest.mark.integration
+
 ROWS, VALUE_BYTES = 20, 2000
 LIVE_BYTES = ROWS * VALUE_BYTES
 RESERVE = 10_000_000

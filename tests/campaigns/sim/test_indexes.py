@@ -18,6 +18,8 @@ from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.settings import make_config
 from tests.campaigns.sim.world import World
 
+pytestmark = pytest.mark.integration
+
 ROWS = 600
 WAITING = Freshness(False, None, 20.0)
 

@@ -16,6 +16,8 @@ from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.interfaces import Pace, SimClock, SimCommands, SimIoThread, SimJobs
 from tests.campaigns.sim.loop import Process, SimLoop
 
+pytestmark = pytest.mark.integration
+
 
 class Bench:
     """One process with a disk."""

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from neumann.format.command import PUT, encode_batch, encode_delete, pack_value
 from neumann.format.job_rows import DUE, timer_key
 from neumann.format.times import NS_PER_S
@@ -9,6 +11,8 @@ from neumann.format.tuple_keys import key
 from neumann.node.reads.job_counter import EXPORTED_QUEUES_MAX
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
+
+pytestmark = pytest.mark.integration
 
 
 def on_one_node(scenario):

@@ -17,6 +17,8 @@ from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.machine import Machine
 from tests.campaigns.sim.world import World
 
+pytestmark = pytest.mark.integration
+
 LIMIT_S = 20.0
 ALONE_S = 5.0
 WRITE = encode_put("t", "k", pack_value(1))

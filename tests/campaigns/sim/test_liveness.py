@@ -13,6 +13,8 @@ from tests.campaigns.sim.keeping import form, watch
 from tests.campaigns.sim.service import Service
 from tests.campaigns.sim.world import World
 
+pytestmark = pytest.mark.integration
+
 LIMIT_S = 20.0
 
 

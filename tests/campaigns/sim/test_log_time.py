@@ -17,6 +17,8 @@ from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.machine import Machine
 from tests.campaigns.sim.world import World
 
+pytestmark = pytest.mark.integration
+
 SECOND_NS = 1_000_000_000
 DAY_NS, HOUR_NS = 86400 * SECOND_NS, 3600 * SECOND_NS
 LIMIT_S = 30.0

@@ -12,6 +12,8 @@ import pytest
 
 from tests.campaigns.sim.loop import START_S, ProcessDied, SimLoop, SimulationStuck, current_process
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def loop() -> Iterator[SimLoop]:

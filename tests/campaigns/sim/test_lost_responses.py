@@ -14,6 +14,8 @@ from neumann.storage.machine.sessions import Sessions
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
 
+pytestmark = pytest.mark.integration
+
 LIMIT_S = 20.0
 INCREMENTS = 5
 

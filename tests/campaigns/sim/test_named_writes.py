@@ -22,6 +22,8 @@ from tests.campaigns.sim.loop import ProcessDied
 from tests.campaigns.sim.settings import make_config
 from tests.campaigns.sim.world import World
 
+pytestmark = pytest.mark.integration
+
 IDLE_S, RENEWAL_S = 10.0, 25.0
 """Shorter than the real ones, because even an idle cluster takes time to simulate."""
 

@@ -14,6 +14,8 @@ from tests.campaigns.sim.loop import Process, SimLoop, current_process
 from tests.campaigns.sim.net import Network, SimNet, Weather
 from tests.campaigns.sim.trace import Trace
 
+pytestmark = pytest.mark.integration
+
 
 class Peer:
     """A toy node: it answers every message with its own name, and keeps what it gets."""

@@ -14,6 +14,8 @@ from neumann.storage.snapshot.publish import open_published
 from tests.campaigns.sim.keeping import form, keep_all_up, watch
 from tests.campaigns.sim.world import World
 
+pytestmark = pytest.mark.integration
+
 LIMIT_S = 20.0
 
 

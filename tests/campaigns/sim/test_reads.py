@@ -13,6 +13,8 @@ from neumann.node.replica.reader import Reader
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.planted import found
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_read_from_a_state_below_its_index(monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower answers as soon as it knows the index, and does not wait until it has applied it."""

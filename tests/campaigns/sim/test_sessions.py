@@ -14,6 +14,8 @@ from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.planted import found
 from tests.campaigns.sim.scenario import run
 
+pytestmark = pytest.mark.integration
+
 
 def test_commands_are_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker had something to compare: some serials got more than one answer."""
@@ -38,7 +40,6 @@ def test_a_table_that_a_restart_forgets(monkeypatch: pytest.MonkeyPatch) -> None
     assert isinstance(error, Violation) or "diverged" in str(error)  # the node may notice before the checker
 
 
-@pytest.mark.integration
 def test_a_table_that_a_snapshot_does_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes that never restart behave well. One that did takes the others' repeats for expired."""
 
@@ -49,7 +50,6 @@ def test_a_table_that_a_snapshot_does_not_have(monkeypatch: pytest.MonkeyPatch) 
     found("crash")
 
 
-@pytest.mark.integration
 def test_a_repeat_that_is_applied(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug 32, planted: a repeated command counts as a new one."""
     recall = Sessions.recall
@@ -62,7 +62,6 @@ def test_a_repeat_that_is_applied(monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(found("one-way"), Violation)
 
 
-@pytest.mark.integration
 def test_another_that_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sessions are evicted in the order of their opening, and not of their last use."""
     recall = Sessions.recall
@@ -77,7 +76,6 @@ def test_another_that_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(found("one-way"), Violation)
 
 
-@pytest.mark.integration
 def test_a_reply_in_a_pause_that_is_made_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """An answer from the leader's table, given instead of a refusal, is compared like every other answer."""
     response_to = Sessions.response_to

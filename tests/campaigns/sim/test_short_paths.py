@@ -12,6 +12,8 @@ from tests.campaigns.sim.callers import SHORT_PATHS
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.disk import SimFile
 
+pytestmark = pytest.mark.integration
+
 SEEDS = [seed for seed in range(120) if scenario.begins_alone(seed)]
 
 
@@ -25,7 +27,6 @@ def test_a_store_takes_every_short_path_and_grows_into_a_cluster():
     assert all(counts[name] for name in (*SHORT_PATHS, "grows")), counts
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(1800)
 def test_a_lone_write_that_is_not_synced(monkeypatch):
     submit_lone = Replica.submit_lone
@@ -40,7 +41,6 @@ def test_a_lone_write_that_is_not_synced(monkeypatch):
         run_all("crash")
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(1800)
 def test_a_read_without_a_round_before_the_log_is_applied(monkeypatch):
     monkeypatch.setattr(Context, "reads_alone", property(lambda self: self.raft.is_alone))
@@ -48,7 +48,6 @@ def test_a_read_without_a_round_before_the_log_is_applied(monkeypatch):
         run_all("crash")
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(1800)
 def test_a_read_without_a_round_after_the_growth(monkeypatch):
     monkeypatch.setattr(Context, "reads_alone", property(lambda self: self.leads))
@@ -58,7 +57,6 @@ def test_a_read_without_a_round_after_the_growth(monkeypatch):
             run_all(kind)
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(1800)
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # locks held at the end
 def test_a_restarted_store_that_is_ahead_of_its_faulty_clock(monkeypatch):
@@ -74,7 +72,6 @@ def test_a_restarted_store_that_is_ahead_of_its_faulty_clock(monkeypatch):
         run_all("crash", "clock")
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(1800)
 def test_a_cached_row_that_no_write_invalidates(monkeypatch):
     monkeypatch.setattr(ChangePage, "note", lambda self, *frame: None)

@@ -29,13 +29,16 @@ def check(report: Report) -> None:
     assert report.counts["acknowledged"] > 100 and report.counts["reads"] > 50
 
 
-@pytest.mark.parametrize("seed", range(100, 110))
+@pytest.mark.parametrize(
+    "seed", [100, 101, 102, *(pytest.param(n, marks=pytest.mark.integration) for n in range(103, 110))]
+)
 def test_a_seed(seed: int) -> None:
     """These seeds are an arbitrary sample. Any change of timing changes what a seed does, so a seed that has
     found a bug is no regression test for it."""
     check(scenario.run(seed))
 
 
+@pytest.mark.integration
 def test_corruption_is_repaired() -> None:
     report = scenario.run(1, ("rot",))
     check(report)
@@ -61,6 +64,7 @@ def test_everything_happens_within_some_seeds(tmp_path: Path) -> None:
     assert sorted(report["seeds_by_kind"]) == sorted(KINDS)
 
 
+@pytest.mark.integration
 def test_a_seed_mixes_kinds() -> None:
     drawn = [draw(Random(seed)) for seed in range(200)]
     counts = Counter(kind for kinds in drawn for kind in kinds)
@@ -68,6 +72,7 @@ def test_a_seed_mixes_kinds() -> None:
     assert min(counts.values()) > 20 and counts.keys() == KINDS.keys()
 
 
+@pytest.mark.integration
 def test_a_seed_is_a_run(tmp_path: Path) -> None:
     """The same seeds give the same reports, byte for byte, even if sets and dicts of strings hash
     differently, and in any number of processes."""
@@ -89,6 +94,7 @@ def test_a_seed_is_a_run(tmp_path: Path) -> None:
     assert run_campaign("1", 1) == run_campaign("2", 2)
 
 
+@pytest.mark.integration
 def test_a_failing_seed_prints_the_command_that_repeats_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -108,6 +114,7 @@ def _count(seed: int, kinds: tuple[str, ...], keep_trace: bool, is_liveness: boo
 CAMPAIGN = os.getpid()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("jobs", ["1", "3"])
 def test_a_campaign_that_is_stopped_reports_exactly_what_was_done(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, jobs: str
@@ -126,6 +133,7 @@ def test_a_campaign_that_is_stopped_reports_exactly_what_was_done(
     assert signal.getsignal(signal.SIGTERM) is before and list(tmp_path.iterdir()) == [report_path]
 
 
+@pytest.mark.integration
 def test_a_seed_whose_process_ends_fails_and_the_others_continue(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -144,6 +152,7 @@ def test_a_seed_whose_process_ends_fails_and_the_others_continue(
     assert "FAILED seed 3: its process ended without a word" in capsys.readouterr().out
 
 
+@pytest.mark.integration
 def test_events_a_second_are_those_of_seeds_that_passed() -> None:
     """A seed that was stuck until its time limit made the others look slow."""
     summary = campaign.Summary()
@@ -152,6 +161,7 @@ def test_events_a_second_are_those_of_seeds_that_passed() -> None:
     assert (summary.rate, summary.cpu_s) == (50.0, 100.0)
 
 
+@pytest.mark.integration
 def test_a_pool_takes_no_more_seeds_than_it_has_processes_for() -> None:
     """If a campaign ends by the clock, the seeds that a pool had taken in advance ran on for minutes."""
     taken = []

@@ -26,6 +26,8 @@ from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.disk import SimFile
 from tests.campaigns.sim.planted import found
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_disk_that_does_not_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug 7: an answer was sent before its write was synced, and a crash undid the write."""
@@ -33,7 +35,6 @@ def test_a_disk_that_does_not_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     found("crash")
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(1800)
 def test_pages_that_a_failed_fsync_has_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recover, "write_again", lambda file, begin, end: None)
@@ -66,7 +67,6 @@ def test_time_that_passes_too_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "expired after" in str(found("crash"))
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(1800)
 def test_a_write_that_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
     write_once = ForwardedWrites._commit
@@ -81,7 +81,6 @@ def test_a_write_that_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "in the log twice" in str(found("one-way"))
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(1800)
 def test_not_done_where_nobody_knows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer, "OutcomeUnknown", Unavailable)
@@ -89,7 +88,6 @@ def test_not_done_where_nobody_knows(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "was told it was not" in error or "in the log twice" in error
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(1800)
 def test_an_old_append_that_cuts_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug 17: a follower cuts whatever an old, shorter Append does not have."""
@@ -106,7 +104,6 @@ def test_an_old_append_that_cuts_the_log(monkeypatch: pytest.MonkeyPatch) -> Non
     found("weather")
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(1800)
 def test_a_snapshot_that_is_not_of_its_marker(monkeypatch: pytest.MonkeyPatch) -> None:
     flush, calls = helper_jobs.flush, itertools.count(1)

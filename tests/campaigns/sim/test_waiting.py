@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from neumann.errors import NeumannError, Unavailable
 from neumann.format.command import encode_put, pack_value
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
+
+pytestmark = pytest.mark.integration
 
 LIMIT_S = 20.0
 WRITES = 300

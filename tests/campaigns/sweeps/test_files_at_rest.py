@@ -27,6 +27,8 @@ from tests.campaigns.sim.settings import make_config
 from tests.campaigns.sim.trace import Trace
 from tests.support.nodes import keys_of, put
 
+pytestmark = pytest.mark.integration
+
 PATHS = Paths("/data")
 KEYS = [f"{number:02}" for number in range(16)]
 FAULTS = ("missing", "empty", "EIO on lookup", "EIO on read", "EACCES")

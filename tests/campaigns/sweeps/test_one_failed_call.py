@@ -24,6 +24,8 @@ from tests.campaigns.sweeps.history import history
 from tests.campaigns.sweeps.site import LATER, NOW, Site, restore
 from tests.support.histories import SECOND, rows_in
 
+pytestmark = pytest.mark.integration
+
 KEEP = Keep(1, 1, 1)
 
 

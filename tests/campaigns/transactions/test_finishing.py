@@ -17,6 +17,8 @@ from tests.campaigns.sim.world import World
 from tests.campaigns.transactions import scenario
 from tests.campaigns.transactions.client import SimClient
 
+pytestmark = pytest.mark.integration
+
 
 def configure(*arguments):
     """Rare heartbeats make minutes cheap."""

@@ -11,6 +11,8 @@ from neumann.client.rows import Put
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.transactions import queue_scenario
 
+pytestmark = pytest.mark.integration
+
 
 def test_seeds_pass_and_repeat():
     reports = [queue_scenario.run(seed) for seed in range(3)]

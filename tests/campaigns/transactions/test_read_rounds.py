@@ -12,6 +12,8 @@ from tests.campaigns.sim.world import World
 from tests.campaigns.transactions import scenario
 from tests.campaigns.transactions.client import SimClient
 
+pytestmark = pytest.mark.integration
+
 KEYS = list("abcdefghij")
 ENDINGS = ["commit", "return", "raise"]
 

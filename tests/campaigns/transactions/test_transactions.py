@@ -20,6 +20,8 @@ from tests.campaigns.sim.world import World
 from tests.campaigns.transactions import scenario
 from tests.campaigns.transactions.client import SimClient
 
+pytestmark = pytest.mark.integration
+
 SEEDS = 400
 
 

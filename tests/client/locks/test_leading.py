@@ -68,6 +68,7 @@ async def test_a_store_that_is_not_open_does_not_wait_to_lead(tmp_path, shared):
         await asyncio.wait_for(neumann.open(tmp_path, shared=shared).lead("boss", asyncio.sleep), 30)
 
 
+@pytest.mark.integration
 def test_a_sync_leader_stops_its_loop_and_leads_again(db):
     turns = []
 

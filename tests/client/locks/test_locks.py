@@ -28,6 +28,7 @@ def cluster(tmp_path_factory):
         yield running
 
 
+@pytest.mark.integration
 async def test_a_burst_of_waiters_is_served_in_order_with_few_entries(tmp_path):
     async with one_node(config_of(tmp_path)) as node, neumann.connect(node.config.node.listen) as db:
         served = []
@@ -87,6 +88,7 @@ async def test_an_embedded_store_releases_ahead_of_its_own_writes(tmp_path):
         assert release.is_delete and release.revision < max(await writes)
 
 
+@pytest.mark.integration
 async def test_a_holder_outlives_a_frozen_leader_that_was_its_only_address(cluster):
     leader = cluster.leader()
     async with neumann.connect(leader.address, **cluster.access) as db:
@@ -122,6 +124,7 @@ else:
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_a_forked_child_leaves_the_lock_to_its_parent(cluster, kind):
     subprocess.run([sys.executable, "-c", FORKS, cluster.contact, kind], check=True, timeout=60)

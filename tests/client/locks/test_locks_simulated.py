@@ -19,6 +19,8 @@ from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
 from tests.client.intercepting import intercept
 
+pytestmark = pytest.mark.integration
+
 LONG = 600.0
 
 

@@ -13,6 +13,7 @@ from neumann.format.job_rows import LEASES
 from tests.client.queues.simulating import simulate
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("downtime_s", [2, 15])
 def test_jobs_that_die_together_twice_are_retried_at_different_times(downtime_s):
     async def script(db, queue):
@@ -133,6 +134,7 @@ def test_a_transaction_that_has_lost_two_leases_completes_neither_job():
     simulate(script)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("suppressed", [(), (asyncio.CancelledError,)])
 def test_a_job_that_exceeds_its_time_limit_uses_an_attempt_once_its_handler_has_ended(suppressed):
     async def script(db, queue):

@@ -48,6 +48,7 @@ async def until_polling(node, count):
         await asyncio.sleep(0.001)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("lasting_offers")
 async def test_separate_workers_do_not_collide(connect):
     stores = [await connect() for _ in range(16)]
@@ -135,6 +136,7 @@ async def test_jobs_keep_their_order_when_more_arrive_than_the_node_remembers(tm
             assert await drain(db.queue("q")) == list(range(20))
 
 
+@pytest.mark.integration
 async def test_a_worker_scans_if_the_node_makes_no_offers(connect):
     refused = []
 

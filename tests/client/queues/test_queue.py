@@ -54,6 +54,7 @@ async def opened(kind, root):
             yield db
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["in_process", "shared", "cluster"])
 async def test_a_transaction_writes_typed_rows_and_wakes_a_worker(kind, tmp_path):
     user, user_id = ADA, "u1"
@@ -292,6 +293,7 @@ async def test_an_idle_worker_does_not_poll(db):
     assert counts.total() <= 10
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [3000, pytest.param(40_000, marks=pytest.mark.release)])
 async def test_the_cost_of_a_job_grows_with_neither_age_nor_length(db, monkeypatch, size):
     """With `size` finished and as many waiting jobs, it counts requests, and the rows and tombstones that
@@ -314,6 +316,7 @@ async def test_the_cost_of_a_job_grows_with_neither_age_nor_length(db, monkeypat
         assert passed >= size if number == size else passed < 1000  # the first scan finds the tombstones
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("jobs", "kills"), [(120, 1), pytest.param(10_000, 8, marks=pytest.mark.release)])
 async def test_each_job_takes_effect_once_while_leaders_are_killed(tmp_path, jobs, kills):
     done = []

@@ -96,6 +96,7 @@ def test_a_block_that_never_saw_its_lease_lapse_completes_its_job():
     simulate(script)
 
 
+@pytest.mark.integration
 def test_a_job_whose_handler_returns_during_an_outage_is_completed_afterwards():
     async def script(db, queue):
         async def handle(job):
@@ -241,6 +242,7 @@ with neumann.sync.open(sys.argv[1]) as db:
 """
 
 
+@pytest.mark.integration
 def test_ctrl_c_waits_for_the_running_job(tmp_path):
     output = subprocess.check_output([sys.executable, "-c", INTERRUPTED, tmp_path], text=True, timeout=120)
     assert output.split() == ["done"]

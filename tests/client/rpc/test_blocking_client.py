@@ -110,11 +110,13 @@ def use_rows_without_the_loop(db, monkeypatch):
     monkeypatch.undo()
 
 
+@pytest.mark.integration
 def test_row_calls_of_a_shared_store_need_no_other_thread(tmp_path, monkeypatch):
     with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
         use_rows_without_the_loop(db, monkeypatch)
 
 
+@pytest.mark.integration
 def test_row_calls_over_tls_need_no_other_thread(tmp_path, monkeypatch):
     with Cluster(tmp_path, ids=("n1",), is_closed=True) as cluster:
         cluster.start("--bootstrap")
@@ -122,6 +124,7 @@ def test_row_calls_over_tls_need_no_other_thread(tmp_path, monkeypatch):
             use_rows_without_the_loop(db, monkeypatch)
 
 
+@pytest.mark.integration
 def test_a_write_whose_response_is_lost_is_applied_once(proxy):
     with connected(proxy.address) as db:
         before = db.index()
@@ -202,6 +205,7 @@ def test_threads_share_a_store_without_losing_an_update(node):
         assert [row.value for row in db.scan("threads")] == [40] * 5
 
 
+@pytest.mark.integration
 def test_parent_and_child_of_a_fork_do_not_share_a_session(tmp_path):
     before = """
 import os
@@ -218,6 +222,7 @@ def write_beside_a_child():
         app("db.close()")
 
 
+@pytest.mark.integration
 def test_second_connections_do_not_lock_out_other_clients(tmp_path):
     with Cluster(
         tmp_path, ids=("n1",), sections={"limits": {"connections_max": 8}}, is_closed=False
@@ -350,6 +355,7 @@ def test_ctrl_c_at_any_point_leaves_the_connection_free(node, monkeypatch):
     gc.collect()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shared", [False, True])
 def test_ctrl_c_does_not_make_the_store_believe_in_a_fork(tmp_path, shared):
     def interrupt(frame, event, _):

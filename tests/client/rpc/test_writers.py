@@ -18,6 +18,8 @@ from tests.support.apps import until
 from tests.support.cluster import BIN
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.integration
+
 _PRINT_NAME = "from neumann.env.identity import program_name; print(program_name())"
 
 

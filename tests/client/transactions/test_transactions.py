@@ -108,6 +108,7 @@ async def runs_with(db, read, interfere, *, writes=True):
     return runs
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["in-process", "shared", "follower"])
 async def test_a_limit_holds_against_20_writers_and_unrelated_ranges_do_not_conflict(tmp_path, kind):
     opened = (
@@ -175,6 +176,7 @@ async def test_find_conflicts_only_with_returned_rows_and_matches_in_the_part_it
         )
 
 
+@pytest.mark.integration
 async def test_finds_that_together_return_many_rows_are_checked_as_their_whole_table(db):
     await db.batch(neumann.Put("t", str(n), {"open": True}) for n in range(1000))
 
@@ -186,6 +188,7 @@ async def test_finds_that_together_return_many_rows_are_checked_as_their_whole_t
         assert await runs_with(db, partial(find_repeatedly, times), change, writes=True) == runs
 
 
+@pytest.mark.integration
 async def test_find_then_put_keeps_a_field_unique_through_a_follower(tmp_path):
     async def register(key, tx):
         if not [row async for row in tx.find("t", {"email": "ann@example.org"})]:
@@ -346,6 +349,7 @@ async def test_a_lost_lock_is_not_retried(db):
     assert await keys(db, "jobs") == ["ann/1"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shared", [False, True])
 def test_sync_threads(tmp_path, shared):
     def add(name, tx):
@@ -445,6 +449,7 @@ async def test_a_node_without_the_methods_is_named_as_too_old(tmp_path):
                 await node.call(method, params)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kills", [1, pytest.param(8, marks=pytest.mark.release)])
 async def test_invariants_hold_on_three_nodes_whose_leader_is_killed(tmp_path, kills):
     rng, done, users, is_over = random.Random(kills), [], [], False
@@ -495,6 +500,7 @@ async def test_invariants_hold_on_three_nodes_whose_leader_is_killed(tmp_path, k
             assert len(await keys(db, "jobs")) == 3 * len(users)
 
 
+@pytest.mark.integration
 async def test_a_view_ends_with_the_connection_of_its_client(tmp_path):
     with Cluster(tmp_path, ids=["n1"]) as cluster:
         cluster.start("--bootstrap")
@@ -506,6 +512,7 @@ async def test_a_view_ends_with_the_connection_of_its_client(tmp_path):
             assert await db.transport.request("view.open", (b"next", 10), 10)
 
 
+@pytest.mark.integration
 async def test_a_find_returns_a_row_once_although_another_client_moves_it_ahead(db):
     await db.batch([neumann.Put("t", f"{n:04}", {"price": n}) for n in range(1100)])
     runs = []

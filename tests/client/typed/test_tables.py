@@ -38,6 +38,7 @@ PARTS = [
 ]
 
 
+@pytest.mark.integration
 @given(st.data())
 def test_keys_sort_as_their_tuples_and_split_into_them(data):
     shape = data.draw(st.lists(st.sampled_from(PARTS), min_size=1, max_size=3))
@@ -101,6 +102,7 @@ async def use(db: neumann.Store, blocking: neumann.sync.Store, plain: neumann.Ro
     assert done.returncode == 0, done.stdout
 
 
+@pytest.mark.integration
 def test_only_an_expiry_that_the_row_still_has_is_kept(db):
     for name in ("kept", "updated", "rewritten", "extended"):
         revision = db.put("expiring", name, 0, expires_in=3)

@@ -66,6 +66,7 @@ def db(tmp_path_factory):
         yield store
 
 
+@pytest.mark.integration
 @settings(max_examples=100, derandomize=True, deadline=None)
 @given(data=st.data(), model=st.sampled_from([Standard, Validated, Model]), reverse=st.booleans())
 def test_find_and_count_agree_with_a_scan(db, data, model, reverse):

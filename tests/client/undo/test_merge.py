@@ -73,11 +73,13 @@ def test_an_expiry_that_has_passed_deletes_no_later_write(now, action):
     assert Rules(merge=True).decide(change, Current(pack_value(now), 3), now_ns=9).action is action
 
 
+@pytest.mark.integration
 @given(st.lists(MAPS | FIELDS, min_size=2, max_size=6))
 def test_undoing_every_write_gives_the_first_value(values):
     assert merged(values, range(len(values))) == (values[0], {})
 
 
+@pytest.mark.integration
 @given(st.lists(MAPS, min_size=2, max_size=6), st.sets(st.integers(1, 5)))
 def test_a_merge_can_be_repeated_and_undone(values, selected):
     value, _ = merged(values, selected)

@@ -42,6 +42,7 @@ def mentions(result, text):
     return any(text in warning for warning in result.warnings)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("merge", [False, True])
 def test_half_a_transfer_is_previewed_logged_and_returned(db, repo, caplog, merge):
     since = write(db, "accounts", ann={"cents": 10, "at": "mon"}, bob={"cents": 10, "at": "mon"})
@@ -95,6 +96,7 @@ def test_a_counter_is_reported_even_if_it_has_reached_its_old_value(db, repo, la
     assert (len(result.conflicts), mentions(result, "logins")) == (conflicts, warns)
 
 
+@pytest.mark.integration
 def test_the_jobs_of_the_selected_writes_are_counted_and_stay(db, repo, root):
     def bill(tx):
         tx.put("invoices", "a", {"due": 20})

@@ -36,6 +36,7 @@ def test_a_full_batch_is_atomic(db):
     assert len({row.revision for row in db.scan("t")}) == 1
 
 
+@pytest.mark.integration
 def test_large_values_are_split_but_an_oversized_one_is_refused(db):
     changes = deleted(db.status(), 9, bytes(1_000_000))
     with pytest.raises(TooLarge):
@@ -71,6 +72,7 @@ def test_an_extend_between_two_batches_is_kept(db, expires_in):
     assert db.revert([*changes, last], skip_conflicts=True, progress=extend) == (39, [last])
 
 
+@pytest.mark.integration
 def test_the_rest_of_a_diff_that_was_partly_read_is_reverted(tmp_path):
     with neumann.sync.open(tmp_path / "data", protect=tmp_path / "backups", timeout_s=60) as store:
         since = store.batch([neumann.Put("t", key, key) for key in "abc"])

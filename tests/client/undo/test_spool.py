@@ -2,11 +2,14 @@
 
 from contextlib import closing
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from neumann.client.undo.change import ABSENT, Change, RowState
 from neumann.client.undo.spool import ByRow
+
+pytestmark = pytest.mark.integration
 
 NAMES = st.sampled_from(["a", "ab", "b", "\uffff", "\U00010000"])
 

@@ -17,6 +17,8 @@ from tests.node.replica.archiving import archive_in, archiving, settings
 from tests.support.nodes import config_of, one_node, until, write_rows
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
+pytestmark = pytest.mark.integration
+
 
 async def make_clone(root: Path, node_id: str) -> None:
     """Run wal-replay --until latest --as-new-cluster --to `root`/`node_id`."""

@@ -61,6 +61,7 @@ async def _roles(one: Running) -> dict[str, str]:
     return {member["node_id"]: member["role"] for member in (await one.node.admin.run("members"))["members"]}
 
 
+@pytest.mark.integration
 async def test_a_fourth_node_is_added_stays_learner_is_promoted_and_removed(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         follower = _followers(running)[0].node

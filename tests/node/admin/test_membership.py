@@ -40,6 +40,8 @@ from tests.support.nodes import (
     write_rows,
 )
 
+pytestmark = pytest.mark.integration
+
 
 def _leader(running: list[Running]) -> Running:
     return next(one for one in running if leads(one.node))

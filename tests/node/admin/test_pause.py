@@ -15,6 +15,8 @@ from neumann.format.frame import Frame
 from neumann.storage.wal import Log
 from tests.support.nodes import config_of, one_node, put, start, until
 
+pytestmark = pytest.mark.integration
+
 
 async def test_resume_reports_the_index_of_the_pause_after_a_restart(tmp_path: Path) -> None:
     """Bug: a node that started from a snapshot made during a pause did not know the index of the pause.

@@ -10,6 +10,8 @@ from tests.campaigns.protection.booting import PEERS, boot, is_ready, until
 from tests.campaigns.protection.world import Host, World
 from tests.campaigns.sim.loop import SimLoop
 
+pytestmark = pytest.mark.integration
+
 
 def simulate(script):
     async def main():

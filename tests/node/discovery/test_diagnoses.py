@@ -47,6 +47,7 @@ async def logging_changes(node):
         task.cancel()
 
 
+@pytest.mark.integration
 async def test_a_follower_logs_an_outage_and_its_end(tmp_path, caplog):
     async with cluster(tmp_path) as nodes:
         await until(lambda: any(leads(one.node) for one in nodes), "a leader")
@@ -66,6 +67,7 @@ async def test_a_follower_logs_an_outage_and_its_end(tmp_path, caplog):
             await until(lambda: logged(caplog, "quorum reached"), "the end is logged")
 
 
+@pytest.mark.integration
 async def test_a_leader_rarely_probes_the_members_that_it_hears(tmp_path, caplog, monkeypatch):
     async with cluster(tmp_path) as nodes:
         await until(lambda: any(leads(one.node) for one in nodes), "a leader")

@@ -168,6 +168,7 @@ _times = st.integers(0, 1000)
 _gaps = st.lists(_times, max_size=8).map(lambda t: [*map(TermGap, *[iter(sorted(t[: len(t) // 2 * 2]))] * 2)])
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(_times, _gaps), min_size=1, max_size=5))
 def test_exactly_one_timeline_remains(drawn: list[tuple[int, list[TermGap]]]) -> None:
     """Whatever their logs say, and whenever they were made."""

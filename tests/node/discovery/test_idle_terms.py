@@ -54,6 +54,7 @@ def is_fenced_by_a_restore_at(world, time_ns):
     return was_inactive(world.leader().state.term_gaps, time_ns)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("nodes", "has_peers", "order"),
     [

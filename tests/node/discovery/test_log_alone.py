@@ -12,6 +12,8 @@ from neumann.runtime import real_env
 from neumann.server import rpc
 from tests.support.nodes import Running, config_of, configs_of, one_node, start, until, write_rows
 
+pytestmark = pytest.mark.integration
+
 
 async def test_no_empty_cluster_is_created_beside_a_peer_with_only_a_log(tmp_path):
     empty, survivor = configs_of(tmp_path, 2)

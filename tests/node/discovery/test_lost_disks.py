@@ -15,6 +15,8 @@ from neumann.node.node import Node
 from neumann.runtime import real_env
 from tests.support.nodes import config_of, leads, until
 
+pytestmark = pytest.mark.integration
+
 
 def protected(root: Path, repo: Path) -> Config:
     return replace(config_of(root), backup=BackupConfig(repo=str(repo), protect=str(repo)))

@@ -32,6 +32,8 @@ from tests.support.nodes import (
 )
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.integration
+
 MOVED = DiskState(vote=True, history=OLD, moved="from h:1 to h:2", end=(3, 40))
 
 

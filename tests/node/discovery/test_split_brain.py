@@ -13,6 +13,8 @@ from neumann.node.discovery.split_brain import TimelineGuard
 from neumann.node.lifecycle import rejoin
 from tests.support.nodes import config_of, leads, one_node, until
 
+pytestmark = pytest.mark.integration
+
 
 class Peer:
     """In place of Formation: one configured peer, which leads the timeline in `history` if there is one."""

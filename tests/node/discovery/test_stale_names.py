@@ -17,6 +17,8 @@ from tests.support.nodes import (
     until,
 )
 
+pytestmark = pytest.mark.integration
+
 
 async def test_nothing_is_forwarded_to_another_cluster(tmp_path, monkeypatch):
     loop = asyncio.get_running_loop()

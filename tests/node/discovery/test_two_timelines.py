@@ -18,6 +18,8 @@ from neumann.runtime import real_env
 from tests.support.nodes import Running, configs_of, is_formed, keys_of, leads, put, start, until, write_rows
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.integration
+
 
 async def formed(configs: list[Config]) -> list[Running]:
     running = [await start(config) for config in configs]

@@ -16,6 +16,8 @@ from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from tests.support.nodes import config_of, keys_of, one_node, start, write_rows
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("takes_backup", [True, False])
 async def test_both_ways_on(tmp_path: Path, *, takes_backup: bool) -> None:

@@ -7,10 +7,14 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from neumann.backup.restore.init_cluster import CHECK
 from neumann.env.helper_jobs import RealJobs
 from neumann.runtime import real_env
 from tests.support.nodes import cluster, leads, start, until, write_rows
+
+pytestmark = pytest.mark.integration
 
 
 async def test_a_node_reports_that_its_state_is_corrupt(tmp_path: Path) -> None:

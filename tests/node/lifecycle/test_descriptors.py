@@ -9,9 +9,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 import neumann
 from neumann.config import Config, WalConfig
 from neumann.embedded.in_process import EmbeddedStore
+
+pytestmark = pytest.mark.integration
 
 
 @contextmanager

@@ -20,6 +20,8 @@ from tests.support.nodes import (
     until,
 )
 
+pytestmark = pytest.mark.integration
+
 
 async def test_closed_connections_start_an_election_only_if_the_leader_is_gone(tmp_path):
     running = [await start(config) for config in configs_of(tmp_path, 3)]

@@ -24,6 +24,8 @@ from tests.campaigns.sim.machine import Machine
 from tests.campaigns.sim.record import Change
 from tests.support.nodes import config_of, configs_of, is_formed, leads, one_node, start, until, write_rows
 
+pytestmark = pytest.mark.integration
+
 
 class _Full(RealDisk):
     """A disk without room for paths that contain `no_room`."""

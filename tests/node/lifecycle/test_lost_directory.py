@@ -83,6 +83,7 @@ class FailingLookups(RealDisk):
         return super().stat(path)
 
 
+@pytest.mark.integration
 async def test_failed_lookups_and_deleted_snapshots_are_harmless(tmp_path):
     env = real_env()
     env.disk = disk = FailingLookups()

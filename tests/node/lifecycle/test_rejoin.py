@@ -28,6 +28,8 @@ from tests.support.nodes import (
     write_rows,
 )
 
+pytestmark = pytest.mark.integration
+
 VOTER_DISK = DiskState(vote=True, history=OLD)
 SOLE = VOTER_DISK._replace(sole_voter=True)
 

@@ -3,11 +3,15 @@
 import asyncio
 from dataclasses import replace
 
+import pytest
+
 from neumann.config import changes
 from neumann.node.lifecycle import readiness
 from tests.campaigns.protection.booting import boot, is_ready, until
 from tests.campaigns.protection.world import Host, World
 from tests.campaigns.sim.loop import SimLoop
+
+pytestmark = pytest.mark.integration
 
 FIVE = {f"n{n}": f"n{n}:7878" for n in range(1, 6)}
 THREE = dict(list(FIVE.items())[:3])

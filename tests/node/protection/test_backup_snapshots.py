@@ -8,6 +8,8 @@ import pytest
 from neumann.storage.snapshot.publish import list_published
 from tests.node.protection.simulated import simulated
 
+pytestmark = pytest.mark.integration
+
 
 async def start_with_short_retention(it, nodes):
     await it.start(nodes=nodes)

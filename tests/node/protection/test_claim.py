@@ -95,6 +95,7 @@ def test_a_corrupt_claim_is_not_taken_over():
     assert storage.objects == {OWNER: b"garbage"}
 
 
+@pytest.mark.integration
 @BOTH
 @simulated
 async def test_the_owner_recreates_a_missing_claim(it, kind):

@@ -14,6 +14,8 @@ from tests.campaigns.protection.scenario import new_key_file
 from tests.campaigns.sim.disk import SimDisk
 from tests.node.protection.simulated import new_history, simulated
 
+pytestmark = pytest.mark.integration
+
 
 async def start_with_table_files(it, **settings):
     storage = await it.start(**settings)

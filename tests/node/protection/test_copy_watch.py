@@ -14,6 +14,8 @@ from tests.node.protection.simulated import BOTH, simulated
 from tests.support.cluster import Cluster
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 
+pytestmark = pytest.mark.integration
+
 TARGET = "s3://memory/offsite"
 
 

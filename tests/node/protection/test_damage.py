@@ -2,9 +2,13 @@
 
 import asyncio
 
+import pytest
+
 from neumann.backup.verify import ONE_BACKUP, verify
 from tests.campaigns.protection.world import DAY_S, Unversioned
 from tests.node.protection.simulated import BOTH, simulated
+
+pytestmark = pytest.mark.integration
 
 
 async def daily_backups(it, kind, days):

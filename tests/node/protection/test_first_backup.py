@@ -12,6 +12,8 @@ from neumann.node.replica.archiving import SHUTDOWN_S
 from tests.campaigns.protection.world import Host
 from tests.node.protection.simulated import restore_in_place, simulated
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(("backup", "level"), [("slow", logging.INFO), ("failing", logging.WARNING)])
 @simulated

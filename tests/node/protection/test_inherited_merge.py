@@ -9,6 +9,8 @@ from neumann.storage.store.helper_jobs import MERGE
 from tests.campaigns.protection.world import Host
 from tests.node.protection.simulated import simulated
 
+pytestmark = pytest.mark.integration
+
 
 class SlowMerges:
     """A merge takes longer than a start."""

@@ -9,6 +9,8 @@ from neumann.node.protection import log_limits
 from tests.campaigns.protection.scenario import new_key_file
 from tests.node.protection.simulated import simulated
 
+pytestmark = pytest.mark.integration
+
 KB, MIB, GIB = 1000, 2**20, 2**30
 PROBE_S = 70
 

@@ -11,6 +11,8 @@ from neumann.storage.store import compaction
 from neumann.storage.store.checkpoint import Checkpointer
 from tests.node.protection.simulated import simulated
 
+pytestmark = pytest.mark.integration
+
 RUNS = 4 * compaction.FAN
 
 

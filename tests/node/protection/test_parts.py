@@ -2,8 +2,12 @@
 
 import asyncio
 
+import pytest
+
 from tests.node.protection.simulated import simulated
 from tests.support.memory_backend import FILE_SYSTEM
+
+pytestmark = pytest.mark.integration
 
 
 @simulated

@@ -10,6 +10,8 @@ from neumann.format import history, names
 from tests.node.protection.simulated import new_history, restore_in_place, simulated, step, steps
 from tests.support.memory_backend import MemoryBackend
 
+pytestmark = pytest.mark.integration
+
 
 def deny_probes(storage):
     """Uploads keep working. Returns a list that collects the time of each failed probe."""

@@ -3,8 +3,12 @@
 import asyncio
 from dataclasses import replace
 
+import pytest
+
 from tests.campaigns.protection.scenario import new_key_file
 from tests.node.protection.simulated import simulated
+
+pytestmark = pytest.mark.integration
 
 
 @simulated

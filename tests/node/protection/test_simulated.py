@@ -16,6 +16,8 @@ from tests.campaigns.sim.disk import SimDisk
 from tests.node.protection.simulated import BOTH, restore_in_place, simulated
 from tests.support.memory_backend import FILE_SYSTEM
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("seed", [*range(6), 293])  # in 293, a backup finds the history file missing
 def test_a_seed(seed):

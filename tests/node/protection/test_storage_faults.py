@@ -19,6 +19,7 @@ async def write_parts(it, count=3):
         await asyncio.sleep(1)
 
 
+@pytest.mark.integration
 @BOTH
 @pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("when", ["before a probe", "after a probe", "during an outage"])

@@ -2,7 +2,11 @@
 
 import asyncio
 
+import pytest
+
 from tests.node.protection.simulated import BOTH, simulated, step, steps
+
+pytestmark = pytest.mark.integration
 
 
 @BOTH

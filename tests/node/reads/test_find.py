@@ -10,6 +10,8 @@ import neumann
 from neumann import Delete, Put
 from neumann.errors import Unavailable
 
+pytestmark = pytest.mark.integration
+
 SCALARS = [None, False, True, -1.5, 0, 1, 1.0, 2**63, 2**63 + 1, math.nan, "", "a", "a\0", "é", b"a"]
 
 

@@ -20,6 +20,8 @@ from neumann.storage.query.statement import QueryResult
 from neumann.storage.store.view import View
 from tests.support.nodes import cluster, config_of, one_node, put, until
 
+pytestmark = pytest.mark.integration
+
 ENDLESS = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
 
 

@@ -18,6 +18,8 @@ from neumann.node.node import Node
 from neumann.runtime import real_env
 from tests.support.nodes import config_of, one_node, put, until
 
+pytestmark = pytest.mark.integration
+
 
 class _Watched(RealDisk):
     """A disk that notes in `read` which segments were opened for reading. While `held`, opening waits."""

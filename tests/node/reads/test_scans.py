@@ -12,6 +12,8 @@ import neumann
 from neumann.format import limits, rpc
 from tests.support.nodes import config_of, one_node, put, write_rows
 
+pytestmark = pytest.mark.integration
+
 VALUE = "x" * 200_000
 ROWS = 300
 ANSWER_ENVELOPE_BYTES = 1024

@@ -31,6 +31,8 @@ from neumann.storage.machine.state import MachineState
 from tests.node.replica.context import LoneContext
 from tests.support.nodes import config_of, one_node, put, unhandled_errors, until
 
+pytestmark = pytest.mark.integration
+
 
 class HeldDisk(RealDisk):
     """A disk on which opening a segment for reading waits for `gate`. `held` is set while something waits."""

@@ -40,6 +40,8 @@ from tests.support.nodes import (
     write_rows,
 )
 
+pytestmark = pytest.mark.integration
+
 REASON = "the backup host is gone"
 
 

@@ -130,6 +130,7 @@ async def test_a_follower_limits_the_writes_that_it_forwards(tmp_path: Path, sta
         assert follower._forwarded._bytes == 0 and leader is not follower
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("stale", [False, True])
 async def test_reads_that_wait_for_the_disk_count(tmp_path: Path, stale: bool) -> None:
     """Bug: linearizable reads counted only until their index was applied, and stale ones never. So any number

@@ -38,6 +38,8 @@ from tests.support.nodes import (
     write_rows,
 )
 
+pytestmark = pytest.mark.integration
+
 SECOND = 1_000_000_000
 
 

@@ -22,6 +22,8 @@ from neumann.node.replica.replica import Replica
 from neumann.storage.snapshot import install
 from tests.support.nodes import cluster, config_of, leads, one_node, start, until, write_rows
 
+pytestmark = pytest.mark.integration
+
 
 async def test_a_divergence_is_remembered_after_a_restart(tmp_path: Path) -> None:
     """Bug: only the memory held the finding, so after a restart the node served, voted and campaigned

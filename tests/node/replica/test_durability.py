@@ -13,6 +13,8 @@ from types import SimpleNamespace
 from typing import cast
 from unittest.mock import patch
 
+import pytest
+
 from neumann.config import Config
 from neumann.env import Disk, File
 from neumann.env.disk import RealDisk
@@ -194,6 +196,7 @@ async def test_the_sync_mark_never_points_beyond_the_durable_log(tmp_path: Path)
     assert file.read()[1].index == 60
 
 
+@pytest.mark.integration
 async def test_frames_of_an_earlier_term_count_as_durable(tmp_path: Path) -> None:
     """Bug: only frames of the current term counted as durable. A node that returned after a change of leader
     made no snapshot, and gave nobody a segment, until it had the end of the log."""

@@ -156,6 +156,7 @@ async def test_a_lost_lock_ends_the_block(tmp_path: Path) -> None:
                 await asyncio.Event().wait()
 
 
+@pytest.mark.integration
 async def test_the_next_leader_continues(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         first = next(one for one in running if leads(one.node))

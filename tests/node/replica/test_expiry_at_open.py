@@ -12,6 +12,8 @@ from neumann.format import command, expiry_note
 from neumann.node.replica.expiry import Expiry
 from tests.node.replica.expiring import gone
 
+pytestmark = pytest.mark.integration
+
 DAY_S = 86_400
 NOTED = 20
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from neumann import Put
 from tests.campaigns.sim.coordinating import SimStore
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
+
+pytestmark = pytest.mark.integration
 
 TICK_S = 0.025  # of the simulation's settings
 REPLACED = 40

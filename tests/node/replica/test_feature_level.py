@@ -14,6 +14,8 @@ from neumann.node.replica.replica import Replica
 from tests.format.examples import MANIFEST
 from tests.support.nodes import cluster, config_of, leads, one_node, until
 
+pytestmark = pytest.mark.integration
+
 NEXT = FEATURE_LEVEL + 1
 
 

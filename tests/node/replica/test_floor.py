@@ -27,6 +27,8 @@ from tests.support.nodes import (
     write_rows,
 )
 
+pytestmark = pytest.mark.integration
+
 VOTE = Vote(term=7, voted_for="n2", start_number=3)
 MARK = SyncMark(1, 64, 100, 6, 1, 50, 6)
 

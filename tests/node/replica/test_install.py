@@ -21,6 +21,8 @@ from neumann.storage.snapshot import transfer
 from neumann.storage.snapshot.publish import list_published
 from tests.support.nodes import config_of, configs_of, keys_of, leads, one_node, start, until, write_rows
 
+pytestmark = pytest.mark.integration
+
 
 async def test_a_snapshot_older_than_the_log_is_not_installed(tmp_path: Path) -> None:
     """Bug 30: while a snapshot was fetched, another leader could replicate entries beyond it. The install

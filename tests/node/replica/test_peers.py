@@ -7,8 +7,12 @@ import threading
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
+
 from neumann.format.frame import Frame
 from tests.support.nodes import cluster, leads, start, until, write_rows
+
+pytestmark = pytest.mark.integration
 
 _CACHE_BYTES = 64 * 1024
 _HEARTBEATS = 15

@@ -21,6 +21,8 @@ from neumann.storage.snapshot.publish import publish
 from tests.storage.snapshot.published import snapshot
 from tests.support.nodes import cluster, config_of, leads, one_node, put, until, write_rows
 
+pytestmark = pytest.mark.integration
+
 HOUR_NS = 3600 * 10**9
 FREE_MIN = 1_000_000
 OLD = ["1-1", "2-1", "3-1"]

@@ -29,6 +29,8 @@ from neumann.storage.snapshot import publish
 from neumann.storage.store.memtable import FrozenMemtable
 from tests.support.nodes import config_of, one_node, put, rounds, until
 
+pytestmark = pytest.mark.integration
+
 
 def _config(root: Path) -> Config:
     config = Config()

@@ -2,9 +2,13 @@
 
 from itertools import combinations_with_replacement, product
 
+import pytest
+
 from neumann.format import command
 from neumann.node.replica.ranges import Ranges
 from neumann.node.replica.written import ProposedWrites
+
+pytestmark = pytest.mark.integration
 
 TABLES = ("t", "tt")
 BOUNDS = ("", "b", "d", "f")

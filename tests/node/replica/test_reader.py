@@ -236,6 +236,7 @@ def followers(running: list[Running]) -> list[Running]:
     return [one for one in running if not leads(one.node)]
 
 
+@pytest.mark.integration
 async def test_a_follower_serves_gets_scans_and_queries_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,6 +31,8 @@ from tests.support.nodes import (
     write_rows,
 )
 
+pytestmark = pytest.mark.integration
+
 
 def sealed(root: Path, node_id: str) -> list[Path]:
     return sorted((root / node_id / "raft/wal").iterdir())[:-1]

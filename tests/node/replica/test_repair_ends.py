@@ -53,6 +53,7 @@ def _answered_with(answer: object, env: Env) -> None:
     env.net.call = asked  # type: ignore[method-assign]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("answer", [None, 7], ids=repr)
 async def test_a_malformed_reply_of_a_peer_ends_the_repair(tmp_path: Path, answer: object) -> None:
     """Bug: the repair ended without a word. A read was never answered, and applying stood still for ever."""

@@ -16,6 +16,8 @@ from neumann.node.replica import archiving
 from neumann.runtime import real_env
 from tests.support.nodes import config_of, one_node, put, unhandled_errors, until
 
+pytestmark = pytest.mark.integration
+
 
 async def test_nothing_is_dropped_while_archiving_is_being_switched_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

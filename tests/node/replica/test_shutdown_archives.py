@@ -18,6 +18,8 @@ from neumann.format import names
 from neumann.node.replica import archiving
 from tests.support.nodes import config_of, configs_of, is_formed, leads, one_node, start, until, write_rows
 
+pytestmark = pytest.mark.integration
+
 
 def archived_entries(archive):
     """The number of client entries in the archive, which must have no gap."""

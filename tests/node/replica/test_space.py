@@ -12,6 +12,8 @@ from neumann.node.node import Node
 from neumann.node.status import verdict
 from tests.support.nodes import cluster, leads, put, until, write_rows
 
+pytestmark = pytest.mark.integration
+
 
 def _say(node: Node, free_bytes: int | None) -> None:
     """Make the node report so much free space to its peers; None: what it really has."""

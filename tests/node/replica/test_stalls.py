@@ -27,6 +27,8 @@ from neumann.runtime import real_env
 from neumann.storage.store.store import COLD
 from tests.support.nodes import TIMEOUT_S, Running, configs_of, is_formed, leads, put, start, until
 
+pytestmark = pytest.mark.integration
+
 
 class Held:
     """The environment of one node, with gates that the test can shut."""

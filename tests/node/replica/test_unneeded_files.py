@@ -20,6 +20,8 @@ from neumann.storage.store.checkpoint import _Merge
 from tests.node.replica.corrupting import flip, scrubbed
 from tests.support.nodes import cluster, config_of, keys_of, leads, one_node, start, until, write_rows
 
+pytestmark = pytest.mark.integration
+
 SNAPSHOTS = 10
 ROWS_EACH = 20
 

@@ -8,6 +8,8 @@ from neumann.errors import StorageFailed
 from neumann.node.replica.waiters import Waiters
 from tests.support.nodes import config_of, one_node, put
 
+pytestmark = pytest.mark.integration
+
 
 async def test_a_notification_wakes_only_the_tasks_whose_condition_holds():
     waiters = Waiters()

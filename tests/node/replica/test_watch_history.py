@@ -12,6 +12,8 @@ import neumann
 from neumann.errors import Compacted, ConditionFailed, Paused
 from neumann.format import command
 
+pytestmark = pytest.mark.integration
+
 
 async def history(db, since):
     """(key, value, revision) of the changes in table t from `since` until now."""

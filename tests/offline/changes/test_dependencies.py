@@ -120,6 +120,7 @@ def answer(changes):
     return [(change, change.kind) for change in changes], changes.transient, changes.split_transactions()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.release) for n in range(6, 60))]
 )

@@ -15,6 +15,8 @@ from neumann.sync.transport import finish
 from tests.offline.changes.merge_model import KEYS, Table, exact
 from tests.support.cli import admin
 
+pytestmark = pytest.mark.integration
+
 __all__ = ["admin"]
 
 PROGRAMS = ("shop", "script")

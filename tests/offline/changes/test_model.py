@@ -16,6 +16,8 @@ from tests.offline.changes.model import ROWS, World
 from tests.offline.changes.revert_model import CONFLICT, KEYS, Model, Table, exact
 from tests.support.histories import SECOND, T0
 
+pytestmark = pytest.mark.integration
+
 USER_ROWS = sorted(row for row in ROWS if row[0] != "locks")
 
 

@@ -9,6 +9,8 @@ from neumann.offline.changes.lines import change_line, read_changes
 from tests.offline.changes.model import ROWS, VALUES, World
 from tests.support.histories import T0
 
+pytestmark = pytest.mark.integration
+
 USER_ROWS = sorted(row for row in ROWS if row[0] != "locks")
 ZEROS = ("0", "0.0", "'0.00'")
 FILTERS = [

@@ -2,7 +2,11 @@
 
 import tracemalloc
 
+import pytest
+
 from neumann.offline.tools.journal import open_journal
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_batch_of_large_lines_is_not_copied_in_memory(tmp_path):

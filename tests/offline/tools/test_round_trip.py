@@ -16,6 +16,8 @@ from neumann.offline.tools.import_records import Reading
 from neumann.offline.tools.import_rows import Import
 from neumann.storage.store.view import View
 
+pytestmark = pytest.mark.integration
+
 NAMES = st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=6)
 NUMBERS = st.integers(-(2**63), 2**64 - 1) | st.floats()
 VALUES = st.recursive(

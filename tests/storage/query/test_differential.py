@@ -22,6 +22,8 @@ from neumann.storage.store.view import View
 from tests.storage.query.counting import Counting
 from tests.support.query_state import SECOND_NS, State, index_of, rows_of, run_query, run_with
 
+pytestmark = pytest.mark.integration
+
 FIELDS = ("a", "b", "c", "Long name")
 TABLES = ("cities", "other")
 KEYS = ["A", "a", "aa", "ab", "b", "B", "5", "05", "5.0", "9e1", "z", "é", "京", "𐍈", "a/b", "a'b", "%"]
