@@ -52,7 +52,9 @@ def arguments(known: dict[str, Any]) -> argparse.Namespace:
         "--quick", action="store_true", help="two rounds of 2 s, not three of 5 s, and small stores"
     )
     parser.add_argument("--large", action="store_true", help="the largest stores too: minutes more, and disk")
-    parser.add_argument("--megabytes", type=int, metavar="N", help="the size of store_size and aged_store")
+    parser.add_argument(
+        "--megabytes", type=int, metavar="N", help="the size of store_size, aged_store and small_volume"
+    )
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep and reuse busy_store's repositories")
     parser.add_argument("--prepare", action="store_true", help="with --keep: only create them")
     parser.add_argument(

@@ -27,7 +27,7 @@ class Stage:
     large: bool = False
     """Also use the largest stores."""
     megabytes: int | None = None
-    """The size of the store of `store_size` or `aged_store`, in place of its default."""
+    """The size of the store of `store_size`, `aged_store` or `small_volume`, in place of its default."""
     keep: Path | None = None
     """The directory in which `busy_store` keeps its repositories for later runs."""
     prepare: bool = False
