@@ -33,6 +33,7 @@ from neumann.backup.restore.plan import (
     check_repository_alone,
     verify_base,
 )
+from neumann.backup.restore.sibling_snapshots import plan_with_sibling
 from neumann.env.interfaces import Env
 from neumann.errors import AccessDenied, ArchiveGap, BadInput, Corrupt, NeumannError, RefusedByState
 from neumann.format import names
@@ -56,7 +57,7 @@ def planned(
     `request.repo`. For `check` and `catalog`, see `PathFinder`."""
     resolved = _resolve(repository, request, catalog)
     with contextlib.closing(_path_finder(env, resolved, repository, check, catalog)) as finder:
-        plan = finder.plan(resolved, catalog)
+        plan = plan_with_sibling(env.backends, finder, resolved, catalog)
         _refuse_contradicted_backup(request, plan)
         yield plan
 
@@ -87,7 +88,7 @@ def planned_restore(
         contextlib.closing(finder),
         _offering_the_rest(request, destination, repository, dry_run=dry_run, make_latest=make_latest),
     ):
-        way = finder.plan(resolved)
+        way = plan_with_sibling(env.backends, finder, resolved)
         _refuse_contradicted_backup(request, way)
         plan = with_destination(env, way, destination)
         plan.require_space()

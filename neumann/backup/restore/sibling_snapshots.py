@@ -1,0 +1,102 @@
+"""Falls back on the `snapshots/` beside `--wal-dir .../wal` if no `--snapshot-dir` is given.
+
+The operator did not name that directory, so it never changes or prevents a restore that works without it.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from dataclasses import replace
+
+from neumann.backends.location import normalize
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.targets import TargetKind
+from neumann.backup.restore.path import Snapshot, snapshots_in
+from neumann.backup.restore.plan import PathFinder, Plan, Request
+from neumann.env.interfaces import Files
+from neumann.env.owner import check_links
+from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, NeumannError, WrongHistory
+from neumann.format import names
+
+_NAME_IT = "if you have other snapshots, name their directory with --snapshot-dir"
+_READ_BESIDE_THE_LOG = re.compile(f"{names.SNAPSHOTS}|{names.TABLES}")
+
+
+def plan_with_sibling(
+    files: Files, finder: PathFinder, request: Request, catalog: Catalog | None = None
+) -> Plan:
+    """Like `PathFinder.plan`, but plans again with the sibling directory if a base or log is missing."""
+    if not request.wal_dir or request.snapshot_dir:
+        return finder.plan(request, catalog)
+    try:
+        plan = finder.plan(request, catalog)
+    except (ArchiveGap, BeyondArchive) as refusal:
+        return _plan_again(files, finder, request, refusal)
+    if request.target.kind is not TargetKind.LATEST:
+        return plan
+    return replace(plan, notes=(*plan.notes, *_notes_on_later_state(files, plan)))
+
+
+def sibling_of(wal_dir: str) -> str:
+    """The location of `snapshots` beside a directory named `wal`; "" for any other, and for a bucket."""
+    match = re.fullmatch(rf"(.*[/:])(?<!://){names.WAL}", normalize(wal_dir))
+    return match[1] + names.SNAPSHOTS if match else ""
+
+
+def _plan_again(files: Files, finder: PathFinder, request: Request, refusal: NeumannError) -> Plan:
+    directory, note = sibling_of(request.wal_dir), ""
+    try:
+        if directory and _snapshots(files, directory, Catalog(files, normalize(request.wal_dir))):
+            plan = finder.plan(replace(request, snapshot_dir=directory))
+            note = f"the target needs a snapshot from {directory}, which was found beside the log"
+            return replace(plan, notes=(*plan.notes, note))
+    except (ArchiveGap, BeyondArchive) as error:  # Its remedy lists all that can be restored.
+        refusal, note = error, f"the snapshots in {directory} were also tried"
+    except (NeumannError, OSError) as error:
+        note = f"{directory} is not used: {error}"
+    refusal.remedy = "; ".join(filter(None, [refusal.remedy, note, _NAME_IT]))
+    raise refusal
+
+
+def _notes_on_later_state(files: Files, plan: Plan) -> list[str]:
+    directory, cut = sibling_of(plan.request.wal_dir), plan.path.cut
+    if not directory:
+        return []
+    try:
+        snapshots = _snapshots(files, directory, plan.catalog, after_index=cut.index)
+    except (NeumannError, OSError) as error:
+        return [f"{directory} is not used: {error}"]
+    for snapshot in snapshots:
+        manifest = snapshot.manifest
+        if manifest.point.index > cut.index and (
+            manifest.history == cut.history or not plan.request.timeline
+        ):
+            return [
+                f"warning: `latest` ends at index {cut.index}, but {snapshot.directory} has a later state; "
+                f"to restore that, add --snapshot-dir {directory}"
+            ]
+    return []
+
+
+def _snapshots(files: Files, directory: str, log: Catalog, after_index: int = -1) -> list[Snapshot]:
+    """The usable snapshots of the log's cluster, newest first. Raises the reason if there are only others.
+    Those whose names show that they are not after `after_index` are not read."""
+    if not files.exists(directory):
+        return []
+    if directory.startswith("/"):  # It is as untrusted as a directory on the command line.
+        check_links(posixpath.dirname(directory), only=_READ_BESIDE_THE_LOG)
+    wanted = [
+        name
+        for name in files.list(directory)
+        if (point := names.parse_snapshot(name)) is None or point[0] > after_index
+    ]
+    snapshots, problems = snapshots_in(files, directory, wanted)
+    clusters = log.cluster_ids()
+    own = [snapshot for snapshot in snapshots if snapshot.manifest.history.cluster_id in clusters]
+    if snapshots and not own:
+        other = snapshots[0].manifest.history.cluster_id.hex()
+        raise WrongHistory(f"it belongs to cluster {other}, which has no log in {log.directory}")
+    if problems and not own:
+        raise Corrupt(problems[0])
+    return own
