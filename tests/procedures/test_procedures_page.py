@@ -72,10 +72,6 @@ m2$ aws s3 cp s3://backups/neumann/latest.tar.gz /tmp/
 ...
 m2$ tar -xzf /tmp/latest.tar.gz -C /var/lib/neumann/
 m2$ neumann-admin init-cluster --bootstrap
-neumann-admin: ... /var/lib/neumann/var/lib/neumann...
-m2$ mv /var/lib/neumann/var/lib/neumann/* /var/lib/neumann/
-m2$ rm -r /var/lib/neumann/var /var/lib/neumann/etc
-m2$ neumann-admin init-cluster --bootstrap
 adopted ...
 """
 

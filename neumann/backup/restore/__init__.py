@@ -11,6 +11,7 @@ losses.py         known losses, which a restore of `latest` does not need
 clock_errors.py   unreliable timestamps
 entries.py        describes the entries around a target
 plan.py           the request, and the way to its target
+sibling_snapshots.py  falls back on the snapshots/ beside a --wal-dir
 notes.py          what a plan tells the operator
 destination.py    the directory and node of a restore, and what it will do to them
 execute.py        executes a plan
@@ -29,6 +30,7 @@ merging.py        finishes a backup's compaction during an automatic restore
 adopt.py          makes a directory a member, on a new timeline
 swap.py           replaces the old state, which goes to aside/
 init_cluster.py   bootstraps a cluster from one node
+tarball.py        recognizes a tarball that was unpacked inside the data directory
 consistency.py    checks that store/ and raft/ belong together
 coverage.py       compares an archive with the running cluster
 summary.py        a survey of an archive as JSON

@@ -11,10 +11,10 @@ frame continues the checksum of the timeline's history record.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from neumann.backup.restore import swap
+from neumann.backup.restore import swap, tarball
 from neumann.backup.restore.base_tables import copy_tables
 from neumann.backup.restore.content import ContentSummary, read_content
 from neumann.env.files import names_at_the_end, read_file, write_durable, write_new
@@ -94,26 +94,31 @@ class Adopted(NamedTuple):
         )
 
 
-def adopt(env: Env, paths: Paths, voter: SoleVoter, fork: Fork, snapshot_id: str = "") -> Adopted:
+def adopt(
+    env: Env, paths: Paths, voter: SoleVoter, fork: Fork, snapshot_id: str = "", unpacked: Paths | None = None
+) -> Adopted:
     """Continue with the newest data of this directory, or with the named snapshot, as a new timeline.
 
     Data are what a backup or `rm -rf raft/*` leaves: a store/, published snapshots, or a flat copy of one in
     raft/snapshots/. The rest of raft/ and store/ goes to aside/, and only after the new state is complete and
     durable. NotFound if there are no such data, Corrupt as in `newest_data`. The caller holds the directory's
     lock. If there is a member's state, an operator has chosen to give it up for the named snapshot.
+
+    With `unpacked`, the data are those of a tarball below the directory. All of it goes to aside/.
     """
     disk = env.disk
     assert snapshot_id or not has_member_state(disk, paths), "there is a member's state here"
-    newest = newest_data(disk, paths) if not snapshot_id else None
+    newest = newest_data(disk, paths, unpacked) if not snapshot_id else None
     wanted = newest.snapshot_id if newest is not None else snapshot_id
-    matching = [data for data in find_data(disk, paths) if data.manifest.snapshot_id == wanted]
+    matching = [data for data in find_data(disk, unpacked or paths) if data.manifest.snapshot_id == wanted]
     if not matching:
         raise NotFound(f"{paths.root} holds no complete snapshot {snapshot_id}")
     data = matching[0]
     fresh = swap.staging(paths)
     disk.remove_tree(fresh.root)
     copy_tables(disk, data.directory, fresh.store, data.manifest.tables, paths.root)
-    return begin_timeline(env, paths, data.manifest, voter, fork)
+    also_aside = tarball.TOP_LEVEL if unpacked else ()
+    return begin_timeline(env, paths, data.manifest, voter, fork, also_aside=also_aside)
 
 
 def find_data(disk: Disk, paths: Paths) -> list[LocalSnapshot]:
@@ -134,17 +139,20 @@ def find_data(disk: Disk, paths: Paths) -> list[LocalSnapshot]:
     return sorted(snapshots, key=lambda data: _age(data.manifest), reverse=True)
 
 
-def newest_data(disk: Disk, paths: Paths) -> Manifest | None:
+def newest_data(disk: Disk, paths: Paths, unpacked: Paths | None = None) -> Manifest | None:
     """The manifest that `adopt` would use, or None if there are no data.
 
     Corrupt if a newer snapshot is there but corrupt: only an operator may decide to go back to an older one.
     """
-    snapshots = find_data(disk, paths)
+    source = unpacked or paths
+    snapshots = find_data(disk, source)
     index = snapshots[0].manifest.point.index if snapshots else -1
     newer = [
-        f"{paths.store}/{n}" for n in disk.list(paths.store) if (names.parse_manifest(n) or (-1,))[0] > index
+        f"{source.store}/{n}"
+        for n in disk.list(source.store)
+        if (names.parse_manifest(n) or (-1,))[0] > index
     ]
-    newer += [p.path for p in list_published(disk, paths.snapshots) if not p.complete and p.index > index]
+    newer += [p.path for p in list_published(disk, source.snapshots) if not p.complete and p.index > index]
     if newer:
         remedy = "restore the missing files from a backup"
         if snapshots:
@@ -238,11 +246,12 @@ def begin_timeline(
     *,
     purpose: str = "adoption",
     fingerprint: bytes = b"",
+    also_aside: Sequence[str] = (),
 ) -> Adopted:
     """The last steps of a restore: read each row, make a member on a new timeline, swap it in.
 
     The tables of `manifest` are in `swap.staging` already. `fingerprint` names what was restored; without
-    one, the digest of the manifest's layout does.
+    one, the digest of the manifest's layout does. For `also_aside`, see `swap.swap_in`.
     """
     disk, fresh = env.disk, swap.staging(paths)
     content = read_content(disk, fresh.store, manifest)
@@ -261,7 +270,7 @@ def begin_timeline(
     )
     write_new(disk, fresh.restored, restored_format.encode(record))
     disk.sync_dir(fresh.raft)
-    aside_id = swap.swap_in(disk, paths, purpose, now_ns)
+    aside_id = swap.swap_in(disk, paths, purpose, now_ns, also_aside)
     return Adopted(manifest, base, content, aside_id, record)
 
 

@@ -11,7 +11,8 @@ a log alone                      refused: an empty cluster would delete it
 nothing, and a peer has a vote   refused: the new cluster would compete with the peer's
 nothing, and a peer has data     refused: the peer would join the empty cluster and set its data aside
 nothing                          a NEW, EMPTY cluster
-unknown files                    refused. The message names a backup that was unpacked one level too deep
+only an unpacked tarball         its var/lib/neumann is adopted, and its configuration is not applied
+unknown files                    refused
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from typing import Any, NamedTuple
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog, LogPart
-from neumann.backup.restore import swap
+from neumann.backup.restore import swap, tarball
 from neumann.backup.restore.adopt import (
     Adopted,
     Fork,
@@ -61,7 +62,6 @@ from neumann.storage.store.manifests import load_newest
 from neumann.storage.wal.segment_file import End
 from neumann.storage.wal.slots import TwoSlotFile
 
-_NESTED = "var/lib/neumann"
 _RESTORE = f"restore from the archive: {admin_command('restore')}"
 CHECK = "check_state"
 
@@ -109,12 +109,15 @@ class InitReport(NamedTuple):
 async def init_cluster(env: Env, request: InitRequest) -> InitReport:
     """Begin a cluster, under the directory's lock. A refusal changes nothing."""
     disk, paths = env.disk, Paths(request.data_dir)
-    _refuse_unknown(disk, paths)
+    if not disk.exists(paths.journal):  # An interrupted adoption may have moved half of a tarball.
+        _check_directory(disk, paths, request)  # before the lock creates a file there
     disk.make_dirs(paths.root)
     release = disk.lock(paths.lock)
     try:
         swap.finish_or_undo(disk, paths.root)
         refuse_changed(disk, paths, request.if_log_end)
+        if unpacked := _check_directory(disk, paths, request):
+            return await _adopt_tarball(env, paths, request, unpacked)
         if request.aside:
             return await _new_timeline(env, paths, Paths(request.aside), request, "aside-return")
         if disk.exists(paths.vote) and not request.new_timeline:
@@ -138,19 +141,27 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
         release()
 
 
-def _refuse_unknown(disk: Disk, paths: Paths) -> None:
-    unknown = [name for name in disk.list(paths.root) if names.is_foreign(name)]
+def _check_directory(disk: Disk, paths: Paths, request: InitRequest) -> Paths | None:
+    """Refuse unknown files, unless they are a tarball that can be adopted. Returns its data directory."""
+    unknown = ", ".join(filter(names.is_foreign, disk.list(paths.root)))
     if not unknown:
-        return
-    nested = f"{paths.root}/{_NESTED}"
-    if disk.exists(f"{nested}/{names.RAFT}") or disk.exists(f"{nested}/{names.STORE}"):
+        return None
+    nested = tarball.nested_data(disk, paths)
+    if nested is None:
         raise RefusedByState(
-            f"there is a backup at {nested}: it was unpacked below the data directory",
-            remedy=f"move {nested}/* to {paths.root}/, and what else is there away: {', '.join(unknown)}",
-            detail={"reason": "nested_backup"},
+            f"{paths.root} contains unknown files: {unknown}", remedy="move it elsewhere first"
         )
+    if not tarball.is_alone(disk, paths):
+        problem, remedy = "beside other files", "unpack it into an empty data directory, or move it away"
+    elif has_member_state(disk, nested) or has_log(disk, nested):
+        problem = "with a member's vote or log, which may have later writes than its snapshots"
+        remedy = f"move {nested.root}/* to {paths.root}/, and then move these away: {unknown}"
+    elif request.new_timeline or request.aside:
+        problem, remedy = "and has not been adopted", admin_command("init-cluster", "--bootstrap")
+    else:
+        return nested
     raise RefusedByState(
-        f"{paths.root} contains unknown files: {', '.join(unknown)}", remedy="move it elsewhere first"
+        f"a backup was unpacked at {nested.root} {problem}", remedy=remedy, detail={"reason": "nested_backup"}
     )
 
 
@@ -169,13 +180,27 @@ def _already(disk: Disk, paths: Paths, node_id: str) -> InitReport:
     return InitReport(InitOutcome.ALREADY, text, manifest)
 
 
-async def _adopt(env: Env, paths: Paths, request: InitRequest) -> InitReport:
-    snapshots = find_data(env.disk, paths)
+async def _adopt_tarball(env: Env, paths: Paths, request: InitRequest, unpacked: Paths) -> InitReport:
+    if not request.snapshot_id and newest_data(env.disk, paths, unpacked) is None:
+        raise NotFound(f"{unpacked.root} holds no snapshot", remedy="unpack the whole tarball again")
+    try:
+        report = await _adopt(env, paths, request, unpacked)
+    except Corrupt:
+        swap.finish_or_undo(env.disk, paths.root)  # removes the links to the tarball's table files
+        raise
+    assert report.adopted is not None
+    aside = f"{paths.aside}/{report.adopted.aside_id}"
+    note = f"the unpacked tarball was moved to {aside}; its configuration was not applied"
+    return report._replace(notes=(*report.notes, note))
+
+
+async def _adopt(env: Env, paths: Paths, request: InitRequest, unpacked: Paths | None = None) -> InitReport:
+    snapshots = find_data(env.disk, unpacked or paths)
     if not snapshots:
         raise NotFound(f"{paths.root} holds no snapshot {request.snapshot_id}")
     roster = _roster(env.disk, request, snapshots[0].manifest)
     seen = await refuse_living_cluster(env.net, roster, snapshots[0].manifest.history.cluster_id)
-    adopted = adopt(env, paths, request.voter, Fork("init-cluster", seen), request.snapshot_id)
+    adopted = adopt(env, paths, request.voter, Fork("init-cluster", seen), request.snapshot_id, unpacked)
     return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted, roster.notes)
 
 

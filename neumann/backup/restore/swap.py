@@ -10,7 +10,7 @@ returns is still valid: it belongs to its own storage id, which no node has used
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -50,11 +50,12 @@ def finish_or_undo(disk: Disk, root: str) -> str:
     return outcome
 
 
-def swap_in(disk: Disk, paths: Paths, purpose: str, now_ns: int) -> str:
-    """Put the finished state of `staging` in place. Returns the aside id of the old one, "" for none."""
+def swap_in(disk: Disk, paths: Paths, purpose: str, now_ns: int, also_aside: Sequence[str] = ()) -> str:
+    """Put the finished state of `staging` in place. Returns the aside id of the old one, "" for none.
+    `also_aside` names other entries of the data directory that go with the old state."""
     fresh = staging(paths)
     inside = fresh.root.removeprefix(f"{paths.root}/")
-    old_id, moves = aside_moves(disk, paths, now_ns)
+    old_id, moves = aside_moves(disk, paths, now_ns, also_aside)
     installs = tuple((f"{inside}/{part}", part) for part in (names.RAFT, names.STORE))
     assert all(disk.exists(f"{paths.root}/{source}") for source, _ in installs)
     renames.run(disk, paths, Journal(purpose, moves, installs, (inside,)))
@@ -88,9 +89,11 @@ def rejoin(disk: Disk, root: str, now_ns: int, check_consent: Callable[[], None]
     return aside_id
 
 
-def aside_moves(disk: Disk, paths: Paths, now_ns: int) -> tuple[str, tuple[Move, ...]]:
-    """(aside id, the renames that set raft/ and store/ aside), or ("", ()) if there is neither."""
-    present = [part for part in (names.RAFT, names.STORE) if disk.exists(f"{paths.root}/{part}")]
+def aside_moves(
+    disk: Disk, paths: Paths, now_ns: int, also: Sequence[str] = ()
+) -> tuple[str, tuple[Move, ...]]:
+    """(aside id, the renames that set raft/, store/ and `also` aside), or ("", ()) if none exists."""
+    present = [part for part in (names.RAFT, names.STORE, *also) if disk.exists(f"{paths.root}/{part}")]
     if not present:
         return "", ()
     aside_id = new_aside_id(disk, paths, now_ns)

@@ -209,11 +209,10 @@ def decide(
         return Decision(Action.FINISH_RESTORE, "a restore was interrupted")
     if on_disk.foreign and not on_disk.vote:
         listed = ", ".join(on_disk.foreign[:3])
-        return Decision(
-            Action.REFUSE,
-            f"the data directory contains unknown files: {listed}",
-            "give the node an empty directory, or move that away",
-        )
+        remedy = "give the node an empty directory, or move that away"
+        if "var" in on_disk.foreign:
+            remedy += f"; if it is an unpacked backup: {admin_command('init-cluster', '--bootstrap')}"
+        return Decision(Action.REFUSE, f"the data directory contains unknown files: {listed}", remedy)
     if on_disk.diverged or on_disk.corruption:
         reason = on_disk.corruption or f"this replica has diverged: {on_disk.diverged}"
         return Decision(Action.WAIT, reason, remedy_for_corruption(on_disk, node_id, peers, reports, repo))

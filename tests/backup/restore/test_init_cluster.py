@@ -111,7 +111,7 @@ def test_an_empty_directory_becomes_a_new_empty_cluster(tmp_path: Path) -> None:
 def test_what_is_not_ours_and_a_nested_backup_are_named(cluster: Cluster, tmp_path: Path) -> None:
     root = tmp_path / "new"
     backup(cluster, root / "var/lib/neumann", "store", "raft/snapshots")
-    (root / "etc/neumann").mkdir(parents=True)
+    (root / "etc/nginx").mkdir(parents=True)
     with pytest.raises(RefusedByState) as refused:
         begin(str(root))
     assert refused.value.detail["reason"] == "nested_backup"

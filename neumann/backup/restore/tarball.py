@@ -1,0 +1,29 @@
+"""Recognizes a tarball of /var/lib/neumann and /etc/neumann that was unpacked inside a data directory."""
+
+from __future__ import annotations
+
+from neumann.env.interfaces import Disk
+from neumann.format import names
+from neumann.format.names import Paths
+
+_DATA = "var/lib/neumann"
+_PARENTS = {"var": "lib", "var/lib": "neumann", "etc": "neumann"}
+"""The directories that tar creates on the way, each with its only entry."""
+TOP_LEVEL = ("var", "etc")
+
+
+def nested_data(disk: Disk, paths: Paths) -> Paths | None:
+    """The data directory of an unpacked tarball, or None if there is none."""
+    nested = Paths(f"{paths.root}/{_DATA}")
+    return nested if disk.exists(nested.raft) or disk.exists(nested.store) else None
+
+
+def is_alone(disk: Disk, paths: Paths) -> bool:
+    """Whether the directory has no state of its own, and no unknown files but those of the tarball."""
+    unknown = set(filter(names.is_foreign, disk.list(paths.root)))
+    if not unknown.issubset(TOP_LEVEL) or disk.list(paths.raft) or disk.list(paths.store):
+        return False
+    try:
+        return all(set(disk.list(f"{paths.root}/{parent}")) <= {only} for parent, only in _PARENTS.items())
+    except NotADirectoryError:
+        return False
