@@ -192,6 +192,14 @@ class Disk(WritableFiles, Protocol):
         """Make a symbolic link with this content."""
         ...
 
+    def modified_ns(self, path: str) -> int:
+        """The modification time. Unlike `stat`, this does not follow a symbolic link."""
+        ...
+
+    def touch(self, path: str) -> None:
+        """Set the modification time to now, without following a symbolic link. A crash may undo that."""
+        ...
+
     def free_bytes(self, path: str) -> int:
         """Free space on that file system for an ordinary user."""
         ...

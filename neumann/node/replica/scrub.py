@@ -23,12 +23,14 @@ from neumann.node.replica.context import Context
 from neumann.node.replica.log_retention import LogRetention
 from neumann.node.replica.repair import REMEDY, RepairResult, ReplicaRepair
 from neumann.node.replica.snapshots import Snapshots
+from neumann.storage.snapshot.aging import old_files
 from neumann.storage.store.manifests import read_manifest
 from neumann.storage.store.table_reader import Table
 from neumann.storage.wal.front import read_front
 
 log = logging.getLogger("neumann.replica.scrub")
 
+FIRST_REFRESH_S = 5.0
 FIRST_PASS_S = 60.0
 PASS_S = 3600.0
 PASS_AFTER_CORRUPTION_S = 60.0
@@ -49,6 +51,9 @@ class Scrub:
     the pass. Corruption is repaired from a peer (replica/repair.py), and the newest manifests from memory. If
     no member has a good copy, `CorruptFiles` removes the file if this node does not need it. It leaves files
     that could not be read, because their content may be good.
+
+    Soon after the start, and at the end of each pass, it refreshes the modification times of old snapshot
+    files (snapshot/aging.py).
     """
 
     def __init__(
@@ -124,6 +129,7 @@ class Scrub:
         }
 
     async def _run(self) -> None:
+        await self._refresh_after_start()
         while True:
             is_requested = await self._wait()
             if not is_requested and self._wait_s and not self._bytes_per_s():
@@ -185,6 +191,53 @@ class Scrub:
         await self._check_named(manifests)
         for snapshot in filter(names.parse_snapshot, await self._list(self._paths.snapshots)):
             await self._check_snapshot(f"{self._paths.snapshots}/{snapshot}")
+        await self._refresh_old_files()
+
+    async def _refresh_after_start(self) -> None:
+        """Files have aged while the node was down, so do not wait for the first pass unless it is due."""
+        if self._wait_s <= FIRST_REFRESH_S:
+            return
+        self._wait_s -= FIRST_REFRESH_S
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_REFRESH_S):
+                await self._request.wait()
+        if self._bytes_per_s() and not self._request.is_set():
+            await self._refresh_old_files()
+
+    async def _refresh_old_files(self) -> None:
+        """A failure is only a warning: the node does not need these times, and a pass handles corruption."""
+        now_ns = self._context.env.clock.wall_ns()
+        try:
+            due = await self._io_thread.run(partial(old_files, self._disk, self._paths, now_ns))
+        except OSError as error:
+            log.warning("cannot look for old snapshot files: %s", error)
+            return
+        errors: list[Exception] = []
+        for path in due:
+            if self._context.state.pause is not None:
+                break
+            try:
+                await self._refresh(path)
+            except FileNotFoundError:
+                continue  # pruned or merged since the listing
+            except (OSError, Corrupt, FormatTooNew) as error:
+                errors.append(error)
+        if errors:
+            log.warning(
+                "cannot refresh the mtime of %d snapshot files, so `find -mtime` may match them: %s",
+                len(errors),
+                errors[0],
+            )
+
+    async def _refresh(self, path: str) -> None:
+        """Verify the file first, because a new time makes rsync copy it over the good backup."""
+        name = posixpath.basename(path)
+        if names.parse_table(name):
+            await self._read(path, partial(self._read_table, path), [0, 0])
+        elif name == names.MANIFEST:
+            await self._read(path, partial(self._read_manifest, path), [0, 0])
+        if self._context.state.pause is None:  # During a pause, tar may be reading the file.
+            await self._io_thread.run(partial(self._disk.touch, path))
 
     async def _check_snapshot(self, directory: str) -> None:
         """Check a published snapshot. Tables that are hard links to store/ were read there already."""

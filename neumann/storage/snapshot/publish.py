@@ -5,9 +5,9 @@ temporary name, synced and renamed, so it appears atomically. `latest`, a relati
 switched last.
 
 Users copy from here and delete here. So a node never needs these files for its own restart, and never chooses
-an incomplete snapshot. `audit` links missing files of the newest one again (`find -mtime +7 -delete` removes
-old tables from it, because hard links share their mtime). Users also put other snapshots here. If one has the
-name of the node's own, it is renamed; it is never mixed with the own one, and never lost.
+an incomplete snapshot. `audit` links missing files of the newest one again, and aging.py keeps them all out
+of the reach of `find -mtime +7 -delete`. Users also put other snapshots here. If one has the name of the
+node's own, it is renamed; it is never mixed with the own one, and never lost.
 
 Readers also accept a flat copy (manifest and tables directly in the directory) and subdirectories with any
 name, as `scp` and `rsync` leave them. In a repository that is, or was, in an object store, tables may be

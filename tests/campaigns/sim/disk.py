@@ -317,6 +317,15 @@ class SimDisk:
     def symlink(self, content: str, path: str) -> None:
         self._add("symlink", path, LinkNode(self._number(), content))
 
+    def modified_ns(self, path: str) -> int:
+        return self._node(path, follow=False).modified_ns
+
+    def touch(self, path: str) -> None:
+        node = self._node(path, follow=False)
+        if self.is_read_only:
+            raise _error(errno.EROFS, path)
+        node.modified_ns = self.clock_ns()
+
     def read_link(self, path: str) -> str:
         node = self._node(path, follow=False)
         if not isinstance(node, LinkNode):
