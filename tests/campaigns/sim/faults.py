@@ -234,6 +234,7 @@ async def full_disk(world: World, random: Random) -> None:
 
 async def low_disk(world: World, random: Random) -> None:
     """Disks fill to about their reserve, so that nodes free space while they refuse writes."""
+    usual_bytes = world.machines[0].config.store.disk_free_bytes_min
     while not world.is_calm:
         await world.rest(random.uniform(0.5, 2.0))
         count = len(world.machines)
@@ -245,7 +246,7 @@ async def low_disk(world: World, random: Random) -> None:
             machine.is_full = True
             machine.disk.capacity_bytes = machine.disk.used_bytes() + left
         await world.rest(random.uniform(1.5, 5.0))
-        set_reserve(world, 0)
+        set_reserve(world, usual_bytes)
         for machine in victims:
             machine.disk.heal()
             machine.is_full = False

@@ -277,6 +277,8 @@ def test_a_leader_with_a_full_disk_is_replaced(fault):
             await process.call(node.leader_transfer(leader.name))
         leader.is_full = True
         leader.disk.capacity_bytes = leader.disk.used_bytes() + 40 * 1024
+        free_bytes = leader.disk.free_bytes  # Another program takes whatever the node frees.
+        leader.disk.free_bytes = lambda path: min(free_bytes(path), 40 * 1024)
         await asyncio.sleep(2)
         await Service(world, one.pace.sync_s).demand([one, other])
         assert world.leading() is not leader
