@@ -233,7 +233,8 @@ class _Group(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] not in _BY_NAME and not ctx.resilient_parsing:
+        is_option = args[0].startswith("-")  # After `--`, click still handles --help and --version here.
+        if args[0] not in _BY_NAME and not is_option and not ctx.resilient_parsing:
             meant = " or ".join(_meant_commands(args[0]))
             remedy = f"did you mean {meant}?" if meant else f"see {PROGRAM} --help-all"
             raise BadInput(f"no such command {args[0]!r}", remedy=remedy)

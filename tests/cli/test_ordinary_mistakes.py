@@ -51,6 +51,11 @@ def test_a_wrong_command_or_option(admin, line, meant):
     assert (ended.code, ended.error["remedy"]) == (BadInput.exit_code, f"did you mean {meant}?")
 
 
+@pytest.mark.parametrize(("option", "code"), [("--help", 0), ("--version", 0), ("-x", BadInput.exit_code)])
+def test_an_option_after_two_dashes_is_not_taken_for_a_command(admin, option, code):
+    assert admin("--", option).code == code
+
+
 @pytest.mark.parametrize("line", ["status --since 5", "leader-transfer --until 5"])
 def test_no_bound_is_suggested_for_a_command_without_a_range(admin, line):
     ended = admin(*line.split())
