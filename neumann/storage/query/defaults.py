@@ -50,7 +50,7 @@ def _without_column(match: re.Match[str]) -> str:
 def _tests_passed_by(default: int | str) -> list[str]:
     """Patterns of conditions that are true for the default, with {} for the column."""
     if isinstance(default, bool):
-        return ["{}", "{} = (?:1|true)"] if default else ["not {}", "{} = (?:0|false)"]
+        return ["{}", "{} (?:=|is) (?:1|true)"] if default else ["not {}", "{} (?:=|is) (?:0|false)"]
     return ["{} = DEFAULT" if isinstance(default, str) else "{} = " + " ".join(f"{default:d}")]
 
 

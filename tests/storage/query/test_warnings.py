@@ -136,6 +136,8 @@ def test_a_decimal_gets_a_warning_if_and_only_if_numbers_give_another_result(sql
         ("c IS NULL OR c = 1", (False, True, 1, 12)),
         ("c IS NULL OR c = 12", (1, 12)),
         ("c = 'it''s' OR c IS NULL", ("it's", "other")),
+        ("c IS NULL OR c IS FALSE", (False, True)),
+        ("c IS TRUE OR c IS NULL", (False, True)),
         ("c IS NOT TRUE", (False, True)),
         ("c", (False, True)),
         ("key > 0 AND NOT c", (False, True)),
