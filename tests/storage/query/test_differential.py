@@ -58,7 +58,10 @@ def both(
     """The same rows as tables of neumann and of SQLite.
 
     Before SQLite 3.55, a lookup in an index ignores the collation of `IN (SELECT ...)`. Statements that have
-    one need `indexed=False` to get the right result from every version."""
+    one need `indexed=False` to get the right result from every version.
+
+    The fields are untyped in SQLite. In neumann, a field is INTEGER if a statement reads only integers in it,
+    so a selective join can differ by design, as one does with seed 11 of `test_joins_and_subqueries`."""
     state, peer = State(), apsw.Connection(":memory:")
     columns = ", ".join(f'"{field}"' for field in FIELDS)
     constraint, option = ("PRIMARY KEY", "WITHOUT ROWID") if indexed else ("", "")
@@ -68,13 +71,15 @@ def both(
             f" time TEXT NOT NULL, {columns}) {option}"
         )
         keys = rng.sample([*KEYS, *(f"{n:03}" for n in range(rows))], rows)
+        records = []
         for number, key in enumerate(keys):
             value = {field: rng.choice(VALUES) for field in FIELDS if number == 0 or rng.random() < 0.8}
             state.put(table, key, value)
             revision = len(state.rows)
             time = time_text(revision * SECOND_NS, 9)
-            row = (key, revision, time, *(value.get(field) for field in FIELDS))
-            peer.execute(f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?, ?, ?)", row)
+            records.append((key, revision, time, *(value.get(field) for field in FIELDS)))
+        # Both must scan in key order, because the order decides whether UNION keeps 5 or 5.0.
+        peer.executemany(f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?, ?, ?)", sorted(records))
     return state.view(directory, rng), peer
 
 
@@ -246,7 +251,7 @@ def join(rng):
     return f"{start} x.key, y.key, y.c, y.time FROM {tables} ORDER BY x.key {direction}, y.key {page}"
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [*range(4), 13])
 def test_joins_and_subqueries(tmp_path, seed):
     rng = random.Random(seed)
     view, peer = both(rng, tmp_path, rows=18, indexed=False)

@@ -176,6 +176,13 @@ def test_an_integer_field_joins_with_keys(tmp_path, anonymous):
     assert rows_of(view, "SELECT author FROM posts WHERE author NOT IN (SELECT key FROM users)") == [(999,)]
 
 
+def test_a_row_that_a_join_rejects_does_not_decide_the_type_of_a_field(tmp_path):
+    view = posts_by([7, 8, "other"], tmp_path)
+    sql = "SELECT p.author = '7' FROM posts p JOIN users u ON u.key = '1' AND p.key + 0 < ? ORDER BY p.key"
+    assert rows_of(view, sql, [2]) == [(1,), (0,)]
+    assert rows_of(view, sql, [3]) == [(0,), (0,), (0,)]
+
+
 def test_a_field_with_another_type_keeps_its_values_apart(tmp_path):
     view = posts_by([None, 7, "007", "7", 7.0], tmp_path)
     assert rows_of(view, "SELECT key FROM posts WHERE author = '007'") == [("0002",)]
