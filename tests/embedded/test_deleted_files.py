@@ -85,7 +85,7 @@ async def test_a_slow_scrub_leaves_a_deleted_file(db, tmp_path, monkeypatch):
         await db.batch([neumann.Put("t", f"{part}/{n}", os.urandom(200_000)) for n in range(10)])
     await db.compact()
     scrub = db.node.replica.scrub
-    monkeypatch.setattr(scrub, "_bytes_per_s", lambda: 1_000_000 if "tables" in scrub.progress.scope else 0)
+    monkeypatch.setattr(scrub, "_bytes_per_s", lambda: 200_000 if "tables" in scrub.progress.scope else 0)
     scrub.request()
     while "tables" not in scrub.progress.scope:
         await asyncio.sleep(0.02)
