@@ -3,41 +3,35 @@
 from __future__ import annotations
 
 import asyncio
-import functools
-from dataclasses import replace
 
 import pytest
 
 from neumann.backup.restore import adopt
 from neumann.errors import DiskFull, OutcomeUnknown, Paused, RefusedByState
-from neumann.format.command import encode_delete, encode_put, pack_value
-from neumann.format.status import Status
+from neumann.format.command import encode_delete
 from neumann.node.replica import full_merge
 from neumann.storage.snapshot.publish import list_published
 from neumann.storage.store import compaction
 from tests.campaigns.sim import merges
 from tests.campaigns.sim.disk import UNLIMITED_BYTES
 from tests.campaigns.sim.faults import set_reserve
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.settings import make_config
+from tests.campaigns.sim.small_store import (
+    HARD_RESERVE,
+    LIVE_BYTES,
+    ROWS,
+    SETTLE_S,
+    ask,
+    configure,
+    copies,
+    follower,
+    leave_free,
+    simulated,
+    status,
+    write,
+)
 from tests.campaigns.sim.world import World
 
 pytestmark = pytest.mark.integration
-
-ROWS, VALUE_BYTES = 20, 2000
-LIVE_BYTES = ROWS * VALUE_BYTES
-RESERVE = 10_000_000
-HARD_RESERVE = RESERVE // 2
-SETTLE_S = 10.0
-
-
-def configure(name, peers, random, is_archived):
-    config = make_config(name, peers, random, False)
-    return replace(
-        config,
-        snapshot=replace(config.snapshot, interval_entries=ROWS, publish_interval_s=60.0),
-        store=replace(config.store, disk_free_bytes_min=RESERVE),
-    )
 
 
 @pytest.fixture
@@ -50,60 +44,6 @@ def world(request, monkeypatch):
 @pytest.fixture
 def level_3(monkeypatch):
     monkeypatch.setattr(adopt, "initial_level", lambda peer_levels: 3)
-
-
-def simulated(script):
-    """Run the test on the loop of its world, once the cluster has formed."""
-
-    @functools.wraps(script)
-    def test(world, **fixtures):
-        async def run():
-            await form(world)
-            await script(world, **fixtures)
-            world.check_files(full=True)
-
-        world.loop.run(run(), 1000.0)
-
-    return test
-
-
-async def ask(world, call):
-    process, node = world.leading().running
-    return await process.call(call(node))
-
-
-async def write(world, tables="ttt"):
-    """Write all rows of each table in turn, which makes one table file."""
-    random = world.random(f"values/{world.loop.time()}")
-    for table in tables:
-        for key in range(ROWS):
-            command = encode_put(table, str(key), pack_value(random.randbytes(VALUE_BYTES)))
-            await ask(world, lambda node, command=command: node.write(command))
-
-
-async def status(world):
-    return Status(await ask(world, lambda node: node.status()))
-
-
-def follower(world):
-    return next(machine for machine in world.machines if machine is not world.leading())
-
-
-def copies(world):
-    """How many times the live rows fit into the table files in store/, for the machines that are up."""
-    found = set()
-    for machine in filter(lambda machine: machine.is_up, world.machines):
-        disk, store = machine.disk, machine.paths.store
-        sizes = [
-            disk.stat(f"{store}/{name}").size_bytes for name in disk.list(store) if name.endswith(".table")
-        ]
-        found.add(sum(sizes) // LIVE_BYTES)
-    return found
-
-
-async def leave_free(machine, free_bytes):
-    machine.disk.free_bytes = lambda path: free_bytes
-    await asyncio.sleep(2)
 
 
 @simulated

@@ -13,7 +13,7 @@ from neumann.node.replica import full_merge
 from neumann.storage.store import compaction, helper_jobs
 from tests.campaigns.sim import merges
 from tests.campaigns.sim.disk import UNLIMITED_BYTES
-from tests.campaigns.sim.test_full_merge import (
+from tests.campaigns.sim.small_store import (
     HARD_RESERVE,
     LIVE_BYTES,
     RESERVE,
