@@ -28,9 +28,11 @@ async def formed(configs: list[Config]) -> list[Running]:
 
 
 async def begin_line(config: Config) -> None:
-    """As a restore does it: this node goes on alone, on a new timeline."""
+    """As a restore that reaches no other node: this node goes on alone, on a new timeline."""
     own = config.node
-    await init_cluster(real_env(), InitRequest(own.data_dir, own.id, own.listen, new_timeline=True))
+    unreachable = {peer: f"127.0.0.1:{port}" for peer, port in zip(own.others, free_ports(2), strict=True)}
+    request = InitRequest(own.data_dir, own.id, own.listen, peers=unreachable, new_timeline=True)
+    await init_cluster(real_env(), request)
 
 
 def has_ended(running: Running) -> bool:
