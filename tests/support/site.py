@@ -161,7 +161,7 @@ class Site:
             ended = run(["bash", "-o", "pipefail", "-c", command], environ)
             where = f"block at line {line}, {machine}$ {typed.command}"
             has_failed = ended.code not in (0, _READER_ENDED)
-            assert has_failed == fails, f"{where}exited with {ended.code}\n{ended.out}"
+            assert has_failed == fails, f"{where}exited with {ended.code}\n{ended.out}{ended.err}"
             out = "".join(f"{line}\n" for line in ended.out.splitlines() if line)
             wanted = self.adapted(typed.printed, machine)
             if not pattern(wanted).fullmatch(out):
