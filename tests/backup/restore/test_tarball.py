@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import random
 from pathlib import Path
 
 import pytest
 
-from neumann.backup.restore.init_cluster import InitOutcome
+from neumann.backup.restore.init_cluster import InitOutcome, InitRequest, init_cluster
 from neumann.env.disk import RealDisk
 from neumann.env.files import write_new
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from neumann.format import names
-from tests.backup.restore.test_init_cluster import begin
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 from tests.node.replica.corrupting import flip
-from tests.support.histories import Cluster, copy_tree, make_env, rows_in
+from tests.support.histories import SEGMENT_BYTES, Cluster, copy_tree, make_env, rows_in
 
 DISK = RealDisk()
 ROWS = {("t", "a"), ("t", "b")}
+
+
+def begin(root, env=None, **options):
+    request = InitRequest(root, "n9", "h9:7878", segment_bytes=SEGMENT_BYTES, **options)
+    return asyncio.run(init_cluster(env or make_env(DISK), request))
 
 
 def unpack(disk, base, parts=("raft/snapshots", "store")):
