@@ -6,7 +6,6 @@ ssh, scp and aws are the real ones, with an sshd and an S3 server on loopback.
 from __future__ import annotations
 
 import re
-import shutil
 import time
 import tomllib
 from collections.abc import Iterator
@@ -17,15 +16,14 @@ import pytest
 
 from tests.support import programs, remotes
 from tests.support.cluster import Cluster
-from tests.support.pages import DOCS, Block, blocks
-from tests.support.site import NODES, Site, Typed, dialogue
+from tests.support.pages import blocks
+from tests.support.site import Site
+from tests.support.standard_tools import PAGE, ByHand
 
 pytestmark = pytest.mark.integration
 
-PAGE = DOCS / "guides/standard-tools.md"
 TODAY = "20250630"
 """It is fixed because a run may cross midnight, and differs from the page's example date."""
-_ANSIBLE = re.compile(r'ansible "?([\w,]+)"? -m (systemd|shell) -a "(.*)"')
 
 # The original lines, in the format of a console block. Those that show an error must fail.
 SNAPSHOT = """\
@@ -76,44 +74,18 @@ adopted ...
 """
 
 
-class ByHand(Site):
-    """The same machines, with ansible and `ssh node1 systemctl`, which a test can't have as they are."""
-
-    def type(self, typed: Typed, line: int) -> str:
-        if match := _ANSIBLE.fullmatch(typed.command.strip()):
-            names = NODES if match[1] == "all" else match[1].replace("node", "n").split(",")
-            action = {"name=neumann state=stopped": "stop", "name=neumann state=started": "start"}.get(
-                match[3]
-            )
-            command = f"systemctl {action} neumann" if match[2] == "systemd" else match[3]
-            return super().type(Typed(tuple(names), f"{command}\n", typed.printed), line)
-        if match := re.fullmatch(r"ssh n(?:ode)?(\d) (systemctl .*)\n", typed.command):
-            return super().type(Typed((f"n{match[1]}",), match[2], ""), line)
-        return super().type(typed, line)
-
-    def run(self, text: str) -> None:
-        for typed in dialogue(Block("", "console", text, 0)):
-            self.type(typed, 0)
-
-
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
-    programs.require("curl", "rsync", "aws")
+    programs.require("curl", "jq", "rsync", "aws")
     repository = tmp_path / "backup/backups/neumann"
     [config] = [block for block in blocks(PAGE) if block.language == "toml"]
     site = ByHand(tmp_path, PAGE, tomllib.loads(config.text.replace("/mnt/backup", str(repository))))
     (repository / "wal").mkdir(parents=True)  # as the page says
     (tmp_path / "sshd").mkdir()
     with remotes.ssh_host(tmp_path / "sshd") as host, remotes.store() as bucket:
-        host.config.write_text(host.config.read_text().replace("Host backup", "Host backup node1"))
         for name, value in bucket.environ.items():
             monkeypatch.setenv(name, value)
-        site.program("ssh", f'exec /usr/bin/ssh -F {host.config} "$@"')
-        site.program("scp", f'exec -a scp /usr/bin/scp -F {host.config} "$@"')
-        site.program("aws", f'exec {shutil.which("aws")} --endpoint-url "$AWS_ENDPOINT_URL" "$@"')
-        site.program("watch", 'exec sh -c "$1"')  # once
-        # An archive of a machine's directory has its paths as on that machine.
-        site.environ = {"TAR_OPTIONS": f"--transform=s,^{str(tmp_path)[1:]}/n1/,,"}
+        site.install_tools(host)
         site.replaced = {"$(date +%Y%m%d)": TODAY}
         try:
             yield site
@@ -148,6 +120,7 @@ def test_the_page(site: ByHand) -> None:
         site.put(f"k{number:02}", number)
     site.run(SNAPSHOT)
     site.section("Copy a snapshot")
+    site.section("Pack all snapshots during a pause")
     site.section("Create a full backup")
     backed_up = site.rows(site.cluster)
     site.put("later", 1)

@@ -1,0 +1,46 @@
+"""The machines of a `Site`, with the tools of the original runbook. ssh, scp and aws are the real ones."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+from tests.support.pages import DOCS, Block
+from tests.support.remotes import SshHost
+from tests.support.site import NODES, Site, Typed, dialogue
+
+PAGE = DOCS / "guides/standard-tools.md"
+_ANSIBLE = re.compile(r'ansible "?([\w,]+)"? -m (systemd|shell) -a "(.*)"')
+
+
+class ByHand(Site):
+    """The same machines, with ansible and `ssh node1 systemctl`, which a test can't have as they are."""
+
+    def type(self, typed: Typed, line: int) -> str:
+        if match := _ANSIBLE.fullmatch(typed.command.strip()):
+            names = NODES if match[1] == "all" else match[1].replace("node", "n").split(",")
+            action = {"name=neumann state=stopped": "stop", "name=neumann state=started": "start"}.get(
+                match[3]
+            )
+            command = f"systemctl {action} neumann" if match[2] == "systemd" else match[3]
+            return super().type(Typed(tuple(names), f"{command}\n", typed.printed), line)
+        if match := re.fullmatch(r"ssh n(?:ode)?(\d) (systemctl .*)\n", typed.command):
+            return super().type(Typed((f"n{match[1]}",), match[2], ""), line)
+        return super().type(typed, line)
+
+    def run(self, text: str) -> None:
+        for typed in dialogue(Block("", "console", text, 0)):
+            self.type(typed, 0)
+
+    def install_tools(self, host: SshHost) -> None:
+        """`backup` and `node1` lead to this sshd, and aws to the server in AWS_ENDPOINT_URL."""
+        host.config.write_text(host.config.read_text().replace("Host backup", "Host backup node1"))
+        self.program("ssh", f'exec /usr/bin/ssh -F {host.config} "$@"')
+        self.program("scp", f'exec -a scp /usr/bin/scp -F {host.config} "$@"')
+        aws = f"env -u PYTHONPATH {shutil.which('aws')}"
+        self.program("aws", f'exec {aws} --endpoint-url "${{AWS_ENDPOINT_URL:?}}" "$@"')
+        self.program("watch", 'exec sh -c "$1"')  # once
+        self.program("vim", "true")  # every machine is configured already
+        self.program("sleep", "true")
+        # An archive of a machine's directory has its paths as on that machine.
+        self.environ = {"TAR_OPTIONS": f"--transform=s,^{str(self.root)[1:]}/n1/,,"}
