@@ -167,7 +167,7 @@ class _Handler(BaseHTTPRequestHandler):
             return 200, {"ETag": _tag(path.stat())}, b""
         if not path.is_file():
             return _error(404, "NoSuchKey")
-        headers = {"ETag": _tag(path.stat())}
+        headers = {"ETag": _tag(path.stat()), "Last-Modified": self.date_time_string(path.stat().st_mtime)}
         if self.command == "HEAD":
             cold = {"x-amz-storage-class": bucket.cold_class}
             if bucket.cold_class == "INTELLIGENT_TIERING":

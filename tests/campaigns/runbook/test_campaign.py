@@ -1,0 +1,24 @@
+"""The short form of the campaign passes, and finds the faults of release 0.8.0."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.campaigns.runbook.__main__ import TOOLS, run
+from tests.campaigns.runbook.scenario import SHORT
+from tests.support import programs
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.mark.integration
+def test_the_runbook_works_on_day_40(tmp_path):
+    programs.require(*TOOLS)
+    assert run(tmp_path, 0, SHORT) == {}
+
+
+@pytest.mark.release
+def test_it_finds_the_faults_of_an_earlier_release(tmp_path):
+    programs.require(*TOOLS)
+    problems = run(tmp_path, 0, SHORT, "0.8.0")
+    assert problems.keys() >= {"daily cron job", "point-in-time recovery", "disaster recovery"}
