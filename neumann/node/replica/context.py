@@ -140,8 +140,7 @@ class Context(ABC):
     @property
     def newer_members(self) -> Mapping[str, str]:
         """The addresses of the reported members, by node id, until this node's own membership is as new."""
-        reported = self.reported_members
-        return reported.addresses if reported.is_needed_by(self.raft) else {}
+        return self.reported_members.needed_by(self.raft)
 
     @property
     def leader_elsewhere(self) -> str:

@@ -19,9 +19,16 @@ class ReportedMembers(NamedTuple):
     members_index: int
     addresses: Mapping[str, str]
 
-    def is_needed_by(self, raft: Raft) -> bool:
-        """Whether the node's own membership may be older. One that is not committed may yet be undone."""
-        return raft.commit_index < max(self.members_index, raft.configuration_index)
+    def needed_by(self, raft: Raft) -> Mapping[str, str]:
+        """The addresses of the reported members that the node's own membership may wrongly lack."""
+        if raft.commit_index < self.members_index:
+            return self.addresses
+        if raft.configuration_index <= raft.commit_index:
+            return {}
+        # A member whose removal is not committed may still lead. But a report from a lagging node must not
+        # bring back a member whose removal is committed.
+        committed = raft.memberships.at(raft.commit_index)
+        return {node_id: address for node_id, address in self.addresses.items() if committed.member(node_id)}
 
 
 NONE_REPORTED = ReportedMembers(0, {})
