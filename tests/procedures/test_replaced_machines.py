@@ -155,8 +155,10 @@ def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) ->
     wait_noted(cluster)
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("node_id", ["n1", "n4"])
+@pytest.mark.parametrize(
+    "node_id",
+    [pytest.param("n1", marks=pytest.mark.integration), pytest.param("n4", marks=pytest.mark.release)],
+)
 def test_a_majority_is_lost(cluster: Cluster, node_id: str) -> None:
     survivor = cluster[node_id]
     lose_disks(*(member for member in cluster.members if member is not survivor))
