@@ -57,6 +57,9 @@ _RESAMPLE_SHARE = 0.1
 share of the store has changed and may have made a merge due."""
 _QUIET_NS = 3_000_000_000
 """After this long without a snapshot, the leader no longer counts on regular ones to release files."""
+_QUIET_WHILE_WRITING_NS = 60_000_000_000
+"""The wait before a snapshot for a minority that is short of space, if there are new rows. Each flush of a
+queue causes another merge, so these snapshots never end while writes continue."""
 _FLUSH_WHEN_FULL_NS = 30_000_000_000
 """Rows may keep expiring while writes are refused. Their deletes are flushed at most this often."""
 _MARKER_BYTES = 128 * 1024
@@ -218,13 +221,14 @@ class FullMerges:
     def _should_release(self) -> bool:
         return self._is_release_due and self._is_quiet() and not self._snapshots.is_busy
 
-    def _is_quiet(self) -> bool:
-        return self._clock.monotonic_ns() - self._snapshot_ns >= _QUIET_NS
+    def _is_quiet(self, quiet_ns: int = _QUIET_NS) -> bool:
+        return self._clock.monotonic_ns() - self._snapshot_ns >= quiet_ns
 
     def _should_free_space(self) -> bool:
         """If only a minority is short of space, writes continue, and may cause enough regular snapshots."""
         reserve = self._context.config.store.disk_free_bytes_min
-        is_needed = self._is_full() or (self._is_quiet() and bool(self._members_below(reserve)))
+        quiet_ns = _QUIET_WHILE_WRITING_NS if self._store.memtable_bytes else _QUIET_NS
+        is_needed = self._is_full() or (self._is_quiet(quiet_ns) and bool(self._members_below(reserve)))
         return is_needed and self._can_write(_MARKER_BYTES)
 
     def _should_flush_early(self) -> bool:

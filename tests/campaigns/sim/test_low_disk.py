@@ -98,6 +98,24 @@ async def test_a_chosen_merge_is_installed_and_released_without_a_write(world, s
 
 
 @simulated
+async def test_a_follower_without_space_does_not_make_a_queue_take_snapshots_all_the_time(world):
+    """Bug: each snapshot chose a merge of the new tombstones, and each merge caused another snapshot."""
+    leader = world.leader()
+    leader.config = replace(leader.config, snapshot=replace(leader.config.snapshot, interval_entries=10_000))
+    await fill([follower(world)], HARD_RESERVE)
+    snapshots = set()
+    for second in range(90):
+        put = command.encode_put("jobs", str(second + 1), command.pack_value(0))
+        for step in put, command.encode_delete("jobs", str(second)):
+            await ask(world, lambda node, step=step: node.write(step))
+        if second == 1:
+            await ask(world, lambda node: node.snapshot())
+        await asyncio.sleep(1)
+        snapshots.add(leader.snapshots.newest)
+    assert 2 < len(snapshots) < 10
+
+
+@simulated
 async def test_a_disk_without_space_for_a_marker_keeps_its_leader(world):
     await write_files(world, FULL_TIER)
     await asyncio.sleep(2)
