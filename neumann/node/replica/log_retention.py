@@ -28,7 +28,14 @@ class LogRetention:
     That log is kept up to `retain_bytes_max`.
     """
 
-    def __init__(self, context: Context, snapshots: Snapshots, watched_after: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        context: Context,
+        snapshots: Snapshots,
+        watched_after: Callable[[], int],
+        archiving_start_index: int,
+    ) -> None:
+        self._archiving_start_index = archiving_start_index
         self._watched_after = watched_after
         self._context = context
         self._snapshots = snapshots
@@ -39,6 +46,8 @@ class LogRetention:
 
     def spare(self) -> list[SegmentInfo]:
         """The segments that only `retain_entries` keeps, oldest first."""
+        if self._context.state.applied.index < self._archiving_start_index:
+            return []  # After a restart, archiving appears to be off until that entry is applied again.
         through = self._droppable_through(retain_entries=0)
         return [segment for segment in self._context.wal.segments()[:-1] if segment.last_index <= through]
 

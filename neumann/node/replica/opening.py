@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import NamedTuple
 
@@ -111,6 +112,8 @@ class DurableState(NamedTuple):
     skipped_segments: tuple[str, ...]
     """Segments before the log's base. Corruption separates them from the log."""
     skipped_entries: Skipped
+    archiving_start_index: int
+    """The entry after the manifest that switches archiving on, or 0."""
 
 
 def _open_replica(
@@ -171,7 +174,15 @@ def _open_replica(
         _corruption(recovery, log_loss),
         recovery.before,
         read_skipped(disk, paths, manifest, headers, config.limits.watch_bytes_max),
+        _archiving_start_index(headers, manifest),
     )
+
+
+def _archiving_start_index(headers: Sequence[FrameHeader], manifest: Manifest) -> int:
+    if manifest.archiving.on:
+        return 0
+    archived = (header.last_index for header in headers if header.kind is Kind.ARCHIVED)
+    return next((index for index in archived if index > manifest.point.index), 0)
 
 
 def _corruption(recovery: Recovery, log_loss: LogLoss) -> tuple[tuple[str, str], ...]:

@@ -141,7 +141,9 @@ class Replica(Context):
         self.snapshots = Snapshots(
             self, self.repair, opened.manifest, opened.manifest_digest, opened.published
         )
-        self.retention = LogRetention(self, self.snapshots, lambda: changes.known_after)
+        self.retention = LogRetention(
+            self, self.snapshots, lambda: changes.known_after, opened.archiving_start_index
+        )
         reclaimer = Reclaimer(self, self.repair, self.peers, self.snapshots, self.retention)
         self.space = SpaceWatch(self, reclaimer.reclaim)
         corrupt_files = CorruptFiles(self, self.snapshots, self.retention)
@@ -256,6 +258,8 @@ class Replica(Context):
     async def start(self) -> None:
         """Start the clock of the core and the work on the files."""
         await self.snapshots.checkpointer.start()
+        if self.space.is_short:  # otherwise the first writes could overtake the refusal
+            await self.space.check()
         if self.has_ended:  # a message may have ended it meanwhile
             return
         self._due_s = asyncio.get_running_loop().time()

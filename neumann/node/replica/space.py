@@ -65,12 +65,12 @@ class SpaceWatch:
     async def _run(self) -> None:
         try:
             while True:
-                await self._check()
+                await self.check()
                 await asyncio.sleep(_INTERVAL_S)
         except Exception as error:
             self._context.fail(error)
 
-    async def _check(self) -> None:
+    async def check(self) -> None:
         """Measure the free space, and reclaim what is possible before any write is refused."""
         run = self._context.io_threads.io.run
         try:

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
+import neumann
 from neumann.config import Config
+from neumann.errors import DiskFull
 from neumann.format import names
 from neumann.format.special import Publish
 from neumann.node.node import Node
@@ -142,3 +144,41 @@ async def test_log_that_a_member_lacks_outlasts_the_snapshots_until_the_member_i
         replica.peers.silence_ns = 0
         await _reclaim(replica, free_bytes)
         assert _published(replica) == remaining and replica.wal.base.index >= lacked_index
+
+
+def _without_space(config: Config) -> Config:
+    return replace(config, store=replace(config.store, disk_free_bytes_min=10**15))
+
+
+async def test_a_restart_keeps_the_log_for_an_archive_that_began_after_the_newest_snapshot(
+    tmp_path: Path,
+) -> None:
+    """Bug: archiving counted as off until the log was replayed, so unarchived log was dropped (R7)."""
+    async with one_node(_config(tmp_path)) as node:
+        base = (await _with_history(node)).wal.base
+    config = _config(tmp_path, archive_command="false %p")
+    async with one_node(config) as node:
+        await until(lambda: node.replica.state.archiving.on, "archiving is on")
+        assert not node.replica.manifest.archiving.on
+        crashed = shutil.copytree(config.node.data_dir, tmp_path / "crashed")
+    config = replace(config, node=replace(config.node, data_dir=str(crashed)))
+    async with one_node(_without_space(config)) as node:
+        await until(lambda: node.replica.space.refusal is not None, "the free space is checked")
+        assert node.replica.wal.base == base
+
+
+async def test_the_first_write_after_a_start_is_refused(tmp_path: Path) -> None:
+    """Bug: it overtook the first check, so a program with short runs used up the reserve."""
+    for _ in range(5):
+        async with neumann.open(tmp_path / "store", disk_free_bytes_min=10**15) as db:
+            with pytest.raises(DiskFull):
+                await db.put("t", "k", 1)
+
+
+async def test_a_lower_retain_entries_gives_up_the_log_of_watches(tmp_path: Path) -> None:
+    config = _config(tmp_path, watch_bytes_max=2**24)
+    async with one_node(config) as node:
+        published_index = (await _with_history(node)).snapshots.published_index
+    config = replace(config, wal=replace(config.wal, retain_entries=1000))
+    async with one_node(_without_space(config)) as node:
+        await until(lambda: node.replica.wal.base.index >= published_index, "the log is dropped")
