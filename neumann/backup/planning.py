@@ -17,6 +17,7 @@ from neumann.backup.archive import backups_only
 from neumann.backup.archive.catalog import Catalog, restore_points
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.files.header_cache import known_files, open_log, remember_read
+from neumann.backup.files.lost_timelines import lost_timelines
 from neumann.backup.files.repository import BACKUP, Backup, RepositoryFiles
 from neumann.backup.files.verdict import verdict_of
 from neumann.backup.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
@@ -116,7 +117,9 @@ def _path_finder(
         return PathFinder(env, request, check)
     known = known_files(repository) if catalog is None else {}
     suspects = _suspects(repository) if check is not None else {}
-    return PathFinder(env, request, check, known, partial(recorded_evidence, repository), suspects)
+    only_reads_the_past = check is None and request.target.kind is not TargetKind.LATEST
+    lost = None if only_reads_the_past else partial(lost_timelines, repository)
+    return PathFinder(env, request, check, known, partial(recorded_evidence, repository), suspects, lost)
 
 
 def _suspects(repository: RepositoryFiles) -> dict[str, str]:

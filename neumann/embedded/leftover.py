@@ -15,8 +15,10 @@ from neumann.backup.archive import claim
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.conflict import Conflict
 from neumann.backup.archive.search import Query, search
+from neumann.backup.archive.writes import last_index
 from neumann.backup.files.access import backends_of, open_repository
 from neumann.backup.files.header_cache import open_log, with_histories
+from neumann.backup.files.lost_timelines import lost_successors
 from neumann.backup.restore import swap
 from neumann.backup.restore.adopt import read_identity
 from neumann.backup.standing import Directory, Leftover, standing_of_directory
@@ -43,8 +45,10 @@ COMPARE_S = 15.0
 def compare(env: Env, config: Config) -> Leftover:
     """Blocks, and holds no lock while it reads the repository. Logs a conflict with `latest`.
 
-    Raises WrongHistory for rows of another cluster, and Unavailable as `keep_uncompared` does."""
+    Raises WrongHistory for rows of another cluster, ArchiveGap if the repository has lost the files of a
+    later run, and Unavailable as `keep_uncompared` does."""
     paths, location = Paths(config.node.data_dir), config.backup.protect
+    lost = None
     try:
         if (member := _sole_member(env.disk, paths, config.node.id)) is None:
             return Leftover.KEPT
@@ -63,13 +67,18 @@ def compare(env: Env, config: Config) -> Leftover:
                 with_histories(archive, repository.backups(with_records=False))
             clusters = archive.cluster_ids() or claim.owners(repository.backend)
             if not clusters or manifest.history.cluster_id in clusters:
-                return _compare_in_cluster(env.disk, config, manifest.history, own, is_empty, archive)
-            if is_empty:
+                history = manifest.history
+                state = _compare_in_cluster(env.disk, config, history, own, is_empty, archive)
+                if state is Leftover.KEPT:  # otherwise the restore checks this
+                    lost = lost_successors(repository, archive, history, last_index(own, history.timeline))
+                if lost is None:
+                    return state
+            elif is_empty:
                 return Leftover.EMPTY
     except (NeumannError, OSError) as error:
         keep_uncompared(env, config, str(error))
         return Leftover.KEPT
-    raise WrongHistory(
+    raise lost or WrongHistory(
         f"{paths.root} has rows of cluster {manifest.history.cluster_id.hex()}, and {location} is the "
         f"repository of cluster {min(clusters).hex()}",
         remedy=f"correct the path or protect; or, to restore instead, move {paths.root} elsewhere",

@@ -253,9 +253,9 @@ class LogReader:
                 known[name] = KnownSegment(self._size(path), scan)
         return known
 
-    def known_scans(self, timeline: Timeline) -> dict[str, SegmentScan]:
-        """What `known` has of this timeline, by path, including files that are no longer there."""
-        return {path: one.scan for path, one in self._known.items() if one.scan.header.timeline == timeline}
+    def known_scans(self) -> dict[str, SegmentScan]:
+        """What `known` has, by path, including files that are no longer there."""
+        return {path: one.scan for path, one in self._known.items()}
 
 
 def _key_of(scan: SegmentScan) -> SegmentKey:

@@ -11,15 +11,19 @@ Its "plain_bytes" has the sizes of compressed segments before compression. Relea
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from neumann.backends.base import Entry
 from neumann.backup.files.repository import LOG, RepositoryFiles
+from neumann.errors import BadInput
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import LogPoint, Timeline
 
 _REPORTED = "reported"
+_PREFIX = "seals-"
 
 
 class Stamp(NamedTuple):
@@ -94,5 +98,13 @@ class ProbeCache:
         repository.write_record(LOG, _record_name(timeline), {"files": files, "plain_bytes": plain_bytes})
 
 
+def probed_timelines(record_names: Iterable[str]) -> Iterator[Timeline]:
+    """The timelines that have a cache among these records of the kind `log`."""
+    for name in record_names:
+        if name.startswith(_PREFIX):
+            with contextlib.suppress(BadInput):  # a stray file, which checks report
+                yield Timeline.parse(name.removeprefix(_PREFIX))
+
+
 def _record_name(timeline: Timeline) -> str:
-    return f"seals-{timeline}"
+    return f"{_PREFIX}{timeline}"

@@ -16,6 +16,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.archive.writes import Span, Writes, writes_in
 from neumann.backup.files.header_cache import open_log, with_histories
+from neumann.backup.files.lost_timelines import lost_timelines
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.errors import Corrupt, RefusedByState, WrongHistory
 from neumann.format import manifest as manifest_format
@@ -35,7 +36,7 @@ def retire(
     that it shares with a retired timeline that is not named.
     """
     catalog = _catalog(repository)
-    named = [timelines.find_timeline(catalog.histories, one).timeline for one in wanted]
+    named = [_find(repository, catalog, text) for text in wanted]
     if running in map(str, named):
         raise RefusedByState(
             f"the running cluster is on timeline {running}",
@@ -55,11 +56,22 @@ def retire(
 
 def reinstate(repository: RepositoryFiles, wanted: Sequence[str]) -> list[Timeline]:
     """Undo `retire`."""
-    histories = _catalog(repository).histories
-    named = [timelines.find_timeline(histories, one).timeline for one in wanted]
+    catalog = _catalog(repository)
+    named = [_find(repository, catalog, text) for text in wanted]
     for timeline in named:
         repository.remove(_marker(timeline))
     return named
+
+
+def _find(repository: RepositoryFiles, catalog: Catalog, text: str) -> Timeline:
+    """A timeline whose files are lost must be named in full."""
+    try:
+        return timelines.find_timeline(catalog.histories, text).timeline
+    except WrongHistory:
+        lost = [trace.timeline for trace in lost_timelines(repository, catalog)]
+        if text not in map(str, [*lost, *catalog.retired]):
+            raise
+        return Timeline.parse(text)
 
 
 def _check_retirement(

@@ -75,7 +75,9 @@ def recorded_evidence(
 
 def _from_headers(repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath) -> Iterator[Evidence]:
     timeline, source = path.cut.history.timeline, "the cache of log headers"
-    scans = catalog.reader.known_scans(timeline)
+    scans = {
+        file: scan for file, scan in catalog.reader.known_scans().items() if scan.header.timeline == timeline
+    }
     evidence = [(file, Evidence(scan.last.index, source, scan.last_time_ns)) for file, scan in scans.items()]
     # The last part of a segment has its seal too, but does not begin where that segment does.
     if last := max((file for file in scans if file.endswith(names.SEGMENT)), default=""):

@@ -1,7 +1,7 @@
 """Refuses `latest` when its timeline is known to have gone further than the restore reaches.
 
 A log that has lost its last files, as after an interrupted rsync, looks complete. Only a later backup or a
-record (evidence.py) can show the loss.
+record (evidence.py) can show the loss. The same holds for a later timeline that has lost all its files.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import NamedTuple
 from neumann.backup.archive import backups_only
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import contradiction
+from neumann.backup.files.lost_timelines import LostTimeline
 from neumann.backup.restore.path import RecoveryPath
 from neumann.errors import ArchiveGap
 from neumann.format import names
@@ -53,6 +54,9 @@ class Evidence(NamedTuple):
 RecordedEvidence = Callable[[Catalog, RecoveryPath, Container[str]], Iterable[Evidence]]
 """Reads what records show about the timeline of a path's cut, except those of the backups with these ids."""
 
+LostTimelines = Callable[[Catalog, int], list[LostTimeline]]
+"""`lost_timelines` of files/lost_timelines.py, for one repository."""
+
 
 def evidence_beyond(
     catalog: Catalog, path: RecoveryPath, directory: str, recorded: RecordedEvidence | None
@@ -88,22 +92,36 @@ def is_gone_from(catalog: Catalog, timeline: Timeline, index: int) -> bool:
 def refusal(catalog: Catalog, path: RecoveryPath, evidence: Evidence) -> ArchiveGap:
     """The error for a path that ends before the evidence."""
     cut = path.cut
-    when = time_text(cut.time_ns) if cut.time_ns else "the empty initial state"
-    note = f"; {path.note}" if path.note else ""
     finding = f"shows that it reached index {evidence.reached_index}"
     if evidence.reached_index <= cut.index:
         segment = names.segment_name(cut.history.timeline, evidence.reached_index)
         finding = f"names {segment}, which is gone together with any log that followed it"
+    subject = f"the end of timeline {cut.history.timeline} is missing: it"
+    return _refusal(catalog, path, subject, f"{evidence.source} {finding}", evidence.reached_index)
+
+
+def superseded(catalog: Catalog, path: RecoveryPath, lost: LostTimeline) -> ArchiveGap:
+    """The error for a path that ends before a lost timeline."""
+    error = _refusal(catalog, path, f"timeline {path.cut.history.timeline}", str(lost), lost.reached_index)
+    error.detail["lost_timeline"] = str(lost.timeline)
+    return error
+
+
+def _refusal(
+    catalog: Catalog, path: RecoveryPath, subject: str, finding: str, known_index: int
+) -> ArchiveGap:
+    cut = path.cut
+    when = time_text(cut.time_ns) if cut.time_ns else "the empty initial state"
+    note = f"; {path.note}" if path.note else ""
     return ArchiveGap(
-        f"the end of timeline {cut.history.timeline} is missing: it can be restored up to index {cut.index} "
-        f"({when}), but {evidence.source} {finding}{note}",
+        f"{subject} can be restored up to index {cut.index} ({when}), but {finding}{note}",
         remedy=f"copy the missing files there, or choose index {cut.index} instead of `latest`",
         detail={
             "reason": LOST_END,
             "timeline": str(cut.history.timeline),
             "last_index": cut.index,
             "last_time_ns": cut.time_ns,
-            "known_index": max(evidence.reached_index, cut.index),
+            "known_index": max(known_index, cut.index),
             "has_log": not catalog.is_empty,
         },
     )

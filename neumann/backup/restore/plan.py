@@ -21,6 +21,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.compressed import MISSING_LOG, compressed_error, compressed_files
 from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.targets import Target, TargetKind
+from neumann.backup.files.lost_timelines import LostTimeline
 from neumann.backup.restore import lost_end, newest_backup
 from neumann.backup.restore.base_tables import check_tables, find_tables
 from neumann.backup.restore.bases import CANDIDATES, has_nearer_base, unlikely_backups
@@ -49,6 +50,7 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.format import names
+from neumann.format.history import Seen
 from neumann.format.names import SNAPSHOTS, WAL, Paths
 from neumann.storage.store.manifests import load_newest
 
@@ -128,7 +130,8 @@ class Choice(NamedTuple):
 class PathFinder:
     """Makes plans from the locations of `request`. `known` is cached metadata of the archive's segments.
     Without a `check`, no table file is looked at. `recorded` reads the evidence of a lost end of the log.
-    `suspects` has the problem of each backup that is recorded as corrupt, by id."""
+    `suspects` has the problem of each backup that is recorded as corrupt, by id. `lost_timelines` finds the
+    timelines of which only records are left."""
 
     def __init__(
         self,
@@ -138,8 +141,10 @@ class PathFinder:
         known: Mapping[str, KnownSegment] | None = None,
         recorded: lost_end.RecordedEvidence | None = None,
         suspects: Mapping[str, str] | None = None,
+        lost_timelines: lost_end.LostTimelines | None = None,
     ) -> None:
         self._env = env
+        self._lost_timelines = lost_timelines
         self._check = check
         self._recorded = recorded
         self._known = known or {}
@@ -153,10 +158,11 @@ class PathFinder:
         catalog: Catalog | None = None,
         corrupt: Mapping[str, str] | None = None,
         evidence: lost_end.Evidence | None = None,
+        lost: list[LostTimeline] | None = None,
     ) -> Plan:
         """Raises what `find_path` raises, and NotFound for a missing location. The `catalog` of an earlier
-        plan has the log that it has downloaded. `corrupt` is as in `Plan`. `evidence` is what a first attempt
-        has found of later log."""
+        plan has the log that it has downloaded. `corrupt` is as in `Plan`. `evidence` and `lost` are what a
+        first attempt has found of later log and of later timelines."""
         env, corrupt = self._env, corrupt or {}
         archive = self._list_archive(request, catalog)
         check = partial(self._check_base, corrupt)
@@ -173,14 +179,26 @@ class PathFinder:
         catalog, path = archive.catalog, choice.path
         notes = choice.notes + _check_target(request, archive, choice)
         notes += notes_on_path(catalog, path, follows_running=bool(request.running and not request.timeline))
-        if evidence is not None and evidence.shows_loss(catalog, path):
+        is_first_attempt = lost is None
+        if lost is None:
+            evidence, lost = self._read_evidence(request, archive, path)
+        if (refusal := _refusal_for_loss(request, catalog, path, evidence, lost)) is not None:
+            if is_first_attempt:  # A running cluster may have written the records after the log was listed.
+                return self.plan(request, None, corrupt, evidence, lost)
             _refuse_compressed(catalog)
-            raise lost_end.refusal(catalog, path, evidence)
-        if evidence is None and request.target.kind is TargetKind.LATEST:
-            evidence = lost_end.evidence_beyond(catalog, path, archive.backups, self._recorded)
-            if evidence is not None:  # A running cluster may have written it after the log was listed.
-                return self.plan(request, None, corrupt, evidence)
+            raise refusal
+        for trace in lost:  # The new timeline must outrank a lost one, and reuse none of its indexes.
+            path = path._replace(seen=path.seen | Seen(trace.timeline.counter, trace.reached_index))
         return Plan(request, catalog, path, tuple(notes), self, corrupt, choice.memberships)
+
+    def _read_evidence(
+        self, request: Request, archive: Archive, path: RecoveryPath
+    ) -> tuple[lost_end.Evidence | None, list[LostTimeline]]:
+        evidence, after_index = None, path.seen.index
+        if request.target.kind is TargetKind.LATEST:
+            evidence = lost_end.evidence_beyond(archive.catalog, path, archive.backups, self._recorded)
+            after_index = path.cut.index
+        return evidence, self._lost_timelines(archive.catalog, after_index) if self._lost_timelines else []
 
     def _list_archive(self, request: Request, catalog: Catalog | None) -> Archive:
         files = self._env.backends
@@ -220,6 +238,22 @@ class PathFinder:
             raise Corrupt(corrupt[snapshot.directory])
         if self._check is not None:
             self._check(files, snapshot)
+
+
+def _refusal_for_loss(
+    request: Request,
+    catalog: Catalog,
+    path: RecoveryPath,
+    evidence: lost_end.Evidence | None,
+    lost: list[LostTimeline],
+) -> ArchiveGap | None:
+    if evidence is not None and evidence.shows_loss(catalog, path):
+        return lost_end.refusal(catalog, path, evidence)
+    if request.target.kind is TargetKind.LATEST and not request.timeline:
+        for trace in lost:
+            if trace.supersedes(catalog, path.cut.history):
+                return lost_end.superseded(catalog, path, trace)
+    return None
 
 
 def locate_base(files: Files, snapshot: Snapshot) -> None:

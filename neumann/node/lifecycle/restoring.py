@@ -17,6 +17,7 @@ from neumann.backends.location import resolve
 from neumann.backup import automatic_restore
 from neumann.backup.archive import claim
 from neumann.backup.files.access import open_repository
+from neumann.backup.files.repository import BACKUP, CHECK, LOG, RECORDS
 from neumann.backup.restore import downloaded, swap
 from neumann.config import Config
 from neumann.config.by_name import decode_config, encode_config
@@ -45,8 +46,7 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
         roots = repo, f"{repo}/{names.ENCRYPTED}"  # a wrong or missing key must not hide backups
         records = {name for root in roots for name in env.backends.list(f"{root}/{names.CLAIM}")}
         records &= {names.CLAIM_OWNER, names.CLAIM_USED}  # a killed writer may have left a temporary file
-        paths = [f"{root}/{each}" for root in roots for each in (names.WAL, names.SNAPSHOTS)]
-        has_backups = bool(records) or any(map(env.backends.list, paths))
+        has_backups = bool(records) or any(_shows_backups(env, root) for root in roots)
         if records == {names.CLAIM_OWNER} and _is_unused(env, config):
             reason = f"the cluster that claimed {repo} has uploaded nothing: continuing from its empty state"
             return Decision(Action.RESTORE, reason, "wait", is_about_repository=True)
@@ -67,6 +67,14 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
         f"no node has data, and {repo} has backups of a cluster; a new one needs another repository",
         run_stopped(config.node.id, "restore", "--repo", repo, "--until", "latest"),
     )._replace(has_backups=True)
+
+
+def _shows_backups(env: Env, root: str) -> bool:
+    """An interrupted copy may have nothing but the records, which sort first."""
+    if any(env.backends.list(f"{root}/{folder}") for folder in (names.WAL, names.SNAPSHOTS)):
+        return True
+    kinds = [kind for kind in env.backends.list(f"{root}/{RECORDS}") if kind in (BACKUP, CHECK, LOG)]
+    return any(env.backends.list(f"{root}/{RECORDS}/{kind}") for kind in kinds)
 
 
 def _is_unused(env: Env, config: Config) -> bool:

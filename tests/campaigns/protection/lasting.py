@@ -23,6 +23,7 @@ from neumann.backup.retention.policy import Keep
 from neumann.errors import DiskFull, NeumannError, RefusedByState
 from neumann.format import names
 from neumann.storage.wal.segment_file import SEAL_BYTES_MAX, seal_frame
+from tests.campaigns.protection.partial_copies import PartialCopies
 from tests.campaigns.protection.properties import Damage, Properties
 from tests.campaigns.protection.scenario import Scenario
 from tests.campaigns.protection.world import DAY_S, Unversioned
@@ -38,6 +39,7 @@ FAULTS = (
     "pause",
     "two_corrupt_files",
     "lost_log",
+    "partial_copies",
 )
 _FAILED_REPAIRS = 3
 _JOBS_S = 7.0
@@ -309,6 +311,19 @@ class Lasting(Scenario):
                 self.world.note("object deleted", key)
                 del objects[key]
         self.properties.check_latest(protected_index=self.writes[-1][0])
+        await self._boot()
+
+    async def partial_copies(self):
+        """One more run, of which copies of the repository have only some files."""
+        site = self.properties
+        earlier = site.undamaged_objects()
+        await self.pause()
+        await self._work_and_wait(days=1)
+        await self.until_safe()
+        await self._write(3)
+        await self._stop()
+        protected = [index for index, _, _ in self.writes]
+        PartialCopies(self.world, earlier, site.undamaged_objects(), protected).check()
         await self._boot()
 
     async def full_disk(self):

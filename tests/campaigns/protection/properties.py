@@ -103,6 +103,14 @@ class Properties:
             if time_ns > world.clock.wall_ns() - world.backup.keep_full_days * DAY_NS:
                 self._must_restore("kept by retention", hidden, target)
 
+    def undamaged_objects(self):
+        """The stored objects, with the original in place of each corrupt one."""
+        return self._objects(self.damage)
+
+    def _objects(self, undone):
+        originals = {id(damage.stored): damage.original for damage in undone}
+        return {key: originals.get(id(data), data) for key, data in self.storage.objects.items()}
+
     def _hidden(self):
         return [damage for damage in self.damage if not damage.is_recorded]
 
@@ -112,9 +120,8 @@ class Properties:
 
     def _copy(self, undone=()):
         """(Env, repository) of the stored bytes, without the `undone` damage."""
-        world, originals = self.world, {id(damage.stored): damage.original for damage in undone}
-        objects = {key: originals.get(id(data), data) for key, data in self.storage.objects.items()}
-        storage = Storage(objects, bad_sectors=self.storage.bad_sectors)
+        world = self.world
+        storage = Storage(self._objects(undone), bad_sectors=self.storage.bad_sectors)
         env = world.file_env(SimDisk(), {self.location: storage})
         return env, RepositoryFiles(env.backends, self.location, b"judge", world.key_file)
 

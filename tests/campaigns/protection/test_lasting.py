@@ -17,7 +17,9 @@ def test_a_seed(seed, tmp_path):
 @pytest.mark.parametrize("seed", [0, 2], ids=["directory", "bucket"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_alone(fault, seed):
-    outcome = {"two_corrupt_files": "one of two files repaired", "lost_log": "latest refused"}.get(
-        fault, fault
-    )
+    outcome = {
+        "two_corrupt_files": "one of two files repaired",
+        "lost_log": "latest refused",
+        "partial_copies": "losses accepted",
+    }.get(fault, fault)
     assert simulate(seed, faults=[fault], kind=Lasting).counts[outcome]
