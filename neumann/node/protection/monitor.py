@@ -208,7 +208,7 @@ class Monitor:
         return self.corruption(self.view) if self.view is not None else ""
 
     def corruption(self, view: View) -> str:
-        """Why `latest` cannot be restored from the repository, or ""."""
+        """Why `latest` cannot be restored from the repository, or is not known to be restorable; else ""."""
         base = view.findings.base
         if cold := view.findings.cold_backup:
             return (
@@ -222,11 +222,20 @@ class Monitor:
                 f"a lifecycle rule of the bucket has moved {base.cold[0]}, which backup {base.backup} "
                 f"in {self._location} needs, to cold storage"
             )
-        if base.is_changed:
-            return f"a table file of backup {base.backup} has changed in {self._location}"
         if (verdict := view.findings.verdict(base.backup)).has_failed:
             return f"backup {base.backup} in {self._location} failed its last check: {verdict.problem}"
-        return self._gap(view)
+        return self._gap(view) or self.pending_check()
+
+    def pending_check(self) -> str:
+        """Describes the check of the base backup, if only that is needed to vouch for `latest`; else "".
+
+        A listing cannot tell a modified table file from one that `cp -a` has moved to a new disk."""
+        view = self.view
+        if view is None or (base := view.findings.base) is None or not base.is_changed:
+            return ""
+        if view.findings.verdict(base.backup).has_failed or self._gap(view):
+            return ""
+        return f"backup {base.backup} in {self._location} is being checked: its files were moved or modified"
 
     def _gap(self, view: View) -> str:
         timeline = self._history.timeline

@@ -61,6 +61,8 @@ class Report:
         if (standing := self._monitor.rivals.standing) is not None and not standing.has_writes:
             return standing.problem
         if lack := self._monitor.lack_of_files():
+            if lack == self._monitor.pending_check():
+                return Problem("starting", lack, _WAIT)
             return Problem("restore", f"the latest state cannot be restored: {lack}", _AUTOMATIC)
         return None
 
@@ -85,7 +87,12 @@ class Report:
         )
         base = view.findings.base if view is not None else None
         window = None
-        if base is not None and not is_broken and not self._monitor.is_stale and stream.is_confirmed:
+        if (
+            base is not None
+            and not (is_broken or base.is_changed)
+            and not self._monitor.is_stale
+            and stream.is_confirmed
+        ):
             last_index, last_ns = max((stream.index, stream.time_ns), (base.point.index, base.time_ns))
             window = RestorableWindow(
                 str(self._history.timeline), base.point.index, last_index, base.time_ns, last_ns
@@ -142,6 +149,8 @@ class Report:
         if view.findings.uses_parent:
             cause = f"there is no backup since the restore yet, so {USES_PARENT}"
             yield Problem("restore", cause, _AUTOMATIC)
+        elif check := self._monitor.pending_check():
+            yield Problem("starting", check, _WAIT)
         elif corruption := self._monitor.corruption(view):
             remedy = COLD_REMEDY if view.findings.is_base_cold else _AUTOMATIC
             yield Problem("restore", f"the latest state cannot be restored: {corruption}", remedy)

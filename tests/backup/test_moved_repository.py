@@ -1,0 +1,43 @@
+"""Moving an intact repository to another disk raises no alarm."""
+
+import asyncio
+from unittest import mock
+
+from neumann import Repository
+from tests.backup.months import Months
+from tests.node.protection.simulated import simulated
+from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
+
+
+def test_the_attribute_files_of_macos_are_ignored(tmp_path):
+    months = Months(tmp_path)
+    months.pass_days(1)
+    repository = Repository(months.path)
+    assert repository.verify().ok
+    for path in list(months.path.rglob("*")):
+        path.with_name(f"._{path.name}").write_bytes(b"\0\5\26\7")
+    assert repository.verify().ok
+    assert not repository.expire(confirm=True).held
+
+
+@simulated
+async def test_moved_files_are_checked_and_not_called_unrestorable(it):
+    await it.start(FILE_SYSTEM)
+    await it.segments(1)
+    host, entry_of = it.world.leader(), MemoryBackend._entry
+    await host.process.call(host.node.admin.run("backup_now"))
+    await asyncio.sleep(20)
+    await host.stop()
+    checks = {key for key in it.keys(".json") if "/check/" in key}
+
+    def moved(backend, key):
+        entry = entry_of(backend, key)
+        return entry._replace(version=f"moved {entry.version}")
+
+    with mock.patch.object(MemoryBackend, "_entry", moved):
+        await host.boot()
+        for _ in range(200):
+            await asyncio.sleep(0.05)
+            assert not host.node.gauges().get("archive_broken")
+        await it.until_safe()
+    assert checks < {key for key in it.keys(".json") if "/check/" in key}
