@@ -45,7 +45,7 @@ from neumann.backup.files.retire import shared_writes
 from neumann.backup.integrity import missing_backup, read_backup
 from neumann.backup.manage import write_pin
 from neumann.backup.restore.losses import read_losses
-from neumann.backup.retention import inventory
+from neumann.backup.retention import inventory, limits
 from neumann.backup.tables import BackupTables
 from neumann.backup.verify import Scope, verify
 from neumann.env.files import read_file, size_of
@@ -546,7 +546,11 @@ def _copy_records(source: RepositoryFiles, target: RepositoryFiles, backup_ids: 
         here, there = source.records(kind), target.records(kind).good
         unreadable += here.unreadable.values()
         for name, record in here.good.items():
-            if (kind == CLUSTER or name in backup_ids) and there.get(name) != record:
+            if there.get(name) == record:
+                continue
+            if (kind, name) == (CLUSTER, limits.CONFIG):
+                limits.record_without_lowering(target, record)
+            elif kind == CLUSTER or name in backup_ids:
                 target.write_record(kind, name, record)
     pins, held = source.records(PIN), target.records(PIN)
     held_until = inventory.pin_ends(held)

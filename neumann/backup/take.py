@@ -7,7 +7,7 @@ RPC or in process, and automatic protection. `upload.py` does the copy.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 import neumann.upgrade_guard_legacy  # noqa: F401
@@ -16,7 +16,8 @@ from neumann.backup.archive.compressed import compressed_files
 from neumann.backup.files.extent import note_log
 from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import BACKUP, CLUSTER, RepositoryFiles
-from neumann.config import Config, hide
+from neumann.backup.retention import limits
+from neumann.config import Config
 from neumann.env.files import read_file
 from neumann.env.interfaces import Clock, Openable
 from neumann.errors import ArchiveGap, BadInput, NeumannError, OutcomeUnknown, RefusedByState, Unavailable
@@ -156,9 +157,7 @@ def _describe_cluster(repository: RepositoryFiles, info: Mapping[str, object], c
     """Store what a replacement cluster needs: the members, and the configuration without secrets."""
     repository.write_record(CLUSTER, "info", info)
     if config is not None:
-        sections = {section: keys for section, keys in asdict(config).items() if section != "security"}
-        sections["wal"]["archive_command"] = hide(sections["wal"]["archive_command"])
-        repository.write_record(CLUSTER, "config", {"cluster_id": info["cluster_id"], **sections})
+        limits.record_without_lowering(repository, limits.config_record(str(info["cluster_id"]), config))
 
 
 def _flush_archive(cluster: Cluster, manifest: Manifest) -> bool:

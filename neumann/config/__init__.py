@@ -25,6 +25,7 @@ from neumann.config.keys import (
 )
 from neumann.config.reader import (
     decode,
+    explicit_keys,
     from_dict,
     from_names,
     load,
@@ -51,6 +52,7 @@ __all__ = [
     "changes",
     "check",
     "decode",
+    "explicit_keys",
     "from_dict",
     "from_names",
     "hide",

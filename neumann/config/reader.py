@@ -73,6 +73,21 @@ def load(
     `environ` may hold anything; only NEUMANN_X__Y is read. `overrides` come from the command line, such as
     {"node.id": "n1"}; None among them means not given.
     """
+    given = _from_text(text, where) | _from_environ(environ or {})
+    for name, value in (overrides or {}).items():
+        section, _, key = name.partition(".")
+        assert key in _KEYS[section], name
+        if value is not None:
+            given[section, key] = _Given(value, "command line")
+    return _build(given)
+
+
+def explicit_keys(section: str, text: str, where: str, environ: Mapping[str, str]) -> set[str]:
+    """The keys of a section that TOML `text` or the environment sets. Raises ConfigError."""
+    return {key for name, key in _from_text(text, where) | _from_environ(environ) if name == section}
+
+
+def _from_text(text: str, where: str) -> dict[_Key, _Given]:
     import tomllib  # only where there is a file
 
     lines = dict(_key_lines(text))
@@ -80,14 +95,7 @@ def load(
         tree = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise _not_toml(error, text, where, lines) from error
-    given = _from_tree(tree, where, lines)
-    given |= _from_environ(environ or {})
-    for name, value in (overrides or {}).items():
-        section, _, key = name.partition(".")
-        assert key in _KEYS[section], name
-        if value is not None:
-            given[section, key] = _Given(value, "command line")
-    return _build(given)
+    return _from_tree(tree, where, lines)
 
 
 def decode(data: bytes) -> str:

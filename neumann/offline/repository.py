@@ -18,8 +18,8 @@ from neumann.backup.restore.adopt import stored_node_id
 from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.plan import Plan, Request, locate_base
-from neumann.backup.retention.policy import Keep
-from neumann.config import BackupConfig, Config, NodeConfig
+from neumann.backup.retention import limits
+from neumann.config import Config, NodeConfig
 from neumann.env.interfaces import Env
 from neumann.env.owner import PathLike, absolute_path, check_links, give_to_owner, path_text
 from neumann.errors import BadInput, BeyondArchive
@@ -75,7 +75,7 @@ class Repository:
     def list(self) -> listing.Listing:
         """List the backups, newest first, and the timelines with their restorable windows."""
         with opened(self.location, self._key_file) as (env, files):
-            return listing.list_repository(files, Keep.of(BackupConfig()), env.clock.wall_ns())
+            return listing.list_repository(files, limits.for_listing(files, {}), env.clock.wall_ns())
 
     def verify(
         self,
@@ -349,24 +349,27 @@ class Repository:
     ) -> expire.Expiry:
         """Apply the retention policy. One run marks files, and a run at least an hour later deletes them.
 
+        Each limit that you do not pass is the longer of its default and the store's own, which the repository
+        has recorded.
+
         Args:
             confirm: Mark and delete files. By default, the call only reports what it would do.
-            keep_days: Replaces the default of `[backup] keep_full_days`.
-            keep_min: Replaces the default of `[backup] keep_min`.
-            keep_weekly_days: Replaces the default of `[backup] keep_weekly_days`.
+            keep_days: Overrides `[backup] keep_full_days`.
+            keep_min: Overrides `[backup] keep_min`.
+            keep_weekly_days: Overrides `[backup] keep_weekly_days`.
             progress: Called with the work done and the total work.
 
         Raises:
             BadInput: A limit is less than 1.
+            Corrupt: The record of the store's limits cannot be read.
         """
-        limits = {"keep_days": keep_days, "keep_min": keep_min, "keep_weekly_days": keep_weekly_days}
-        for name, value in limits.items():
+        given = {"keep_days": keep_days, "keep_min": keep_min, "keep_weekly_days": keep_weekly_days}
+        for name, value in given.items():
             if value is not None and not value >= 1:  # also NaN
                 raise BadInput(f"{name} must be at least 1, not {value}")
-        keep = Keep.of(BackupConfig(), keep_days, keep_min)
-        if keep_weekly_days is not None:
-            keep = keep._replace(weekly_days=keep_weekly_days)
+        explicit = limits.options(keep_days, keep_weekly_days, keep_min)
         with opened(self.location, self._key_file) as (env, files):
+            keep = limits.as_keep(limits.for_expiry(files, explicit))
             return expire.expire(files, keep, env.clock.wall_ns, confirm=confirm, progress=progress)
 
     def pin(self, backup: str, *, until: datetime | None = None) -> manage.Pin:

@@ -71,7 +71,7 @@ def test_keep_min_keeps_that_many_verified_backups(months):
 
 
 def test_fewer_days_apply_to_all_backups(months):
-    keep = Keep.of(BackupConfig(keep_weekly_days=1), days=1)
+    keep = Keep.of(BackupConfig(keep_weekly_days=1, keep_full_days=1))
     assert len(expire_twice(months.repository(), keep)) == 3  # two, and the base of the first day
 
 

@@ -32,6 +32,7 @@ from neumann.backup.archive.conflict import Conflict
 from neumann.config.keys import BackupConfig
 from neumann.format.ids import Timeline
 from neumann.format.times import NS_PER_S, time_text
+from neumann.remedy import admin_command
 
 DAY_NS = 86_400 * NS_PER_S
 GAP_MAX_NS = 8 * DAY_NS
@@ -52,14 +53,13 @@ class Keep(NamedTuple):
     gap_ns: int = GAP_MAX_NS
 
     @classmethod
-    def of(cls, config: BackupConfig, days: int | None = None, least: int | None = None) -> Keep:
-        """The limits in [backup]. `days` overrides `keep_full_days`, and `least` overrides `keep_min`."""
-        full_days = config.keep_full_days if days is None else days
+    def of(cls, config: BackupConfig) -> Keep:
+        """The limits in [backup]."""
         return cls(
-            min(config.keep_snapshot_days, full_days),
-            full_days,
+            min(config.keep_snapshot_days, config.keep_full_days),
+            config.keep_full_days,
             config.keep_weekly_days,
-            config.keep_min if least is None else least,
+            config.keep_min,
             max(GAP_MAX_NS, round(config.backup_every * NS_PER_S) + DAY_NS),
         )
 
@@ -143,8 +143,7 @@ def plan(contents: Contents, keep: Keep) -> RetentionPlan:
     newest_first = sorted(contents.backups, key=_age, reverse=True)
     verified = own_verified(contents)
     if not verified:
-        why = f"no backup of timeline {contents.own} is verified: neumann-admin backup-verify"
-        return _keep_all(contents, 0, why)
+        return _keep_all(contents, 0, _lack_of_verified_backup(contents))
     newest_ns = verified[0].time_ns
     times = [backup.time_ns for backup in newest_first if backup.complete and backup.time_ns <= newest_ns]
     limits = keep.snapshot_days, keep.full_days, keep.weekly_days
@@ -182,6 +181,19 @@ def own_verified(contents: Contents) -> list[BackupItem]:
     own = dict(_ancestry(contents, contents.own))
     verified = (backup for backup in contents.backups if backup.verified and _is_on(backup, own))
     return sorted(verified, key=_age, reverse=True)
+
+
+def _lack_of_verified_backup(contents: Contents) -> str:
+    """The reason and its remedy. An archive whose snapshots are stored elsewhere has nothing to verify."""
+    own = dict(_ancestry(contents, contents.own))
+    verify = admin_command("backup-verify", *contents.options)
+    if any(backup.complete and _is_on(backup, own) for backup in contents.backups):
+        return f"no backup of timeline {contents.own} is verified: {verify}"
+    take = admin_command("backup", *contents.options)
+    return (
+        f"timeline {contents.own} has no backup here, and log expires only before a verified backup in the "
+        f"same repository; run this regularly on a node: {take} && {verify}"
+    )
 
 
 def _keep_all(contents: Contents, since_ns: int, why: str) -> RetentionPlan:

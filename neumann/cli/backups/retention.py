@@ -16,9 +16,10 @@ from neumann.backup.archive.targets import parse_time
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire as run_expire
 from neumann.backup.files import retire
-from neumann.backup.retention.policy import Keep
+from neumann.backup.retention import limits
+from neumann.backup.retention.limits import Limit
 from neumann.backup.verify import QUICK
-from neumann.cli import output
+from neumann.cli import output, settings
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import local, open_repository, repo_option, running_timeline
@@ -30,10 +31,15 @@ from neumann.format.times import NS_PER_S, time_text
 _DATE = re.compile(r"\d{4}-\d\d-\d\d")
 
 
-def _keep(call: Call, repo: str | None, days: int | None = None, least: int | None = None) -> Keep:
-    """An embedded store's retention applies to its own repository, and not to one that --repo names."""
-    configured = call.config.backup if call.config is not None else BackupConfig()
-    return Keep.of(configured if repo else call.backup, days, least)
+def _configured_limits(call: Call, repo: str | None) -> dict[str, Limit]:
+    """The limits that the configuration sets explicitly. An embedded store's retention applies to its own
+    repository, and not to one that --repo names."""
+    section, keys = BackupConfig(), set[str]()
+    if call.config is not None:
+        section, keys = call.config.backup, settings.explicit_keys(call.config_path, "backup")
+    if not repo and call.backup != section:
+        section, keys = call.backup, set(limits.KEYS)
+    return {key: Limit(getattr(section, key), "configuration") for key in limits.KEYS if key in keys}
 
 
 @subcommand("backup-list")
@@ -47,7 +53,8 @@ def backup_list(call: Call, repo: str | None) -> None:
     """
     with open_repository(call, repo) as repository:
         report = check(call, repository, QUICK)
-        body = listing.listing_json(repository, _keep(call, repo), time.time_ns(), report)
+        keep = limits.for_listing(repository, _configured_limits(call, repo))
+        body = listing.listing_json(repository, keep, time.time_ns(), report)
     finish(call, report, body, list(_list_lines(body)))
 
 
@@ -108,27 +115,37 @@ def expire(
     """Delete the backups and log files that retention no longer keeps.
 
     By default it keeps every point in time of the last 30 days, every backup of 7 days, one a day for 30
-    days, one a week for a year, and pinned backups. [backup] sets these limits. Ages count from the newest
-    verified backup, so nothing expires once backups stop.
+    days, one a week for a year, and pinned backups. Ages count from the newest verified backup, so nothing
+    expires once backups stop.
+
+    A limit that no option or key in [backup] sets is the longer of its default and the store's own, which the
+    repository has recorded. The output shows each limit and its source.
 
     One run marks files for deletion, and a run at least an hour later deletes them. Until then, backup-pin
     can still keep a backup. If the repository is too full for the marks, expired backups are deleted
     immediately, oldest first, until the marks fit.
     """
-    keep, running = _keep(call, repo, keep_days, keep_min), running_timeline(call, is_guard=confirm)
-    if keep_weekly_days is not None:
-        keep = keep._replace(weekly_days=keep_weekly_days)
+    explicit = _configured_limits(call, repo) | limits.options(keep_days, keep_weekly_days, keep_min)
+    running = running_timeline(call, is_guard=confirm)
     with open_repository(call, repo) as repository, output.progress("deleting", quiet=call.quiet) as advance:
+        applied = limits.for_expiry(repository, explicit)
+        keep = limits.as_keep(applied)
         expiry = run_expire(
             repository, keep, time.time_ns, confirm=confirm, running=running, progress=advance
         )
     body = {"repo": repository.location, "done": confirm, **listing.expiry_json(expiry)}
-    notes = []
+    body["limits"] = {key: limit._asdict() for key, limit in applied.items()}
+    notes = [_limits_line(applied)]
     if expiry.marked or expiry.waiting:
         notes.append("`expire --confirm` deletes a file an hour or more after it was marked")
     if not confirm and (expiry.deleted or expiry.marked):
         notes.append("nothing was changed: add --confirm")
     call.show(body, lambda: "\n".join([*_expiry_lines(body), *notes]))
+
+
+def _limits_line(applied: dict[str, Limit]) -> str:
+    shown = {key: limit for key, limit in applied.items() if key.startswith("keep_")}
+    return "limits       " + ", ".join(f"{key} {value} ({source})" for key, (value, source) in shown.items())
 
 
 def _expiry_lines(body: dict[str, Any]) -> Iterator[str]:

@@ -22,6 +22,7 @@ from neumann.node.protection import helper_jobs
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.monitor import Monitor
+from neumann.node.protection.recorded_limits import RecordedLimits
 from neumann.node.protection.report import USES_PARENT, Report
 from neumann.node.protection.schedule import Schedule
 from neumann.node.protection.stream import Stream
@@ -50,7 +51,8 @@ class Leadership:
         self.stream = Stream(replica, self._backend, calls, self._failures)
         monitor = Monitor(replica, self.location, self._repository, self.stream, calls, self._failures)
         self._monitor = monitor
-        self.schedule = Schedule(node, replica, self.location, self.stream, monitor, self._failures)
+        limits = RecordedLimits(node, self._history.cluster_id, self._repository, monitor, calls)
+        self.schedule = Schedule(node, replica, self.location, self.stream, monitor, self._failures, limits)
         self.report = Report(
             node, replica, self.location, self.stream, monitor, self.schedule, self._failures
         )
@@ -152,6 +154,8 @@ class Leadership:
             return view.fault is not None or not (is_busy or self._monitor.corruption(view))
 
         await self.replica.wait_until(is_over)
+        if not self._failures.steps:
+            await self.schedule.record_limits()
 
     def needs_overtime(self) -> bool:
         """Whether only the first backup of an automatically restored store, its check or expiry is left. Each
@@ -166,6 +170,8 @@ class Leadership:
         await self.stream.finish(through)
         if (view := self._monitor.view) is not None and view.findings.uses_parent:
             _log.warning("stopping before the first backup since the restore: %s", USES_PARENT)
+        elif check := self._monitor.pending_check():
+            _log.warning("stopping while %s", check)
         elif corruption := self._monitor.known_corruption():
             _log.warning("stopping, and the latest state cannot be restored yet: %s", corruption)
         elif self.schedule.steps and len(self.replica.raft.voters) == 1:

@@ -22,6 +22,7 @@ from neumann.node.protection import helper_jobs
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.log_limits import Replay
 from neumann.node.protection.monitor import Monitor, View, wait_for
+from neumann.node.protection.recorded_limits import RecordedLimits
 from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
 from neumann.storage.wal import SegmentInfo
@@ -60,6 +61,7 @@ class Schedule:
         stream: Stream,
         monitor: Monitor,
         failures: Failures,
+        limits: RecordedLimits,
     ) -> None:
         self.steps: list[tuple[str, str]] = []
         self.verified: Verified | None = None
@@ -74,6 +76,7 @@ class Schedule:
         self._stream = stream
         self._monitor = monitor
         self._failures = failures
+        self._limits = limits
         self._is_requested = False
         self._last_step = ""
         self._has_expired = False
@@ -96,6 +99,7 @@ class Schedule:
         attempts = 0
         while True:
             await wait_for(self._monitor.changed, _SCHEDULE_S)
+            await self.record_limits()
             view = self._monitor.view
             if view is None or self._is_blocked(view):
                 continue
@@ -125,6 +129,11 @@ class Schedule:
             attempts = attempts + 1 if step in self._failures.steps or self._monitor.known_corruption() else 0
             if attempts > 1:
                 await self._pause(attempts)
+
+    async def record_limits(self) -> None:
+        """Update the retention limits in the repository, unless nothing may be written there now."""
+        if (view := self._monitor.view) is not None and not self._is_blocked(view):
+            await self._limits.update()
 
     async def _pause(self, attempts: int) -> None:
         pause_s = (

@@ -1,0 +1,57 @@
+"""Keeps the retention limits in the repository equal to the leader's, for an `expire` that runs elsewhere."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.retention import limits
+from neumann.config import BackupConfig
+from neumann.errors import NeumannError
+from neumann.node.node import Node
+from neumann.node.protection.hedging import Calls
+from neumann.node.protection.monitor import Monitor
+
+_log = logging.getLogger("neumann.protection")
+_PATIENCE_S = 10.0
+_RETRY_S = 60.0
+
+
+class RecordedLimits:
+    """Compares the record at the start of a term, after a reload, and after each backup, which writes it."""
+
+    def __init__(
+        self,
+        node: Node,
+        cluster_id: bytes,
+        repository: Callable[[], RepositoryFiles],
+        monitor: Monitor,
+        calls: Calls,
+    ) -> None:
+        self._node = node
+        self._cluster_id = cluster_id
+        self._repository = repository
+        self._monitor = monitor
+        self._calls = calls
+        self._compared: tuple[BackupConfig, str] | None = None
+        """The settings and the newest backup at the last comparison."""
+        self._retry_at_s = 0.0
+
+    async def update(self) -> None:
+        """Compare and rewrite the record if that is due. No restore needs it, so a failure is a warning."""
+        monitor, config = self._monitor, self._node.config
+        view = monitor.view
+        if view is None or view.fault is not None or monitor.conflict is not None:
+            return  # the repository may belong to another instance
+        current = config.backup, view.findings.base.backup if view.findings.base is not None else ""
+        if current == self._compared or monitor.now_s < self._retry_at_s:
+            return
+        record = limits.config_record(self._cluster_id.hex(), config)
+        try:
+            await self._calls.run(lambda: limits.record_as_leader(self._repository(), record), _PATIENCE_S)
+        except NeumannError as error:
+            self._retry_at_s = monitor.now_s + _RETRY_S
+            _log.warning("the retention limits in the repository may be outdated until a retry: %s", error)
+        else:
+            self._compared = current

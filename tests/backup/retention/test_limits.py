@@ -1,0 +1,106 @@
+"""`expire` follows the limits that the store has recorded, unless its caller sets others."""
+
+import shlex
+import shutil
+
+import pytest
+
+import neumann.sync
+from neumann import Repository
+from neumann.backup.copy import copy
+from neumann.backup.retention import limits
+from neumann.config import BackupConfig, Config
+from neumann.errors import Corrupt
+from tests.backup.months import Months
+from tests.support.cli import run_admin
+
+
+def record(months, **settings):
+    cluster_id = months.cluster.manifest.history.cluster_id.hex()
+    return limits.config_record(cluster_id, Config(backup=BackupConfig(**settings)))
+
+
+def full_days(repository):
+    return limits.for_expiry(repository, {})["keep_full_days"].value
+
+
+@pytest.fixture
+def months(tmp_path):
+    made = Months(tmp_path)
+    made.pass_days(1)
+    limits.record_as_leader(made.repository(), record(made, keep_full_days=180, keep_weekly_days=10))
+    return made
+
+
+def test_a_state_of_40_days_ago_is_kept(months, monkeypatch):
+    for _ in range(5):
+        months.day += 7
+        months.pass_days(1)
+    assert not Repository(months.path).expire().marked
+    assert Repository(months.path).expire(keep_days=30).marked
+    options = ["--repo", months.path, "--format", "json"]
+    assert not run_admin(["expire", *options], {}, monkeypatch).json["condemns"]
+    assert not run_admin(["backup-list", *options], {}, monkeypatch).json["expire"]["condemns"]
+
+
+@pytest.mark.parametrize(
+    ("line", "environ", "flags", "expected"),
+    [
+        ("keep_min = 2", {}, [], (180, "repository")),
+        ("keep_full_days = 30", {}, [], (30, "configuration")),
+        ("", {"NEUMANN_BACKUP__KEEP_FULL_DAYS": "30"}, [], (30, "configuration")),
+        ("keep_full_days = 30", {}, ["--keep-days", "9"], (9, "option")),
+    ],
+)
+def test_only_an_explicit_limit_overrides_the_record(months, monkeypatch, line, environ, flags, expected):
+    config = months.root / "config.toml"
+    config.write_text(f'[node]\nid = "n1"\nadmin_listen = "127.0.0.1:1"\n[backup]\n{line}\n')
+    words = ["expire", "--repo", months.path, "--config", config, "--format", "json", *flags]
+    applied = run_admin(words, environ, monkeypatch).json["limits"]
+    assert limits.Limit(**applied["keep_full_days"]) == expected
+    assert limits.Limit(**applied["keep_weekly_days"]) == (365, "default")
+
+
+def test_only_the_leader_lowers_a_limit(months):
+    (months.root / "second").mkdir()
+    source, target = months.repository(), months.repository(months.root / "second")
+    limits.record_without_lowering(source, record(months))
+    assert copy(source, target, lambda: 0).ok
+    assert full_days(source) == full_days(target) == 180
+    limits.record_as_leader(source, record(months, keep_full_days=60))
+    assert copy(source, target, lambda: 0).ok
+    assert (full_days(source), full_days(target)) == (60, 180)
+
+
+def test_a_corrupt_record_stops_expiry_but_not_a_listing(months):
+    (months.path / "records/cluster/config.json").write_text("{")
+    with pytest.raises(Corrupt):
+        Repository(months.path).expire(confirm=True)
+    assert Repository(months.path).list().problems
+
+
+@pytest.mark.integration
+def test_a_short_run_without_backups_records_its_limits(tmp_path, monkeypatch):
+    (repo := tmp_path / "repo").mkdir()
+    for days in (180, 60):
+        with neumann.sync.open(tmp_path / "data", protect=repo, backup_every=0, keep_full_days=days) as db:
+            db.put("t", "k", days)
+        applied = run_admin(["expire", "--repo", repo, "--format", "json"], {}, monkeypatch).json["limits"]
+        assert applied["keep_full_days"]["value"] == days
+
+
+@pytest.mark.integration
+def test_the_remedies_work_if_log_and_snapshots_are_stored_apart(tmp_path, monkeypatch):
+    data, log, snapshots = tmp_path / "data", tmp_path / "log", tmp_path / "backups"
+    (log / "wal").mkdir(parents=True)
+    with neumann.sync.open(data, shared=True, archive_command=f"cp %p {log}/wal/%f") as db:
+        db.put("t", "k", 1)
+        db.snapshot()
+        assert run_admin(["archive-flush", "--data-dir", data], {}, monkeypatch).code == 0
+        shutil.copytree(data / "raft/snapshots", snapshots / "snapshots", symlinks=True)
+        for repository in map(Repository, (log, snapshots)):
+            _, *commands = repository.expire().held.replace("&&", "").split("neumann-admin")
+            assert commands
+            for command in commands:
+                assert run_admin([*shlex.split(command), "--data-dir", data], {}, monkeypatch).code == 0
+            assert not repository.expire().held
