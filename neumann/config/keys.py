@@ -41,16 +41,18 @@ def setting(
     *,
     size: bool = False,
     duration: bool = False,
+    ratio: bool = False,
     least: float = 1,
     most: float | None = None,
     choices: tuple[str, ...] = (),
     reload: bool = False,
     secret: bool = False,
 ) -> Any:
-    """One key. `size`: bytes, also as "64 MiB"; `duration`: seconds, also as "1d"; `reload`: a change takes
-    effect while the node runs, else at a restart; `secret`: the value is never shown or stored."""
+    """One key. `size`: bytes, also as "64 MiB"; `duration`: seconds, also as "1d"; `ratio`: a float that is
+    not in seconds; `reload`: a change takes effect while the node runs, else at a restart; `secret`: the
+    value is never shown or stored."""
     metadata = {"text": text, "size": size, "duration": duration, "least": least, "most": most}
-    metadata |= {"choices": choices, "reload": reload, "secret": secret}
+    metadata |= {"ratio": ratio, "choices": choices, "reload": reload, "secret": secret}
     if isinstance(default, dict):
         return field(default_factory=dict, metadata=metadata)
     return field(default=default, metadata=metadata, repr=not secret)
@@ -195,6 +197,7 @@ class SnapshotConfig:
         2.0,
         "disk space for hourly snapshots beyond the daily ones, as a multiple of the table files, "
         "but at least 32 MiB; 0: no limit",
+        ratio=True,
         reload=True,
         least=0,
     )

@@ -293,7 +293,7 @@ def _convert(section: str, spec: Field[Any], given: _Given) -> object:
     """The value in the key's own type, checked against its bounds."""
     metadata = spec.metadata
     default = spec.default if spec.default is not MISSING else {}
-    special = "size" if metadata["size"] else "duration" if metadata["duration"] else ""
+    special = next((kind for kind in ("size", "duration", "ratio") if metadata[kind]), "")
     convert = _CONVERTERS[special or type(default).__name__]
     try:
         value = convert(given.value, given.is_text)
@@ -331,14 +331,18 @@ def _to_int(value: object, is_text: bool) -> int:
     return value
 
 
-def _to_seconds(value: object, is_text: bool) -> float:
+def _to_float(value: object, is_text: bool, expected: str = "a number") -> float:
     if is_text and re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", str(value)):
         return float(str(value))
+    if not isinstance(value, int | float) or isinstance(value, bool) or math.isnan(value):
+        raise ValueError(expected)
+    return float(value)
+
+
+def _to_seconds(value: object, is_text: bool) -> float:
     if isinstance(value, str) and _DURATION.fullmatch(value.strip()):
         return parse_duration(value)
-    if not isinstance(value, int | float) or isinstance(value, bool) or math.isnan(value):
-        raise ValueError('a number of seconds, or a duration such as "60s" or "5m"')
-    return float(value)
+    return _to_float(value, is_text, 'a number of seconds, or a duration such as "60s" or "5m"')
 
 
 def _to_size(value: object, is_text: bool) -> int:
@@ -364,6 +368,7 @@ _CONVERTERS: dict[str, Callable[[object, bool], Any]] = {
     "bool": _to_bool,
     "int": _to_int,
     "float": _to_seconds,
+    "ratio": _to_float,
     "size": _to_size,
     "duration": _to_duration,
     "dict": _to_peers,

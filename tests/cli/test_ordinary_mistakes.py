@@ -99,6 +99,12 @@ def test_a_key_in_seconds_takes_a_duration():
         from_names("n1", {"query_timeout_s": "5ms"}, "test")
 
 
+def test_a_ratio_takes_no_duration():
+    assert from_names("n1", {"keep_hourly_ratio_max": 1.5}, "test").snapshot.keep_hourly_ratio_max == 1.5
+    with pytest.raises(ConfigError):
+        from_names("n1", {"keep_hourly_ratio_max": "24h"}, "test")
+
+
 def test_a_plain_with_names_both_alternatives_and_creates_nothing(tmp_path):
     data = tmp_path / "data"
     for store in (neumann.open(data), neumann.open(data, shared=True), neumann.connect("127.0.0.1:1")):
