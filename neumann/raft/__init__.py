@@ -48,7 +48,7 @@ Rules for the driver:
 Where things are: core.py inputs and roles; election.py votes; replication.py the leader's half, follower.py
 the follower's half; reads.py ReadIndex; progress.py one other member; membership.py configurations; log.py
 frame ends; quorum.py majorities and promotions; state.py what these parts share; ready.py the output;
-invariants.py what must hold after every input.
+holdback.py batching for slower members; invariants.py what must hold after every input.
 """
 
 from neumann.raft import invariants

@@ -26,7 +26,7 @@ class RaftConfig:
     beyond the limit on bytes in flight.
 
     `holds_back`: members that the last majority did not need get their frames later, many in one message
-    (replication.py).
+    (holdback.py).
     """
 
     node_id: str

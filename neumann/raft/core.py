@@ -129,8 +129,8 @@ class Raft:
 
     @property
     def holds_frames(self) -> bool:
-        """Whether some members wait for frames or a round until `send_held` (see RaftConfig)."""
-        return self._leadership is not None and self._leadership.holds_frames
+        """Whether some members wait for frames or a round until `send_held` (holdback.py)."""
+        return self._leadership is not None and self._leadership.holdback.is_holding
 
     @property
     def own_term_committed(self) -> bool:

@@ -8,10 +8,7 @@
   election timeout steps down.
 * The next frames carry the commit index to the followers. If no frames follow, a message of its own does so
   within three ticks; while frames flow there is no such message.
-* `config.holds_back` saves messages. The majority that committed the last frames gets the next ones
-  immediately, and the other members get them in batches, with `send_held` or the next heartbeat. If a member
-  of that majority becomes slow, another one replies first and takes its place. A round that only confirms
-  reads is held back in the same way, unless the member also lacks the commit index.
+* With `config.holds_back`, members that a quorum does not need get their messages in batches (holdback.py).
 * No input sends anything itself. `flush`, called by `Raft.ready`, sends once for everything since the last
   call, so one message carries many frames and one round serves many reads.
 """
@@ -23,36 +20,55 @@ from neumann.format.frame import Frame, Kind
 from neumann.format.ids import Incarnation, LogPoint
 from neumann.format.message import Append, AppendReply, SnapshotOffer, TimeoutNow
 from neumann.raft import quorum
+from neumann.raft.holdback import Holdback
 from neumann.raft.progress import Mode, Progress, successor
 from neumann.raft.reads import Reads
 from neumann.raft.state import State
 
 
 class Leadership:
-    """What a node has only while it leads. `first_index` is where the frames of its term begin."""
+    """What a node has only while it leads: the paper's "volatile state on leaders", and its timers."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self.first_index = state.log.last.index + 1
+        """The index of this term's first entry. The paper's `log[N].term == currentTerm` is `N >=
+        first_index`."""
         self.progress: dict[str, Progress] = {}
+        """The paper's nextIndex[] and matchIndex[], for each other member by its node id."""
         self.transferring = ""
+        """The voter to which leadership is being transferred (thesis 3.10), or ""."""
         self._transfer_ticks = 0
-        self._timeout_sent = False
+        """Ticks since the transfer began. It is abandoned after an election timeout."""
+        self._sent_timeout_now = False
+        """Whether the target of the transfer has been told to campaign."""
         self._retired: dict[bytes, int] = {}
+        """By storage id, the start number up to which replies are ignored; see `retire`."""
         self._reads = Reads()
+        """The linearizable reads that wait for a round (ReadIndex, thesis 6.4)."""
         self._round = 0
+        """The number of the current round of heartbeats. Every Append carries it."""
         self._round_confirmed = 0
-        self._round_due = True
+        """The newest round that a majority has acknowledged."""
+        self._is_round_due = True
+        """Whether the next flush starts a periodic round. The first one announces the new leader."""
         self._heartbeat_ticks = 0
-        self._window_ticks = 0
-        self._window_round = 1
-        self._commit_due = self._commit_ticked = self._idle_index = 0
-        self._work = True
-        self._last_majority: list[str] = []
-        self._replied_last: list[str] = []
-        self._spared: list[str] = []
-        self._is_all_due = False
-        self.holds_frames = False
+        """Ticks since a periodic round was last due."""
+        self._quorum_check_ticks = 0
+        """Ticks since the leader last checked that it reaches a majority (CheckQuorum, thesis 6.2)."""
+        self._quorum_check_round = 1
+        """The round that a majority must have acknowledged by the next check, or the leader steps down."""
+        self._commit_index_at_tick = 0
+        """The commit index at the last tick. The next tick makes it overdue."""
+        self._overdue_commit_index = 0
+        """A commit index that has waited a whole tick for frames to carry it, or 0. The next flush sends an
+        empty Append to each member that still lacks it."""
+        self._idle_index = 0
+        """The commit index at the tick before the last. If the log still ends there, the leader is idle."""
+        self._needs_flush = True
+        """Whether an input since the last flush may have left something to send, such as a new frame."""
+        self.holdback = Holdback()
+        """Delays messages to the members that a quorum does not need."""
         self.follow_configuration()
 
     @property
@@ -71,8 +87,8 @@ class Leadership:
             self.progress[node_id].configure(named)
         if self.transferring not in memberships.voters:
             self.transferring = ""
-        self._last_majority, self._replied_last = [], []
-        self._work = True
+        self.holdback.forget_quorums()
+        self._needs_flush = True
 
     def propose(self, frame: Frame) -> None:
         """Append a frame that the driver made."""
@@ -81,7 +97,7 @@ class Leadership:
         is_configuration = frame.header.kind is Kind.CONFIGURATION
         assert not (is_configuration and self.configuration_pending)
         state.append(frame)
-        self._work = True
+        self._needs_flush = True
         if is_configuration:
             self.follow_configuration()
 
@@ -95,22 +111,22 @@ class Leadership:
     def tick(self) -> bool:
         """One tick. False if a majority has not replied within an election timeout."""
         config = self._state.config
-        self._commit_due, self._commit_ticked = self._commit_ticked, self._state.commit_index
-        self._idle_index = self._commit_due
+        self._overdue_commit_index = self._idle_index = self._commit_index_at_tick
+        self._commit_index_at_tick = self._state.commit_index
         self._heartbeat_ticks += 1
         if self._heartbeat_ticks >= config.heartbeat_ticks:
             self._heartbeat_ticks = 0
-            self._round_due = True
+            self._is_round_due = True
         if self.transferring:
             self._transfer_ticks += 1
             if self._transfer_ticks >= config.election_ticks:
                 self.transferring = ""
-        self._window_ticks += 1
-        if self._window_ticks >= config.election_ticks:
-            self._window_ticks = 0
+        self._quorum_check_ticks += 1
+        if self._quorum_check_ticks >= config.election_ticks:
+            self._quorum_check_ticks = 0
             if not self._has_quorum():
                 return False
-            self._window_round = self._round + 1
+            self._quorum_check_round = self._round + 1
         return True
 
     def skip_tick(self) -> bool:
@@ -121,19 +137,19 @@ class Leadership:
             self.transferring
             or self._idle_index != state.log.last.index
             or self._heartbeat_ticks + 1 >= state.config.heartbeat_ticks
-            or self._window_ticks + 1 >= state.config.election_ticks
+            or self._quorum_check_ticks + 1 >= state.config.election_ticks
         ):
             return False
         self._heartbeat_ticks += 1
-        self._window_ticks += 1
+        self._quorum_check_ticks += 1
         return True
 
     def _has_quorum(self) -> bool:
         """Whether a majority acknowledged a round that began since the last check."""
-        return self._state.is_sole_voter or self._majority_of_rounds() >= self._window_round
+        return self._state.is_sole_voter or self._majority_of_rounds() >= self._quorum_check_round
 
     def on_reply(self, sender: str, reply: AppendReply, incarnation: Incarnation) -> None:
-        """Take a reply of this term: commit entries, confirm reads, or move the sender's progress."""
+        """Handle a reply of this term: commit entries, confirm reads, or move the sender's progress."""
         state = self._state
         progress = self.progress.get(sender)
         if progress is None or (self._retired and self._is_retired(incarnation)):
@@ -153,9 +169,10 @@ class Leadership:
             self.advance_commit()
         replicates = progress.mode is Mode.REPLICATE
         if not replicates or progress.next_index <= state.log.last.index or self.transferring:
-            self._work = True
+            self._needs_flush = True
 
     def retire(self, node_id: str, incarnation: Incarnation) -> None:
+        """Stop counting the acknowledgements of a member that will discard its state (`Raft.retire`)."""
         storage_id, start_number = incarnation
         self._retired[storage_id] = max(start_number, self._retired.get(storage_id, 0))
         progress = self.progress.get(node_id)
@@ -204,12 +221,12 @@ class Leadership:
         if index >= self.first_index and index > state.commit_index:
             state.commit(index)
             if state.config.holds_back:
-                self._last_majority = [v for v, at in zip(voters, reached, strict=True) if at >= index]
+                self.holdback.committed([v for v, at in zip(voters, reached, strict=True) if at >= index])
 
     def read(self, token: int) -> None:
         """Add a linearizable read. Its round begins with the next flush."""
         self._reads.add(token)
-        self._work = True
+        self._needs_flush = True
 
     def abandon(self) -> list[int]:
         """Leadership ends: returns the reads that can't be confirmed any more."""
@@ -220,63 +237,59 @@ class Leadership:
         assert node_id in self.progress and node_id in self._state.memberships.voters
         self.transferring = node_id
         self._transfer_ticks = 0
-        self._timeout_sent = False
-        self._work = True
+        self._sent_timeout_now = False
+        self._needs_flush = True
 
     def abdicate(self) -> None:
         """Stop leading: send the commit index, and tell the voter with the most complete log to campaign."""
-        self._commit_due = self._state.commit_index
+        self._overdue_commit_index = self._state.commit_index
         self.flush()
         if next_leader := successor(self.progress, self._state.memberships.voters):
             self._state.send(next_leader, TimeoutNow(self._state.term))
 
     def send_held(self) -> None:
         """Send the frames and the round that were held back."""
-        self._is_all_due = self._work = True
+        self.holdback.release()
+        self._needs_flush = True
 
     def flush(self) -> None:
-        """Send everything that is due."""
-        starts_round = self._round_due
+        """Send AppendEntries (raft paper figure 2, "Leaders").
+
+        A member gets the frames from its `next_index` on, if the log has any. Otherwise it gets an empty
+        message when a round of heartbeats starts, or when the commit index is overdue.
+        """
+        starts_round = self._is_round_due
         if self._reads.waiting:
             starts_round = starts_round or (self._reads.want_round() and self.own_term_committed)
-        if not (starts_round or self._work or self._commit_due):
+        if not (starts_round or self._needs_flush or self._overdue_commit_index):
             return
         if starts_round:
             self._begin_round()
-        is_all_due = starts_round or self._commit_due or self._is_all_due or self.transferring
-        prompt = self._last_majority if not is_all_due else []
-        owed: list[str] = []
-        if self._is_all_due:
-            owed, self._spared = self._spared, []
-        self.holds_frames = bool(self._spared)
-        for node_id, progress in self.progress.items():
-            if prompt and node_id not in prompt and progress.mode is Mode.REPLICATE:
-                self.holds_frames |= progress.next_index <= self._state.log.last.index
-            else:
-                self._serve(
-                    node_id, progress, node_id not in self._spared if starts_round else node_id in owed
-                )
-        self._work, self._is_all_due, self._commit_due = False, False, 0
-        if self.transferring and not self._timeout_sent:
-            target = self.progress[self.transferring]
-            if target.counts and target.match_index == self._state.log.last.index:
-                self._timeout_sent = True
-                self._state.send(self.transferring, TimeoutNow(self._state.term))
+        last_index = self._state.log.last.index
+        is_urgent = bool(self._overdue_commit_index or self.transferring)
+        receivers = self.holdback.choose_receivers(self.progress, last_index, starts_round, is_urgent)
+        for node_id, is_heartbeat_due in receivers.items():
+            self._serve(node_id, self.progress[node_id], is_heartbeat_due)
+        self._needs_flush = False
+        self._overdue_commit_index = 0
+        if self.transferring:
+            self._continue_transfer()
+
+    def _continue_transfer(self) -> None:
+        """Tell the target of a leadership transfer to campaign, once it has the whole log."""
+        target = self.progress[self.transferring]
+        if not self._sent_timeout_now and target.counts and target.match_index == self._state.log.last.index:
+            self._sent_timeout_now = True
+            self._state.send(self.transferring, TimeoutNow(self._state.term))
 
     def _begin_round(self) -> None:
-        """Begin a round of heartbeats. If only reads need it, the `_spared` members get it later."""
+        """Begin a round of heartbeats, which also covers the waiting reads."""
         self._round += 1
-        self._spared = [] if self._round_due else [one for one in self.progress if self._may_spare(one)]
-        self._round_due = False
+        self.holdback.begin_round(self.progress, self._state.commit_index, is_periodic=self._is_round_due)
+        self._is_round_due = False
         if self.own_term_committed and self._reads.want_round():
             self._reads.begin(self._round, self._state.commit_index)
         self._confirm_reads()
-
-    def _may_spare(self, node_id: str) -> bool:
-        """Whether a round for reads can do without this member. One that lacks the commit index may have
-        reads of its own that wait for it."""
-        is_needed = not self._replied_last or node_id in self._replied_last
-        return not is_needed and self.progress[node_id].commit_sent == self._state.commit_index
 
     def _confirm_reads(self) -> None:
         """Release the reads of every round that a majority has acknowledged."""
@@ -284,12 +297,9 @@ class Leadership:
         if confirmed > self._round_confirmed:
             self._round_confirmed = confirmed
             self._state.outbox.reads += self._reads.confirm(confirmed)
-            if confirmed == self._round:
-                self._spared = []
             if self._state.config.holds_back:
-                self._replied_last = [
-                    n for n, p in self.progress.items() if p.round_acknowledged >= confirmed
-                ]
+                replied = [n for n, p in self.progress.items() if p.round_acknowledged >= confirmed]
+                self.holdback.round_confirmed(replied, is_current=confirmed == self._round)
 
     def _majority_of_rounds(self) -> int:
         """The newest round that a majority has acknowledged, this node included."""
@@ -318,7 +328,7 @@ class Leadership:
                     self._send_empty(node_id, progress)
             return
         sent = self._send_frames(node_id, progress)
-        if not sent and (heartbeat or progress.commit_sent < self._commit_due):
+        if not sent and (heartbeat or progress.commit_sent < self._overdue_commit_index):
             self._send_empty(node_id, progress)
 
     def _send_frames(self, node_id: str, progress: Progress) -> bool:
