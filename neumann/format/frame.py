@@ -78,8 +78,11 @@ class FrameHeader(NamedTuple):
     term: int
     kind: Kind
     time_ns: int
+    """The log time of all entries in the frame."""
     parent: int
+    """The `chain` of the previous frame."""
     chain: int
+    """The header's CRC-32C. It covers `body_crc` and `parent`, and thus the whole log up to here."""
     body_crc: int
     body_bytes: int
 

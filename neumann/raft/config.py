@@ -31,6 +31,7 @@ class RaftConfig:
 
     node_id: str
     storage_id: bytes
+    """Identifies the data directory. A node that returns with an empty disk has a new one."""
     tick_ms: int = 10
     heartbeat_ticks: int = 10
     election_ticks: int = 50

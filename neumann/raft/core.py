@@ -43,9 +43,13 @@ class Raft:
         self.memberships = self._state.memberships
         """The configurations in the log; read only. An attribute, because every message reads it."""
         self._leadership: Leadership | None = None
+        """None unless this node is the leader."""
         self._reported_commit_index = initial.applied_index
+        """The commit index in the last Ready. A higher one is a reason for a new Ready."""
         self._reported_role = (self._state.role, self._state.term, self._state.leader)
+        """The role, term and leader at the last Ready, from which `Ready.role_changed` is computed."""
         self.step_down_reason = ""
+        """Why this node last stopped leading, for error messages."""
 
     # Questions.
 

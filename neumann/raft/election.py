@@ -48,16 +48,21 @@ class Election:
         self._state = state
         self._random = random
         self._granted: set[str] = set()
+        """The voters that have granted this node's current request for a vote or pre-vote."""
         self._refused: set[str] = set()
         self._is_early = False
+        """Whether the timeout was shortened because the leader's process is gone (`Raft.leader_lost`)."""
         self._led_term = state.term
+        """The last term known to have had a leader. Failed elections since then lengthen the timeout."""
         self.is_deferred = False
+        """Whether this node leaves campaigning to the others, for example because its disk is full."""
         self.restart_timer()
 
     def heard_leader(self) -> None:
         """This term has a live leader: start the same timeout again, unless it was shortened or doubled."""
         state = self._state
         self._elapsed_ticks = 0
+        """Ticks since the election timer was reset. It expires at the randomized `_timeout_ticks`."""
         self._led_term = state.term
         if self._is_early or self._timeout_ticks >= 2 * state.config.election_ticks:
             self._is_early = False

@@ -15,14 +15,14 @@ from neumann.raft.state import State
 
 
 class Follower:
-    """Replies to the leader of the current term. `_round_acknowledged` avoids a second early reply in a
-    round."""
+    """Replies to the leader of the current term."""
 
     __slots__ = ("_round_acknowledged", "_state")
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._round_acknowledged = 0
+        """The last round that got a reply ahead of a pending sync. One such reply per round is enough."""
 
     def new_leader(self) -> None:
         """Another term or leader: it counts its rounds from the start."""

@@ -54,12 +54,16 @@ class FrameLog:
     def reset(self, point: LogPoint) -> None:
         """Forget everything, and begin an empty log after `point`."""
         self.base: LogPoint = point
+        """The point just before the first retained frame."""
         self.last: LogPoint = point
         self._head = 0
         self._ends = array("Q", (point.index,))
+        """The last index of each frame."""
         self._terms = array("Q", (point.term,))
         self._chains = array("Q", (point.chain,))
+        """The chained checksum of each frame, which identifies the whole log up to it."""
         self._totals = array("Q", (0,))
+        """The running total of the frames' bytes, so that the size of a run is one subtraction."""
 
     def append(self, header: FrameHeader) -> None:
         """Add the next frame."""

@@ -32,7 +32,7 @@ class Mode(Enum):
 
 
 class Progress:
-    """One other member, as the leader sees it. `in_flight` holds (last_index, frames, bytes)."""
+    """One other member, as the leader sees it."""
 
     __slots__ = (
         "_retired",
@@ -52,14 +52,23 @@ class Progress:
 
     def __init__(self, next_index: int, named: bytes) -> None:
         self.configured = named
+        """The storage id that the configuration names for this member."""
         self.counts = True
+        """Whether its replies count towards a quorum. False while they come from another storage."""
         self.incarnation: Incarnation | None = None
+        """The storage id and start number of the process that replies, or None before its first reply."""
         self._retired: set[Incarnation] = set()
+        """Earlier incarnations, whose delayed replies are ignored."""
         self.match_index = 0
+        """The paper's matchIndex: the member's log is durable and equals the leader's up to here."""
         self.next_index = next_index
+        """The paper's nextIndex. It advances when frames are sent, without waiting for the reply."""
         self.round_acknowledged = 0
+        """The newest round of heartbeats to which the member has replied."""
         self.commit_sent = 0
+        """How far the last Append allowed the member to commit: leaderCommit, up to that message's end."""
         self.in_flight: deque[tuple[int, int, int]] = deque()
+        """(last index, frames, bytes) of each unacknowledged Append, oldest first, for flow control."""
         self.probe(next_index)
 
     def probe(self, next_index: int) -> None:
@@ -68,6 +77,7 @@ class Progress:
         self.mode = Mode.PROBE
         self.next_index = next_index
         self.probe_due = True
+        """Whether the next flush sends a probe or a snapshot offer without waiting for a heartbeat."""
         self._clear_flight()
 
     def offer_snapshot(self) -> None:

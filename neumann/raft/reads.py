@@ -19,7 +19,9 @@ class Reads:
 
     def __init__(self) -> None:
         self.waiting: list[int] = []
+        """The tokens of the reads that no round covers yet."""
         self._out: deque[tuple[int, int, list[int]]] = deque()
+        """(round, the thesis's readIndex, tokens) of each unconfirmed round, oldest first."""
 
     def add(self, token: int) -> None:
         """Add a read that no round covers yet."""

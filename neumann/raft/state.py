@@ -36,23 +36,38 @@ class State:
         self.config = config
         self.node_id = config.node_id
         self.candidate = Candidate(config.node_id, config.storage_id)
+        """This node as a vote names it: its node id together with its storage id."""
         self.term = initial.term
+        """The paper's currentTerm."""
         self.voted_for = initial.voted_for
+        """The paper's votedFor, or NO_CANDIDATE."""
         self.role = Role.FOLLOWER
         self.leader = ""
+        """The node id of this term's leader, or "" if none is known."""
         self.log = log
+        """The paper's log[], without the commands. It includes frames that are not durable yet."""
         self.memberships = Memberships(self.candidate, initial.configuration_index, initial.configuration)
         for index, configuration in initial.later_configurations:
             self.memberships.append(index, configuration)
         self.commit_index = initial.commit_index
+        """The paper's commitIndex."""
         self.applied_index = initial.applied_index
+        """The paper's lastApplied, as the driver has reported it."""
         self.durable_index = log.last.index
+        """How far the local log is synced. A leader counts this as its own matchIndex."""
         self.durable_vote = (self.term, self.voted_for)
+        """The term and vote that are synced. They trail the current ones while the driver writes."""
         self.floor = initial.floor
+        """The (term, index) that the log had reached before corruption cut it short, or (0, 0). Until the log
+        is that long again, the node votes as if it still were, and does not campaign."""
         self.can_vote = initial.can_vote
+        """False while there is no vote record, because the node may have voted and forgotten it (R10)."""
         self.snapshot = log.base
+        """Where the newest published snapshot ends: the paper's lastIncludedIndex and lastIncludedTerm."""
         self.diverged = ""
+        """Why the node has stopped permanently (R5), or ""."""
         self.outbox = Outbox(log.last.index)
+        """The output that the next Ready will carry."""
         if self.term < log.last.term:  # a crash kept the frames of a batch, but not its vote
             self.set_vote(log.last.term, NO_CANDIDATE)
         self.lift_floor()
@@ -146,7 +161,7 @@ class State:
                 self.floor = (0, 0)
 
     def diverge(self, text: str) -> None:
-        """Stop permanently, and cut nothing: this log can't be told from a wrong one (R5)."""
+        """Stop permanently without truncating, because either of the two logs may be the correct one (R5)."""
         if not self.diverged:
             self.diverged = text
             self.outbox.diverged = text

@@ -208,8 +208,11 @@ class Archiver:
         self._log = log
         self._wakened = asyncio.Event()
         self._pushed_through = 0
+        """The last index that this node has archived. Its `archived` entry may not be committed yet."""
         self._is_released = False
+        """Whether an operator has allowed this cloned cluster to archive; see `begin`."""
         self._is_retry_due = False
+        """Whether the next attempt skips the delay after a failure."""
         self._hide_noted_command()
 
     @property

@@ -138,12 +138,15 @@ class Reach:
     """
 
     number: int
+    """Which stretch the cursor is in. A stretch is one timeline's part of the history."""
     cursor: LogPoint
+    """The end of the last frame that was followed. `time_ns` is its log time."""
     time_ns: int
     complete: bool = False
     error: NeumannError | None = None
     note: str = ""
     parts: list[LogPart] = field(default_factory=list)
+    """The pieces of segments to replay, in order."""
     last_frame: tuple[SegmentFile, FrameHeader] | None = None
     next_frame: tuple[SegmentFile, FrameHeader] | None = None
 

@@ -51,6 +51,7 @@ class Durability:
         vote_file: TwoSlotFile[Vote],
     ) -> None:
         self.vote = vote
+        """The vote record as it was last written."""
         self.vote_sync_s = 0.0
         """How long each sync of the last vote took."""
         self._context = context
@@ -63,10 +64,14 @@ class Durability:
         self._wal = context.wal
         self._clock = context.env.clock
         self._vote_staged: tuple[int, Candidate] | None = None
+        """The (term, vote) that the next batch writes, if it has changed."""
         self._after_sync: list[_Addressed] = []
+        """The messages that may be sent once the next batch is durable."""
         self._truncations = 0
+        """`Ready.truncations` of the staged log, by which the core recognizes an outdated sync."""
         self._writing = False
         self._began_ns = 0
+        """When the current batch began, on the monotonic clock."""
         self._stopped = False
 
     def stage(

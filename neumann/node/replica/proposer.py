@@ -73,25 +73,39 @@ class Proposer:
         self._own = Limits(
             config.limits.key_bytes_max, config.limits.value_bytes_max, config.limits.batch_rows_max
         )
+        """This node's configured limits on the size of a command."""
         self._metrics = context.metrics
         self._unanswered_bytes_max = config.raft.proposal_bytes_max
         self._queue: deque[_Run] = deque()
+        """Client commands that are not in a frame yet, oldest first."""
         self._run: tuple[list[int], list[bytes]] = ([], [])
+        """The request ids and commands of the run that `submit_one` extends while it is last in the queue."""
         self._run_limit_bytes = 0
+        """The value of `_unanswered_bytes` at which that run is full."""
         self._unanswered_bytes = 0
+        """The approximate memory of all queued and pending commands, for back pressure."""
         self._specials: deque[tuple[Special, asyncio.Future[int] | None]] = deque()
+        """Queued entries that are not client commands, such as markers. They are framed first."""
         self._flush_scheduled = False
         self._outstanding: deque[int] = deque()
+        """The last index of each data frame that is proposed but not committed."""
         self._ended: NeumannError | None = None
+        """Once the replica has stopped, the error with which every command is refused."""
         self._range_checks = 0
+        """How many transactions have had their ranges checked for the frame being built."""
         self._lone_frames = 0
+        """How many consecutive frames had a single entry; see _LONE_FRAMES."""
         self._pause_index = 0
+        """The index of this leader's last PAUSE entry, or 0. Commands wait until it is applied."""
         self.changes: RecentChanges
+        """The recently applied writes, against which ranges are checked. The replica sets this."""
         self.expiry: Sink | None = None
         """The commands of this sink need to pass only the replica's `expiry_gate`."""
         self.log_time = log_time
         self.pending: dict[int, PendingFrame] = {}
+        """The data frames whose clients wait for them to be applied, by first index."""
         self.pending_specials: dict[int, tuple[int, asyncio.Future[int]]] = {}
+        """(term, the caller's future) of each special entry that is not applied yet, by index."""
 
     # --- what callers do -------------------------------------------------------------------------
 

@@ -66,8 +66,10 @@ class Snapshots:
         self.manifest = manifest
         self.published = published
         self.published_ns = 0
+        """When the last successful publication began, on the monotonic clock."""
         self.requested_index = 0
         self.restore_points: list[tuple[str, int, int]] = []
+        """(name, index, log time) of the named markers that this replica has applied."""
         self._context = context
         self._repair = repair
         self._disk = context.env.disk
@@ -78,13 +80,18 @@ class Snapshots:
         self.pruner = Pruner(context, manifest)
         self.checkpointer = Checkpointer(self._disk, context.env.jobs, self._io_thread, context.store, self)
         self._recent: dict[int, MadeSnapshot] = {manifest.point.index: MadeSnapshot(digest, manifest.time_ns)}
+        """This node's latest snapshots by index, for comparison with the majority's digests."""
         self._reported: dict[int, bytes] = {}
+        """The majority's digests of snapshots that this node has not written yet, by index."""
         self._unfinished: dict[int, _Unfinished] = {}
+        """The snapshots in progress, by the index of their marker."""
         self._tasks: list[asyncio.Task[None]] = []
         self._flush_order = asyncio.Lock()
         self._publish_order = asyncio.Lock()
         self._finished_ns = 0
+        """When the last snapshot finished, on the monotonic clock."""
         self._renewal: asyncio.TimerHandle | None = None
+        """The timer for the next `renew_pair`."""
         self._stopped = False
         self._metrics.snapshot_last_success_ns = max(self._metrics.snapshot_last_success_ns, manifest.time_ns)
 

@@ -71,10 +71,14 @@ class View:
         order: KeyOrder | None = None,
     ) -> None:
         self._newest = newest
+        """The rows of the active memtable."""
         self._frozen = frozen
+        """The memtables that are being written to table files, newest first."""
         self._tables = tables
+        """The table files, newest first."""
         self._skipping = skipping
         self._order = order or KeyOrder()
+        """Caches the sorted keys of `_newest` for scans."""
 
     def get(self, row: str) -> Version | None:
         """The row's newest version: the tombstone if the row is deleted, None if it is unknown."""
