@@ -86,7 +86,7 @@ class Call:
 
     @cached_property
     def tls(self) -> Tls:
-        """How to dial port 7878 of a node."""
+        """The TLS settings for connections to a node's RPC port."""
         from neumann.env.tls import Certificates, Tls
 
         tls, mode = Tls(), "require" if self.ca_file else self._security.tls
@@ -96,8 +96,7 @@ class Call:
 
     @property
     def _context(self) -> ssl.SSLContext:
-        """For connections with TLS. Beside a node, this command shows the node's certificate, if it has no
-        token."""
+        """The TLS context. Without a token, the command authenticates with the local node's certificate."""
         from neumann.env.tls import client_context
 
         own = self._security
@@ -114,8 +113,8 @@ class Call:
 
     @cached_property
     def _here(self) -> tuple[str, str]:
-        """(admin_listen, token_file) of the node here. If its configuration has an error, the node may still
-        run with an earlier one."""
+        """(admin_listen, token_file) of the node on this machine. An invalid configuration is tolerated if
+        possible, because the node may have started before the file was edited."""
         try:
             config = self.config or Config()
         except ConfigError as error:
@@ -163,8 +162,9 @@ class Call:
         return dict(self.node.get("/admin/status").body)
 
     def _embedded_key_file(self) -> str:
-        """Commands that write a node's rows also call `refuse_clear_text`, so the others can continue without
-        a reply."""
+        """The key file that the embedded store in --data-dir reports, or "". If the node does not respond,
+        this only prints a note, so that a command can still read the repository. Commands that write rows
+        there call `refuse_clear_text`, so they do not store them unencrypted by mistake."""
         if not self.is_local:
             return ""
         try:
@@ -203,6 +203,7 @@ class Call:
 
 
 def _is_shared(data_dir: str) -> bool:
+    """Whether the node process of a shared embedded store has its socket in this directory."""
     from neumann.env import local
 
     return bool(local.socket_address(settings.absolute(data_dir)))
@@ -221,7 +222,7 @@ def _read_token(path: str) -> str:
 
 _NEGATIVE = re.compile(r"-\.?[0-9]")
 _KEPT = "\0"
-"""In front of a word that click would take for an option."""
+"""A temporary prefix for an argument such as `-5`, which click would otherwise parse as an option."""
 
 _TIMEOUT = click.FloatRange(0, 3600, min_open=True)
 _FORMAT = click.Choice(["text", "json"])
@@ -279,7 +280,7 @@ def _refuse_empty(ctx: click.Context, param: click.Parameter) -> None:
 
 
 class _Command(click.Command):
-    """A command for which `-5` is a value and no option, and an empty path is an error."""
+    """A command that takes `-5` as a value instead of an option, and rejects an empty path."""
 
     def __init__(self, *args: Any, groups: option_groups.Groups, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -328,7 +329,7 @@ def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list
 
         @functools.wraps(function)
         def run(**options: Any) -> None:
-            if has_data_dir:  # it works on the files, unless a node process runs there
+            if has_data_dir:  # The command opens the files itself, unless a node process runs there.
                 given = options["data_dir"]
                 options["node_dir"] = given if given and _is_shared(given) else None
             source = click.get_current_context().get_parameter_source("admin")

@@ -73,7 +73,8 @@ def init_cluster(
 
 
 def begin(config: Config, **more: Any) -> engine.InitReport:
-    """Begin a cluster with this node, as `more` fields of the request say."""
+    """Bootstrap a cluster with this node as its only voter. The keyword arguments are further fields of
+    `InitRequest`, such as `new_timeline=True`."""
     request = engine.InitRequest(
         config.node.data_dir,
         config.node.id,
@@ -102,7 +103,7 @@ async def _init(request: engine.InitRequest, config: Config) -> engine.InitRepor
 
 
 def report_lines(report: engine.InitReport, config: Config) -> list[str]:
-    """How a cluster was begun with this node, and what to do next."""
+    """The lines that report the result of a bootstrap, and the operator's next steps."""
     return [
         report.text,
         *(f"note  {note}" for note in report.notes),

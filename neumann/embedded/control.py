@@ -48,14 +48,19 @@ class Applications(logging.Handler):
         self.stop = asyncio.Event()
         self.first_attached = asyncio.Event()
         self._identity = identity
+        """Identifies the release and settings with which this process was started."""
         self._rank = rank
+        """An application with another identity must exceed this rank to replace the process."""
         self._environment = environment
+        """The encoded `Environment` of this process, such as its interpreter and credentials."""
         self._restores = restores
         self._warning: list[Any] | None = None
         self._loop = asyncio.get_running_loop()
         self._attached: list[_Connection] = []
         self._state: list[Any] = [STARTING]
+        """The last announced state, which each new application receives too."""
         self._linger = self._loop.call_later(LINGER_S, self.stop.set)
+        """The timer that stops the process. It is cancelled while an application needs the process."""
 
     @property
     def has_successor(self) -> bool:
@@ -151,11 +156,13 @@ class Applications(logging.Handler):
                     self.on_abandoned()
 
     def _is_own(self, connection: _Connection) -> bool:
+        """Whether the application has the same settings and environment as this process."""
         return (connection.identity, connection.environment) == (self._identity, self._environment)
 
     def _is_wanted_by(self, attached: list[_Connection]) -> bool:
-        """When the applications with this process's settings and environment have left, the others get their
-        own."""
+        """Whether this process should keep running for these applications: one of them has its settings and
+        environment, or all have a lower priority, as scripts do. Otherwise it stops. For example, when the
+        last old worker of a deployment exits, the new workers start a process with their own credentials."""
         if any(map(self._is_own, attached)):
             return True
         return bool(attached) and all(one.rank.priority < self._rank.priority for one in attached)

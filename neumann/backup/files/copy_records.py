@@ -26,7 +26,8 @@ class CopyRun(NamedTuple):
 
 
 def record_copy(source: RepositoryFiles, run: CopyRun, problems: int, *, was_empty: bool) -> None:
-    """Store the result of a run. One with problems keeps the last success, unless the target `was_empty`."""
+    """Store the result of a run. After a run with problems, the record still names the previous success,
+    unless the target `was_empty`, which shows that the earlier copy is gone."""
     name = _record_name(run.target)
     success: CopyRun | None = run
     if problems:
@@ -42,7 +43,8 @@ def record_copy(source: RepositoryFiles, run: CopyRun, problems: int, *, was_emp
 
 
 def successful_copies(source: RepositoryFiles) -> list[CopyRun]:
-    """The last success for each target. Raises Corrupt if there is none, and a record may hide one."""
+    """The last successful copy to each target. Raises Corrupt if none is found and a record is corrupt: that
+    record may describe a success, so "never copied" could be wrong."""
     good, corrupt = source.records(COPY)
     successes = list(filter(None, map(_success_in, good.values())))
     if corrupt and not successes:
@@ -51,8 +53,8 @@ def successful_copies(source: RepositoryFiles) -> list[CopyRun]:
 
 
 def last_success(source: RepositoryFiles, target: str, resolve: Callable[[str], str]) -> CopyRun | None:
-    """The last success for this target, under any name that resolves to it. Raises Corrupt if its record may
-    hide one."""
+    """The last successful copy to this target, under any name that resolves to it. Raises Corrupt if the
+    target's record is corrupt."""
     good, corrupt = source.records(COPY)
     if error := corrupt.get(_record_name(target)):
         raise error

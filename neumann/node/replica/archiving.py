@@ -49,6 +49,7 @@ OVERTIME_S = 20.0
 _FINISH_S = 2.0
 """The part of SHUTDOWN_S that `flush` leaves to `finish`."""
 _SETTLE_S = 2.0
+"""How long `flush` waits for a sole voter that has just started to become the leader."""
 _log = logging.getLogger("neumann.replica.archiving")
 
 
@@ -71,11 +72,13 @@ class Protector(Protocol):
         ...
 
     def is_in_conflict(self) -> bool:
-        """Whether it was last seen that only an operator can bring this timeline's writes into `latest`."""
+        """Whether the last check found a conflict that only an operator can resolve. For example, a second
+        restore has started a rival timeline, so that a restore of `latest` would lack this node's writes."""
         ...
 
     async def look_for_conflict(self) -> Problem | None:
-        """Start a look for rivals. Returns a known conflict if that look confirms it within a short time."""
+        """Start checking the repository for rival timelines. If a conflict is already known, wait briefly for
+        the result, and return the conflict if it still exists."""
         ...
 
     async def refresh_copy(self) -> None:
@@ -95,11 +98,13 @@ class Protector(Protocol):
         ...
 
     def needs_overtime(self) -> bool:
-        """Whether the log is uploaded, and `flush` still waits for work that no longer run may ever do."""
+        """Whether the shutdown should wait up to OVERTIME_S longer. That is so if the log is uploaded, but
+        the first backup after an automatic restore, its verification or expiry is unfinished. A short job
+        without a volume restarts that work in every run, and would otherwise never complete it."""
         ...
 
     async def finish(self, replica: Context, through: int) -> None:
-        """Upload the log through this index from the halted replica; else NeumannError or OSError."""
+        """Upload the halted replica's log through this index. Raises NeumannError or OSError on failure."""
         ...
 
     async def close(self) -> None:
@@ -118,10 +123,13 @@ class LeaderArchiving:
         self._task: asyncio.Task[None] | None = None
         self._ending: list[asyncio.Task[None]] = []  # cancelled, and still waiting for a killed command
         self._breaking: asyncio.Task[None] | None = None
+        """The task that records a gap in the archive; see `break_if_due`."""
         self._is_closed = False
         self._refusal: NeumannError | None = None
+        """The cached result of `gate`, computed at `_judged_ns`."""
         self._judged_ns = -_GATE_INTERVAL_NS
         self._deadline_s: float | None = None
+        """The event loop's time by which the shutdown must end, or None before a shutdown."""
         self._has_seen_leader = False
         self._led_while_stopping = False
 
@@ -142,8 +150,9 @@ class LeaderArchiving:
             self._task = None
 
     def _is_left_out(self) -> bool:
-        """Whether this timeline ended before anything of it was archived. It may be a trial's, and the
-        archive that of the cluster which was copied."""
+        """Whether this timeline was fenced before any of it was archived, and so must stay out of the
+        archive. For example, a trial restore may still have production's `archive_command`, and would add its
+        abandoned timeline to production's archive."""
         through, history = self._log.archiving().through, self._log.history()
         return self._context.state.ended is not None and through <= history.base.index
 
@@ -176,7 +185,8 @@ class LeaderArchiving:
         return f"{size} bytes of log wait for the archive, above archive_backlog_bytes_max {limit}"
 
     def break_if_due(self) -> None:
-        """Called at each tick of a leader. `gate` must have no effects: status, metrics and logs call it."""
+        """With `archive_backlog_action = "break"`, give up an excessive backlog, and record the gap. A leader
+        calls this at each tick. It is not part of `gate`, which status and metrics call too."""
         if self._context.config.wal.archive_backlog_action != "break" or self._context.write_gate():
             return
         if (self._breaking is None or self._breaking.done()) and (reason := self._excess_backlog()):
@@ -228,7 +238,7 @@ class LeaderArchiving:
             await self._wait(lambda: not self._log.sealed_segments(self._log.archiving().through))
 
     async def _wait(self, holds: Callable[[], bool]) -> bool:
-        """Wait for the archiver. False if it fails, or if this node does not lead."""
+        """Wait until `holds()` is true. False if an attempt to archive fails, or this node does not lead."""
         failures = self.archiver.status.failures
         before = failures.total()
 

@@ -142,16 +142,20 @@ class VirtualTable:
         self.view = view
         self.name = name
         self.plans: list[tuple[_Constraint, ...]] = []
+        """The constraints of each plan offered to SQLite, which passes the chosen number to `Filter`."""
         self.watched: set[str] = set()
         self.hidden: set[str] = set()
         self.used: dict[str, Affinity] = {}
         self.defaulted: frozenset[str] = frozenset()
         self.lacking: set[str] = set()
         self.unique_plans: set[int] = set()
+        """The numbers of the plans that assume that an index selects at most one row."""
         self.was_unique = False
+        """Whether such a plan has run, and its assumption held."""
         self.rows_read = 0
         self._has_used_index = False
         self._declared_integers: list[bool] = []
+        """For each field, whether its column was declared INTEGER. A change restarts the statement."""
         self.check = check
         self._operators = operators
         self._scratch = scratch
@@ -160,8 +164,10 @@ class VirtualTable:
         self.fields = fields
         self.affinities = affinities
         self.folds = [fold_of(field) for field in fields]
+        """The case-folded name of each field, because SQL ignores the case of column names."""
         count = Counter(self.folds)
         self.is_alone = [count[one] == 1 for one in self.folds]
+        """For each field, whether its folded name is unique. It is not if both `id` and `ID` exist."""
         spelled: dict[str, list[str]] = {}
         for word in dict.fromkeys(names_in(sql)):
             spelled.setdefault(fold(word), []).append(word)
