@@ -51,7 +51,10 @@ def test_the_commands_run(tmp_path):
         for block in blocks(TOUR)
         if block.language == "sh"
     )
-    assert "berlin" in inspected and "leader" in elected
+    (shown,) = (block.text for block in blocks(TOUR) if block.language == "text")
+    frame = re.compile(r"kind (\w+)  first_index (\d+) .* chain [0-9a-f]{8}")
+    assert frame.findall(inspected)[:2] == frame.findall(shown)[:2] == [("noop", "1"), ("data", "2")]
+    assert "leader" in elected
 
 
 def test_the_first_change_adds_its_route(tmp_path):
