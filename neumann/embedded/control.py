@@ -54,6 +54,7 @@ class Applications(logging.Handler):
         self._environment = environment
         """The encoded `Environment` of this process, such as its interpreter and credentials."""
         self._restores = restores
+        """Whether this process was started with `restore_if_missing`."""
         self._warning: list[Any] | None = None
         self._loop = asyncio.get_running_loop()
         self._attached: list[_Connection] = []
