@@ -296,8 +296,8 @@ class BackupConfig:
     backup_log_bytes: int = setting(
         1024 * MIB,
         "with `backup_every`: also back up when the uncompressed log since the last backup exceeds this; "
-        "or both an eighth of this and the store's table files; or both a million entries (proportionally "
-        "more if this is above its default) and a quarter of the table files; 0: none of these",
+        "a small store or a log of many entries is backed up earlier (see Recovery time in the sizing "
+        "guide); 0: the size of the log starts no backup",
         size=True,
         reload=True,
         least=0,
