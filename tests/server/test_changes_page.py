@@ -79,14 +79,14 @@ def test_the_page_opens_on_the_writers_and_undoes_one(browser, store, tmp_path):
         culprit.delete("pets", "lost")
     db.wait_protected()
     open_page(browser, url)
-    choose(browser, "writer", "<b>$(touch a):")
+    choose(browser, "writer", "<b>$(touch a) (run ")
     browser.wait("groups.rows.length == 2")
     run_copied_command(browser, tmp_path)
     assert [row.key for table in ("people", "pets") for row in db.scan(table)] == ["lost", "left", "lost"]
     assert not (tmp_path / "a").exists()
     db.wait_protected()
     browser.click("#all-writers")
-    assert "revert:" in text(browser, "writers")
+    assert "revert (run " in text(browser, "writers")
     browser.resize(360, 640)
     browser.wait("document.documentElement.scrollWidth <= 360")
 

@@ -136,7 +136,7 @@ function* groupNotes({ writer, omitted, omitted_groups: groups }) {
   for (const { table, kind, changes, fields, has_more_fields: hasMore } of omitted) {
     yield [`${visible(table)}: ${count(changes)} ${kind} `, ...fieldButtons(table, fields), hasMore ? ", …" : ""];
   }
-  if (writer && !writer.includes(":")) yield ["The runs of a program share its groups. Enter NAME:N as the writer to see one run."];
+  if (writer && !writer.includes(":")) yield ["The runs of a program share its groups. Enter NAME:N as the writer to see only run N."];
 }
 
 function fieldButton(table, field, text = cellText(field)) {
@@ -151,7 +151,7 @@ function showNotes(notes) {
 }
 
 const readUpTo = ({ time }) => (time ? `The log was read up to ${period(time, time)}.` : "");
-const scopeText = ({ table, writer, field = "" }) => visible(`${field && ` to the field ${field}`}${table && ` ${field ? "of" : "to"} ${table}`}${writer && ` by ${writer}`}`);
+const scopeText = ({ table, writer, field = "" }) => visible(`${field && ` to the field ${field}`}${table && ` ${field ? "of" : "to"} ${table}`}${writer && ` by ${writerLabel(writer)}`}`);
 
 function totalText(summary) {
   const { changes, buckets, until } = summary;
@@ -223,7 +223,7 @@ function selectGroup(group) {
 function selectWriter() {
   const { writer, buckets, changes, samples, revert_options: options } = shownSummary();
   select({ first: 0, last: buckets.length - 1 });
-  put(at("selection-title"), `All changes by ${visible(writer)}`);
+  put(at("selection-title"), `All changes by ${visible(writerLabel(writer))}`);
   put(at("selection-facts"), `${plural(changes, "change")}. To revert only some, select a group or a field.`);
   put(at("selection-warning"), "");
   showRevert(options);

@@ -3,6 +3,9 @@
 // As a selection, "unnamed" would also include the HTTP clients that sent no name.
 const exactWriter = (writer) => (writer === "unnamed" ? "unnamed:0" : writer);
 
+// "reprice.py:27" would look like a line number, and "http/curl@10.0.0.1:7" like a port. "unnamed:0" is not a run.
+const writerLabel = (writer) => writer.replace(/:([1-9]\d*)(?= and |$)/, " (run $1)");
+
 function showWriters(list) {
   at("writers-area").hidden = !list?.writers.length;
   at("writers").replaceChildren(...(list?.writers ?? []).flatMap(writerRows));
@@ -12,7 +15,8 @@ function showWriters(list) {
 }
 
 function writerRows({ writer, title, first_time: first, last_time: last, lines }) {
-  const name = writer === null ? visible(title) : button(visible(title), () => openChanges("", exactWriter(writer)));
+  const label = visible(writerLabel(title));
+  const name = writer === null ? label : button(label, () => openChanges("", exactWriter(writer)));
   return lines.map(({ tables: [table, ...others], puts, deletes }, number) => element("tr", {},
     tableCell("writer", number ? "" : name),
     tableCell("spare", number ? "" : period(first, last)),
