@@ -60,7 +60,7 @@ BUGS = (
     Bug(
         "--keep-days does not shorten the days of all backups",
         POLICY,
-        "min(config.keep_snapshot_days, full_days)",
+        "min(config.keep_snapshot_days, config.keep_full_days)",
         "config.keep_snapshot_days",
         EDGES + "test_fewer_days_apply_to_all_backups",
     ),
