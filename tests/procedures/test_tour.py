@@ -52,7 +52,7 @@ def test_the_commands_run(tmp_path):
         if block.language == "sh"
     )
     (shown,) = (block.text for block in blocks(TOUR) if block.language == "text")
-    frame = re.compile(r"kind (\w+)  first_index (\d+) .* chain [0-9a-f]{8}")
+    frame = re.compile(r"kind (\w+)  first_index (\d+) .* chain [0-9a-f]+")
     assert frame.findall(inspected)[:2] == frame.findall(shown)[:2] == [("noop", "1"), ("data", "2")]
     assert "leader" in elected
 

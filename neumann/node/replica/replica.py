@@ -108,22 +108,16 @@ class Replica(Context):
         self.failure: BaseException | None = None
         self._owner = owner
         self._files = (opened.vote_file, opened.mark_file)
-        self._is_pumping = False
-        """Whether `pump` is running, so that a nested call leaves the work to it."""
+        self._is_pumping = False  # While `pump` runs, a nested call leaves the work to it.
         self._was_leader = self._is_stopping = False
-        self._noop_index = 0
-        """The first entry of this node's latest term as leader. It serves once that entry is applied."""
+        self._noop_index = 0  # A new leader serves once this entry, the first of its term, is applied.
         self._last_leader = ""
         self._timer: asyncio.TimerHandle | None = None
-        self._held_timer: asyncio.TimerHandle | None = None
-        """Sends the frames that the core holds back from slower members (raft/holdback.py)."""
+        self._held_timer: asyncio.TimerHandle | None = None  # Sends the frames of raft/holdback.py.
         self._tick_s = tick_ms(config) / 1000
-        self._due_s = 0.0
-        """The event loop's time at which the next tick is due."""
-        self._ticked_ns = 0
-        """When the last tick ran. A long gap shows that the process was suspended."""
-        self._stalled_index = -1
-        """Where the log ended after the last such gap, or -1."""
+        self._due_s = 0.0  # The event loop's time at which the next tick is due.
+        self._ticked_ns = 0  # When the last tick ran. A long gap shows that the process was suspended.
+        self._stalled_index = -1  # Where the log ended after the last such gap.
 
         # From a command to a committed entry.
         segments = SealedSegments(self)
