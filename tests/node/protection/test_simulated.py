@@ -431,7 +431,8 @@ async def test_a_backup_that_failed_for_long_is_retried_as_soon_as_an_outage_end
     storage.fail("put", "snapshots/*", times=1000)
     await asyncio.sleep(300)  # the next attempt is minutes away now
     storage.is_down = True
-    await it.ask()
+    await asyncio.sleep(4)  # the status would reuse a more recent probe, and miss the outage
+    assert "probe" in await it.steps()
     storage._planned.clear()
     storage.is_down = False
     await asyncio.sleep(15)
