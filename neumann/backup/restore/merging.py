@@ -3,6 +3,9 @@
 An application without a volume takes one backup in each run, and may stop before another marker installs the
 compaction that this backup has chosen. Each run would then add a table file to all later restores. A new
 timeline has one member, from which all others get their table files, so a restore may choose its layout (R5).
+
+The application waits for the restore. So a large merge is left to the node, which chooses it again and runs
+it while it serves, unless the number of table files shows that earlier runs were too short for that.
 """
 
 from __future__ import annotations
@@ -11,6 +14,9 @@ from neumann.env.interfaces import Disk
 from neumann.format import names
 from neumann.format.manifest import Manifest
 from neumann.storage.store import compaction, helper_jobs
+
+OVERDUE_FILES = 2 * compaction.FAN
+"""A merge is overdue once its inputs and the newer table files are this many."""
 
 
 def finish_compaction(
@@ -24,8 +30,10 @@ def finish_compaction(
     # A long replay may have merged some of the inputs already.
     if backup.compaction is None or not set(inputs) <= set(reached.tables):
         return reached
-    if compaction.is_optional(backup) and not compaction.is_small(inputs):
-        return reached  # It would multiply the recovery time. The new leader orders it again.
+    waiting_files = backup.tables.index(inputs[-1]) + 1
+    is_overdue = waiting_files >= OVERDUE_FILES and not compaction.is_optional(backup)
+    if not (compaction.is_small(inputs) or is_overdue):
+        return reached
     if disk.free_bytes(directory) < spare + 2 * sum(table.raw_bytes for table in inputs):
         return reached
     params = {

@@ -15,7 +15,8 @@ merge, which has all tables as its inputs. The leader decides when (`node/replic
 
 A short run may end before a marker installs its compaction. The next run then finishes it: at its first
 snapshot (`Checkpointer.installable_compaction`), or in its automatic restore (`restore/merging.py`). If
-it is too large for that, a later run finishes it before it stops (`node/lifecycle/overdue_merge.py`).
+it is too large for that, a later run finishes it once files pile up: in its restore, or before it stops
+(`node/lifecycle/overdue_merge.py`).
 """
 
 from __future__ import annotations
