@@ -20,10 +20,16 @@ from neumann.errors import BeyondArchive, NotFound, WrongHistory
 from neumann.remedy import admin_command, repository_options
 
 _REPORT_INTERVAL_NS = 200_000_000
+_SLOW_REPLAY_S = 10
+SLOW_REPLAY_NOTE = (
+    f"replaying the log took over {_SLOW_REPLAY_S} s; for a faster start after a planned stop, take a backup "
+    "just before it (neumann-admin backup); for a faster start after a crash, lower backup_log_bytes; "
+    "see docs/guides/without-a-volume.md, Shorten the downtime"
+)
 
 
 class _Reporter:
-    """Describes the restore whenever it has advanced, but at most five times a second."""
+    """Describes the restore whenever it has advanced, but at most five times a second. Times its replay."""
 
     def __init__(self, clock: Clock, location: str, report: Callable[[str], None]) -> None:
         self._clock = clock
@@ -32,12 +38,19 @@ class _Reporter:
         self._state = "reading the log"
         self._due_ns = 0
         self._lock = Mutex()
+        self._replay_began_ns = 0
+        self.replay_s = 0.0
+
+    def planned(self) -> None:
+        self._replay_began_ns = self._clock.monotonic_ns()  # There may be no backup to copy.
 
     def copied(self, done: int, total: int) -> None:
+        self._replay_began_ns = self._clock.monotonic_ns()
         self._state = f"copied {done / 1e6:,.0f} of {total / 1e6:,.0f} MB"
         self.advanced()
 
     def replayed(self, done: int, total: int) -> None:
+        self.replay_s = (self._clock.monotonic_ns() - self._replay_began_ns) / 1e9
         self._state = f"replayed {done:,} of {total:,} log entries"
         self.advanced()
 
@@ -65,6 +78,7 @@ def restore_latest(
             opened_in(env, location, key_file) as repository,
             planned_restore(env, request, Destination.of(config, to=to), repository) as plan,
         ):
+            reporter.planned()
             executed = execute_automatic(env, plan, reporter.replayed, reporter.copied)
     except WrongHistory as error:
         if "retire" in error.detail:
@@ -76,7 +90,8 @@ def restore_latest(
         options = repository_options(location, key_file)
         error.remedy = _lost_files_remedy(config, options, error.detail.get("snapshot_index"))
         raise
-    return [f"restored up to index {executed.path.cut.index}", *executed.notes]
+    advice = [SLOW_REPLAY_NOTE] if reporter.replay_s > _SLOW_REPLAY_S else []
+    return [f"restored up to index {executed.path.cut.index}", *executed.notes, *advice]
 
 
 def _lost_files_remedy(config: Config, options: list[str], backup_index: object) -> str:

@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager, closing
 from functools import partial
 from typing import Protocol, TypeVar
 
-from neumann.backup.automatic_restore import restore_latest
+from neumann.backup.automatic_restore import SLOW_REPLAY_NOTE, restore_latest
 from neumann.backup.files.access import backends_of
 from neumann.backup.restore.lost_end import LOST_END
 from neumann.backup.standing import Leftover
@@ -171,7 +171,9 @@ def _restore(env: Env, config: Config, why: str = "empty") -> None:
     try:
         if has_owners:
             check_links(root)
-        restore_latest(env, config, report=RecoveryProgress(env.clock).advance)
+        notes = restore_latest(env, config, report=RecoveryProgress(env.clock).advance)
+        if SLOW_REPLAY_NOTE in notes:
+            log.warning("%s: %s", root, SLOW_REPLAY_NOTE)
         if has_owners:
             give_to_owner(root)
     except OSError as error:
