@@ -7,6 +7,9 @@ comes from the code that restores use, and is kept while the files of the other 
 Names sort by timeline, and a restore always creates a higher one. So a look for `wait_protected` begins at
 the end of the cluster's first timeline, which saves a request. Only files of another cluster can come before
 that, and the *full* look of each probe finds those.
+
+The instance of any earlier timeline may still write, so each look lists the end of every log. A listing
+cannot jump, so each long log in between costs a request. Those requests run concurrently.
 """
 
 from __future__ import annotations
@@ -14,6 +17,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import pairwise
 from typing import NamedTuple
 
 from neumann.backends.base import Backend, Entry
@@ -36,6 +41,8 @@ from neumann.node.replica.replica import Replica
 _NAMES_PER_ANCESTOR, _NAMES_MIN = 10, 2
 """The size of a page that may run into old log. A versioned bucket has to pass hundreds of delete markers for
 each old segment that it lists."""
+_LAST_NAME = chr(0x10FFFF)
+"""Sorts after every file name."""
 _PATIENCE_S = 3.0
 _DECISION_PATIENCE_S = 20.0
 _RETRY_S = 1.0
@@ -83,6 +90,9 @@ class Rivals:
         self._calls = calls
         self._failures = failures
         self._others = _NO_OTHERS
+        self._long_logs: set[Timeline] = set()
+        """The timelines in whose old log a page has ended."""
+        self._parallel_reads = 1
         self._decided_ns = 0
         self._lock = asyncio.Lock()
         self._wanted = asyncio.Event()
@@ -153,8 +163,11 @@ class Rivals:
     async def _look(self) -> None:
         index = self._stream.index
         pushed = self._replica.archiving.archiver.pushed_through
-        after = self._start_of_look(pushed)
-        backend, others, seals = await self._calls.run(lambda: self._read(after, pushed), _PATIENCE_S)
+        starts = self._starts_of_ranges(pushed)
+        earlier = await self._list_ranges(list(pairwise(starts)), pushed)
+        read = partial(self._read, earlier, starts[-1], pushed)
+        backend, others, seals = await self._calls.run(read, _PATIENCE_S)
+        self._parallel_reads = backend.capabilities.parallel_reads
         wal = self._replica.wal
         for seal in seals:
             # A copy of this directory has sealed a segment, which hides the parts that this node uploads.
@@ -168,6 +181,28 @@ class Rivals:
             self._decided_ns = self._replica.env.clock.elapsed_ns()
         self._others = others
         self.index = index
+
+    def _starts_of_ranges(self, pushed: int) -> list[str]:
+        """Divide a look at the ends of the long logs of other timelines, where it needs a new page anyway."""
+        first = self._start_of_look(pushed)
+        ends = (self._end_of_old_log(one, pushed) for one in self._others.log_ends if one in self._long_logs)
+        return [first, *sorted(end for end in ends if end > first)]
+
+    async def _list_ranges(self, ranges: list[tuple[str, str]], pushed: int) -> dict[str, Entry]:
+        """List as many ranges at a time as the backend allows."""
+
+        def list_range(after: str, through: str) -> dict[str, Entry]:
+            return self._list(self._stream.backend(), after, pushed, through)
+
+        listed: dict[str, Entry] = {}
+        for first in range(0, len(ranges), self._parallel_reads):
+            group = ranges[first : first + self._parallel_reads]
+            calls = (self._calls.run(partial(list_range, *bounds), _PATIENCE_S) for bounds in group)
+            for result in await asyncio.gather(*calls, return_exceptions=True):  # No call outlives its look.
+                if isinstance(result, BaseException):
+                    raise result
+                listed |= result
+        return listed
 
     def _start_of_look(self, pushed: int) -> str:
         if self._succeeded < self._wanted_full_look:
@@ -208,14 +243,17 @@ class Rivals:
             seen_rivals.record(self._replica.env.disk, self._replica.paths, standing.rivals)
         return standing
 
-    def _read(self, after: str, pushed: int) -> tuple[Backend, _Others, list[LogPoint]]:
-        """Blocks. Also returns the ends of this timeline's segments after the index `pushed`."""
+    def _read(
+        self, earlier: dict[str, Entry], after: str, pushed: int
+    ) -> tuple[Backend, _Others, list[LogPoint]]:
+        """List the last range, and evaluate it with the `earlier` ones. Blocks. Also returns the ends of this
+        timeline's segments after the index `pushed`."""
         backend = self._stream.backend()
         own = self._history.timeline
         markers: dict[str, Entry] = {}
         log_ends: dict[Timeline, dict[str, Entry]] = {}
         seals: list[LogPoint] = []
-        for name, entry in sorted(self._list(backend, after, pushed).items()):
+        for name, entry in sorted((earlier | self._list(backend, after, pushed)).items()):
             if (segment := names.parse_segment(name)) is not None:
                 timeline, first_index = segment
                 log_ends[timeline] = {name: entry}
@@ -235,24 +273,35 @@ class Rivals:
             raise Unavailable(f"the history file of timeline {own} has vanished from {backend.location}")
         return backend, _Others(markers, log_ends, self.higher_backups), seals
 
-    def _list(self, backend: Backend, after: str, pushed: int) -> dict[str, Entry]:
-        """List wal/ after this name. A page that ends in old log skips the rest of that log."""
+    def _list(self, backend: Backend, after: str, pushed: int, through: str = _LAST_NAME) -> dict[str, Entry]:
+        """List this range of names in wal/. A page that ends in old log skips the rest of that log."""
         own_end = self._end_of_old_log(self._history.timeline, pushed)
-        short_page = max(_NAMES_MIN, _NAMES_PER_ANCESTOR * (len(self._history.records) - 1))
-        known = self._others.file_names()
+        known = [name for name in self._others.file_names() if name <= through]
+        short_page = self._short_page(after, through)
         listed: dict[str, Entry] = {}
         is_in_unknown_files = False
-        while True:
-            expected = sum(name > after for name in known) if after else 0
+        while after < through:
+            expected = sum(name > after for name in known) if after or through != _LAST_NAME else 0
             limit = PAGE if after >= own_end or is_in_unknown_files else min(PAGE, expected + short_page)
             page = backend.list(names.WAL, after=after, limit=limit)
-            listed |= page
+            listed |= {name: entry for name, entry in page.items() if name <= through}
             if len(page) < limit:
-                return listed
+                break
             after = max(page)
             if (last := parse_name(after)) is not None:
                 end = self._end_of_old_log(last.timeline, pushed)
                 is_in_unknown_files = end < after and after not in known
-                after = max(after, end)
+                if end > after:
+                    self._long_logs.add(last.timeline)
+                    after = end
             elif not (names.parse_history(after) or names.parse_retired(after)):
                 is_in_unknown_files = True
+        return listed
+
+    def _short_page(self, after: str, through: str) -> int:
+        """How many names of old log a page in this range may take. A larger page saves requests only if it
+        can pass short logs."""
+        logs = {one for one, end in self._others.log_ends.items() if after < min(end) <= through}
+        if self._others.log_ends and all(one in self._long_logs for one in logs):
+            return _NAMES_PER_ANCESTOR
+        return max(_NAMES_MIN, _NAMES_PER_ANCESTOR * (len(self._history.records) - 1))
