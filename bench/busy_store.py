@@ -1,9 +1,4 @@
-"""Recovery of a busy shop of 300,000 orders, beside 0.6.0 and Litestream; with --large, of 3,000,000."""
-
-# Both releases restore a recorded log of real clients. This release also restores the longest log that its
-# defaults allow. For 0.6.0, whose limit is `backup_log_bytes`, that time is extrapolated from the recorded
-# log. With --large, the baseline is 0.7.0: it restores the longest log of this release, and that time is
-# extrapolated to the same limit.
+"""Recovery of a busy shop of 300,000 orders, beside 0.8.0 and Litestream; with --large, of 3,000,000."""
 
 from __future__ import annotations
 
@@ -11,12 +6,12 @@ import os
 import shutil
 from pathlib import Path
 
-from bench.harness import shop_node, shop_repositories, shop_sqlite, usage
+from bench.harness import shop_costs, shop_deployment, shop_node, shop_repositories, shop_sqlite, usage
 from bench.harness.baseline import install
 from bench.harness.grown_store import TIMEOUT_S, copy_repository
 from bench.harness.load import Missing
 from bench.harness.measured import Measured, Round, progress, tell
-from bench.harness.shop_repositories import LONGEST, MISTAKES, NO_LOG, RECORDED, Shop
+from bench.harness.shop_repositories import GROWN, LIMITED, LONGEST, MISTAKES, NO_LOG, RECORDED, Shop
 from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.config import BackupConfig
 from tests.procedures.releases import ROOT
@@ -24,20 +19,18 @@ from tests.support import bucket as buckets
 from tests.support.cluster import BIN
 from tests.support.shop import ORDERS, WRITES_PER_VISIT
 
-_BASELINE, _LARGE_BASELINE = "0.6.0", "0.7.0"
+_BASELINE = "0.8.0"
 _ROWS, _LARGE_ROWS = 300_000, 3_000_000
 _RECORDED_VISITS = 2000
 _QUICK_DIVISOR = 30
 """With --quick, the store and `backup_log_bytes` are this many times smaller."""
 _QUICK_VISITS = 300
 _MEANINGS = {
-    "replay_ratio": f"the CPU time of {_BASELINE} for each replayed write",
-    "restore_ratio": f"the time of {_BASELINE}, automatic restore with the longest log of each release",
-    "diff_ratio": f"the bytes of the backup that {_BASELINE} downloads for a diff of {MISTAKES} rows",
-    "litestream_ratio": "as fast as Litestream, restore of the longest log",
+    "planned_ratio": f"the worst recovery time of {_BASELINE}, downtime of a planned deployment",
+    "limited_litestream_ratio": "as fast as Litestream, restore of the longest log with a limit of 32 MiB",
+    "litestream_ratio": "as fast as Litestream, restore of the longest log with default settings",
     "writers_ratio": "the CPU time of `history TABLE` for each write, list of writers",
 }
-_LARGE_MEANINGS = {"restore_ratio": _MEANINGS["restore_ratio"].replace(_BASELINE, _LARGE_BASELINE)}
 _RESTORE = """
 import neumann.sync
 with neumann.sync.open(
@@ -56,7 +49,8 @@ done()
 
 
 def measure(stage: Stage) -> Measured:
-    """The restores take turns in each round. The other figures are taken once, and not with --large."""
+    """Litestream and the restore with 32 MiB take turns in each round. The other figures are taken once.
+    With --large, only restores and the deployment are timed."""
     divisor = _QUICK_DIVISOR if stage.quick else 1
     rows = (_LARGE_ROWS if stage.large else _ROWS) // divisor
     backup_log_bytes = BackupConfig().backup_log_bytes // divisor
@@ -68,31 +62,32 @@ def measure(stage: Stage) -> Measured:
     visits = longest.writes // WRITES_PER_VISIT
     has_litestream = THEIRS in stage.sides and not stage.large
     replica = _litestream_replica(root, rows, visits) if has_litestream else None
-    sizes = shop.sizes | {"longest_log_mb": longest.size_bytes / 1e6, "longest_log_writes": longest.writes}
-    rounds: list[Round] = [{OURS: sizes}]
+    sizes = shop.sizes | {"longest_log_writes": longest.writes}
+    rounds: list[Round] = [{OURS: sizes | shop_costs.figures(shop)}]
     if stage.prepare:
         return Measured.of_ratios("busy_store", _MEANINGS, rounds, _BASELINE)
 
     scratch = stage.root / "busy_store"
-    version = _LARGE_BASELINE if stage.large else _BASELINE
-    baseline = install(stage.root, version).directory if THEIRS in stage.sides else None
-    if stage.large:
-        rounds.append(_large_restores(shop, baseline, scratch, backup_log_bytes))
-        return Measured.of_ratios("busy_store", _LARGE_MEANINGS, rounds, version)
+    baseline = install(stage.root, _BASELINE).directory if THEIRS in stage.sides else None
+    downtimes = _downtimes(shop, baseline, scratch, rows)
+    rounds.append(downtimes)
+    tell("busy_store", 1, 1, downtimes)
     for number in range(1, stage.rounds + 1):
-        figures = _restores(shop, baseline, scratch, backup_log_bytes)
+        figures = {"limited_restore_s": _restore(shop, LIMITED, ROOT, scratch).wall_s}
         if replica is not None:
             used = shop_sqlite.restore(replica, scratch, visits)
-            figures[OURS] |= {
+            figures |= {
                 "litestream_restore_s": used.wall_s,
                 "litestream_peak_mib": used.peak_mib,
-                "litestream_ratio": used.wall_s / figures[OURS]["longest_restore_s"],
+                "litestream_ratio": used.wall_s / downtimes[OURS]["longest_restore_s"],
+                "limited_litestream_ratio": used.wall_s / figures["limited_restore_s"],
             }
-        rounds.append(figures)
-        tell("busy_store", number, stage.rounds, figures)
-    progress("busy_store: diffs, histories and a running node")
-    rounds.append(_diffs(shop, baseline, scratch))
-    rounds.append({OURS: _histories(shop) | shop_node.measure(root / NO_LOG, scratch, rows)})
+        rounds.append({OURS: figures})
+        tell("busy_store", number, stage.rounds, rounds[-1])
+    if not stage.large:
+        progress("busy_store: diffs, histories and a running node")
+        rounds.append({OURS: _diff(shop, RECORDED, scratch) | _diff(shop, LONGEST, scratch)})
+        rounds.append({OURS: _histories(shop) | shop_node.measure(root / NO_LOG, scratch, rows)})
     return Measured.of_ratios("busy_store", _MEANINGS, rounds, _BASELINE)
 
 
@@ -105,53 +100,22 @@ def _litestream_replica(root: Path, rows: int, visits: int) -> Path | None:
     return root / "litestream"
 
 
-def _restores(
-    shop: Shop, baseline: Path | None, scratch: Path, backup_log_bytes: int
-) -> dict[str, dict[str, float]]:
-    """The cost of a replay is that of a restore, less that of a restore without log."""
-    log = shop.logs[RECORDED]
-    fixed, recorded, longest = (_restore(shop, name, ROOT, scratch) for name in (NO_LOG, RECORDED, LONGEST))
-    ours = {
-        "no_log_restore_s": fixed.wall_s,
-        "replay_us_per_write": (recorded.cpu_s - fixed.cpu_s) / log.writes * 1e6,
-        "longest_replay_us_per_write": (longest.cpu_s - fixed.cpu_s) / shop.logs[LONGEST].writes * 1e6,
-        "longest_restore_s": longest.wall_s,
-        "longest_restore_peak_mib": longest.peak_mib,
-    }
-    if baseline is None:
-        return {OURS: ours}
-    fixed, recorded = (_restore(shop, name, baseline, scratch) for name in (NO_LOG, RECORDED))
-    replay_s = (recorded.wall_s - fixed.wall_s) * backup_log_bytes / log.size_bytes
-    theirs = {
-        "no_log_restore_s": fixed.wall_s,
-        "replay_us_per_write": (recorded.cpu_s - fixed.cpu_s) / log.writes * 1e6,
-        "extrapolated_restore_s": fixed.wall_s + replay_s,
-    }
-    ours["replay_ratio"] = ours["replay_us_per_write"] / theirs["replay_us_per_write"]
-    ours["restore_ratio"] = longest.wall_s / theirs["extrapolated_restore_s"]
-    return {OURS: ours, THEIRS: theirs}
-
-
-def _large_restores(shop: Shop, baseline: Path | None, scratch: Path, backup_log_bytes: int) -> Round:
-    """The recorded log is left out: its replay is lost in the noise of copying a large backup."""
-    log = shop.logs[LONGEST]
+def _downtimes(shop: Shop, baseline: Path | None, scratch: Path, rows: int) -> Round:
+    """With default settings. The cost of a replay is that of a restore, less that of one without log."""
+    writes = shop.logs[LONGEST].writes
+    ours = shop_deployment.measure(shop.root / GROWN, scratch, rows, writes // WRITES_PER_VISIT)
     fixed, longest = (_restore(shop, name, ROOT, scratch) for name in (NO_LOG, LONGEST))
-    ours = {
+    ours |= {
         "no_log_restore_s": fixed.wall_s,
-        "longest_replay_us_per_write": (longest.cpu_s - fixed.cpu_s) / log.writes * 1e6,
+        "longest_replay_us_per_write": (longest.cpu_s - fixed.cpu_s) / writes * 1e6,
         "longest_restore_s": longest.wall_s,
         "longest_restore_peak_mib": longest.peak_mib,
     }
     if baseline is None:
         return {OURS: ours}
-    same_log_s, fixed_s = (_restore(shop, name, baseline, scratch).wall_s for name in (LONGEST, NO_LOG))
-    theirs = {
-        "no_log_restore_s": fixed_s,
-        "same_log_restore_s": same_log_s,
-        "extrapolated_restore_s": fixed_s + (same_log_s - fixed_s) * backup_log_bytes / log.size_bytes,
-    }
-    ours["restore_ratio"] = longest.wall_s / theirs["extrapolated_restore_s"]
-    return {OURS: ours, THEIRS: theirs}
+    worst_s = _restore(shop, LONGEST, baseline, scratch).wall_s
+    ours["planned_ratio"] = ours["planned_downtime_s"] / worst_s
+    return {OURS: ours, THEIRS: {"longest_restore_s": worst_s}}
 
 
 def _restore(shop: Shop, name: str, release: Path, scratch: Path) -> usage.Usage:
@@ -170,21 +134,12 @@ def _restore(shop: Shop, name: str, release: Path, scratch: Path) -> usage.Usage
     return used
 
 
-def _diffs(shop: Shop, baseline: Path | None, scratch: Path) -> Round:
-    ours = _diff(shop, RECORDED, ROOT, scratch) | _diff(shop, LONGEST, ROOT, scratch)
-    if baseline is None:
-        return {OURS: ours}
-    theirs = _diff(shop, RECORDED, baseline, scratch)
-    ours["diff_ratio"] = ours["recorded_diff_backup_mb"] / theirs["recorded_diff_backup_mb"]
-    return {OURS: ours, THEIRS: theirs}
-
-
-def _diff(shop: Shop, name: str, release: Path, scratch: Path) -> dict[str, float]:
+def _diff(shop: Shop, name: str, scratch: Path) -> dict[str, float]:
     """The diff of the mistake at the end of a log, from an S3 mock."""
     copy_repository(shop.root / name, scratch / "repo", as_bucket=True)
     script = _DIFF.format(repo=f"{buckets.LOCATION}/repo", bounds=shop.logs[name].mistake, count=MISTAKES)
     with buckets.serving(scratch) as bucket:
-        used = usage.of_script(script, release, bucket.environ)
+        used = usage.of_script(script, ROOT, bucket.environ)
     shutil.rmtree(scratch)
     return {
         f"{name}_diff_backup_mb": bucket.table_bytes / 1e6,

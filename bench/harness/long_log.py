@@ -58,8 +58,9 @@ class LongLog:
         """The revisions of the orders that the last repetition wrote, by number."""
         return {self._order(number): revision + self.offset for number, revision in self._written.items()}
 
-    def repeat(self) -> None:
-        """Add one repetition, as one sealed segment."""
+    def repeat(self) -> list[Operation]:
+        """Add one repetition, as one sealed segment, and return its operations."""
+        operations: list[Operation] = []
         self._repetition += 1
         cluster_id, timeline, *_ = self._segment
         first_index = self._last.last_index + 1
@@ -70,11 +71,14 @@ class LongLog:
                 if commands is None:
                     frame = _marker(self._last, seal=position == len(self._frames))
                 else:
-                    entries = [command.encode(self._command(one)) for one in commands]
-                    frame = _frame(self._last, Kind.DATA, entries)
+                    translated = [self._command(one) for one in commands]
+                    frame = _frame(self._last, Kind.DATA, [command.encode(one) for one in translated])
+                    for op, table, key, condition, _, _, value in translated:
+                        operations += value if op == command.BATCH else [(op, table, key, condition, value)]
                 file.write(frame.data)
                 self._last = frame.header
         self._revisions.update(self.last_written())
+        return operations
 
     def _command(self, recorded: Command) -> Command:
         op, table, key, condition, session, serial, value = recorded

@@ -1,0 +1,50 @@
+"""What the shop's backups cost on S3, projected from the table files that a real node had.
+
+The projection assumes that the store keeps the mean size that it had during the longest log. Backups that are
+a day apart share no file. Requests are left to `s3_requests`.
+"""
+
+from __future__ import annotations
+
+from statistics import mean
+
+from bench.harness.shop_repositories import LIMITED, LONGEST, RECORDED, Shop
+from neumann.config import BackupConfig
+
+WRITES_PER_S = 100
+_DAY_S, _MONTH_DAYS = 86_400, 30
+_STORED_GB_DOLLARS, _DOWNLOADED_GB_DOLLARS = 0.023, 0.09
+"""The list prices of S3 Standard in us-east-1: for a month of storage, and for a transfer out of AWS."""
+
+
+def figures(shop: Shop) -> dict[str, float]:
+    """The costs with default settings, and with a `backup_log_bytes` of 32 MiB."""
+    return {f"{log}_{name}": value for log in (LONGEST, LIMITED) for name, value in _costs(shop, log).items()}
+
+
+def _costs(shop: Shop, name: str) -> dict[str, float]:
+    log, defaults = shop.logs[name], BackupConfig()
+    backups_per_day = WRITES_PER_S * _DAY_S / log.writes
+    backup_gb = mean(sum(files.values()) for files in shop.tables) / 1e9
+    repetitions = log.writes // shop.logs[RECORDED].writes
+    upload_gb = mean(map(_new_bytes, shop.tables, shop.tables[repetitions:])) / 1e9
+    checks_gb = _MONTH_DAYS * backups_per_day * backup_gb
+    costs = {
+        "log_mb": log.size_bytes / 1e6,
+        "backups_per_day": backups_per_day,
+        "upload_mb": upload_gb * 1000,
+        "checks_gb_per_month": checks_gb,
+        "checks_dollars": checks_gb * _DOWNLOADED_GB_DOLLARS,
+    }
+    log_gb = defaults.keep_full_days * backups_per_day * log.size_bytes / 1e9
+    weekly_backups = (defaults.keep_weekly_days - defaults.keep_full_days) / 7
+    for days in (defaults.keep_snapshot_days, 1):
+        older_backups = defaults.keep_full_days - days + weekly_backups
+        stored_gb = log_gb + days * backups_per_day * upload_gb + older_backups * backup_gb
+        costs[f"keep_{days}_stored_gb"] = stored_gb
+        costs[f"keep_{days}_stored_dollars"] = stored_gb * _STORED_GB_DOLLARS
+    return costs
+
+
+def _new_bytes(earlier: dict[str, int], later: dict[str, int]) -> int:
+    return sum(size for name, size in later.items() if name not in earlier)

@@ -1,0 +1,62 @@
+"""A planned deployment of the shop without a volume: a backup under load, `close`, and the next start."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import shutil
+import time
+from pathlib import Path
+
+import neumann
+from bench.harness import usage
+from bench.harness.grown_store import TIMEOUT_S, copy_repository
+from bench.harness.shop_costs import WRITES_PER_S
+from tests.procedures.releases import ROOT
+from tests.support import shop
+from tests.support.cluster import BIN
+
+_POLL_S = 0.5
+_NEXT_INSTANCE = """
+import neumann.sync
+with neumann.sync.open({data!r}, protect={repo!r}, restore_if_missing=True, timeout_s={timeout_s}) as db:
+    assert db.get("deployment", "last write") is not None
+    done()
+"""
+
+
+def measure(original: Path, root: Path, rows: int, first_visit: int) -> dict[str, float]:
+    """Deploy on a copy of the repository. The downtime is the old instance's `close`, plus the time from
+    the start of the next process until its first read."""
+    repo = root / "repo"
+    copy_repository(original, repo)
+    os.sync()
+    backup_s, close_s = asyncio.run(_run_old_instance(root / "old", repo, rows, first_visit))
+    script = _NEXT_INSTANCE.format(data=str(root / "new"), repo=str(repo), timeout_s=TIMEOUT_S)
+    start_s = usage.of_script(script, ROOT).wall_s
+    shutil.rmtree(root)
+    return {"planned_backup_s": backup_s, "planned_close_s": close_s, "planned_downtime_s": close_s + start_s}
+
+
+async def _run_old_instance(data: Path, repo: Path, rows: int, first_visit: int) -> tuple[float, float]:
+    """Return the seconds of the backup and of `close`."""
+    async with neumann.open(data, protect=repo, restore_if_missing=True, timeout_s=TIMEOUT_S) as db:
+        backup = asyncio.create_task(_back_up(db, data))
+        for visit in itertools.count(first_visit):
+            pace = asyncio.sleep(shop.WRITES_PER_VISIT / WRITES_PER_S)
+            await asyncio.gather(shop.serve([db], rows, [visit]), pace)
+            if backup.done():
+                break
+        await db.put("deployment", "last write", True)
+        closing_s = time.perf_counter()
+    return backup.result(), time.perf_counter() - closing_s
+
+
+async def _back_up(db: neumann.Store, data: Path) -> float:
+    """Wait until the instance has verified the backup that follows its restore. Then time the command."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while not ((protection := (await db.status()).protection) and protection.last_verification):
+            await asyncio.sleep(_POLL_S)
+    command = [str(BIN / "neumann-admin"), "backup", "--quiet", "--data-dir", str(data)]
+    return (await asyncio.to_thread(usage.of_command, command)).wall_s

@@ -1,0 +1,65 @@
+"""The table files that a real node keeps while it takes the writes of a long log.
+
+Their size decides when a backup is due, and what it costs. The node gets the rows of each snapshot interval
+in batches, which is far faster than real clients, and merges its files on its own schedule.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+import neumann
+import neumann.sync
+from neumann.config import SnapshotConfig
+from neumann.env.disk import RealDisk
+from neumann.format import command, names
+from neumann.format.command import Operation
+from neumann.storage.store.manifests import load_newest
+from tests.support import shop
+
+_BATCH_ROWS = 1000
+_POLL_S = 0.1
+
+
+class TableFiles:
+    """The files of the open store `db` in the directory `data`. `scale` shortens the snapshot interval."""
+
+    def __init__(self, db: neumann.sync.Store, data: Path, scale: int) -> None:
+        self._db = db
+        self._directory = data / "store"
+        self._interval = SnapshotConfig().interval_entries // scale
+        self._waiting: list[Operation] = []
+
+    def write(self, operations: Iterable[Operation]) -> None:
+        """Apply the puts and deletes without their conditions."""
+        self._waiting += operations
+        while len(self._waiting) >= self._interval:
+            self._flush(self._waiting[: self._interval])
+            del self._waiting[: self._interval]
+
+    def sizes(self) -> dict[str, int]:
+        """The bytes of each file that a backup would have now."""
+        manifest = load_newest(RealDisk(), str(self._directory))
+        assert manifest is not None
+        files = (self._directory / names.table_name(table.digest) for table in manifest.tables)
+        return {file.name: file.stat().st_size for file in files}
+
+    def _flush(self, operations: Iterable[Operation]) -> None:
+        kinds = command.PUT, command.DELETE
+        newest = {(table, key): value for op, table, key, _, value in operations if op in kinds}
+        writes = [_write(table, key, value) for (table, key), value in newest.items()]
+        for first in range(0, len(writes), _BATCH_ROWS):
+            self._db.batch(writes[first : first + _BATCH_ROWS])
+        while any(self._directory.glob("*.tmp")):  # At the shop's real pace, a merge ends within an interval.
+            time.sleep(_POLL_S)
+        self._db.snapshot()
+
+
+def _write(table: str, key: str, value: bytes | None) -> neumann.Put | neumann.Delete:
+    """Jobs and expiry records go to ordinary tables, so that the node does not act on them."""
+    table = table.replace("neumann", "passive")
+    if value is None:
+        return neumann.Delete(table, key)
+    return neumann.Put(table, key, command.unpack_value(value) if table == shop.ORDERS else value)
