@@ -6,6 +6,7 @@ import shutil
 import sys
 
 import pytest
+import yaml
 
 import neumann.sync
 from tests.embedded.web_instance import Instance
@@ -25,6 +26,7 @@ SERVERS = {
 }
 JOB = "A job in a container"
 MOVE = "Start a fresh repository"
+DOWNTIME = "Shorten the downtime"
 PATH = f"PATH={BIN}:/usr/bin:/bin"
 
 
@@ -36,7 +38,7 @@ def install(section, directory):
 
 
 def test_every_section_has_a_test():
-    assert set(BLOCKS) == {*SERVERS, JOB, MOVE, "Testing with pytest"}
+    assert set(BLOCKS) == {*SERVERS, JOB, MOVE, DOWNTIME, "Testing with pytest"}
 
 
 @pytest.mark.parametrize("section", SERVERS)
@@ -61,6 +63,29 @@ def test_a_job_continues_without_its_directory(tmp_path):
     session = "".join(block.text for block in blocks(PAGES[1]) if block.language == "console")
     for command, output in dialogue(session):
         assert must(["env", "-C", tmp_path, PATH, "bash", "-c", command]).strip() == output.strip()
+
+
+def backup_command(language):
+    """The line of a deployment script, or the command of the preStop hook."""
+    [text] = [block.text for block in blocks(PAGES[1]) if block.language == language]
+    if language == "sh":
+        return ["sh", "-ec", text]
+    [container] = yaml.safe_load(text)["spec"]["template"]["spec"]["containers"]
+    return container["lifecycle"]["preStop"]["exec"]["command"]
+
+
+@pytest.mark.parametrize("language", ["sh", "yaml"])
+def test_a_planned_deployment_leaves_no_write_to_replay(language, tmp_path):
+    repository, here = tmp_path / "backups", ["env", "-C", tmp_path, PATH]
+    with neumann.sync.open(tmp_path / "data", protect=repository, backup_every=0) as db:
+        revision = db.put("counters", "runs", 1)
+        must([*here, *backup_command(language)])
+    backups = [path.parent.name for path in repository.glob("snapshots/*-*/manifest")]
+    assert max(int(backup.partition("-")[0]) for backup in backups) > revision
+    shutil.rmtree(tmp_path / "data")
+    failed = run([*here, *backup_command(language)])
+    assert failed.err and failed.code == 0, "a failed backup must not block the stop"
+    assert int(must([*here, f"BACKUPS={repository}", *install(DOWNTIME, tmp_path).split()])) == 2
 
 
 def test_a_fresh_repository_keeps_the_rows_and_drops_the_history(tmp_path):

@@ -13,7 +13,7 @@ EXECUTED = {
     "guides/backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
     "guides/embedding.md": {"python", "sh"},  # tests/embedded/test_pages.py
     "guides/monitoring.md": {"python"},  # tests/embedded/test_pages.py
-    "guides/without-a-volume.md": {"console", "python"},  # tests/embedded/test_applications_page.py
+    "guides/without-a-volume.md": {"console", "python", "sh"},  # tests/embedded/test_applications_page.py
     "guides/frameworks.md": {"python"},  # tests/contrib/test_frameworks.py
     "guides/http.md": {"console", "haproxy", "js", "nginx"},  # test_http_page.py, test_balancers.py
     "guides/import-and-export.md": {"console"},  # test_import_page.py
