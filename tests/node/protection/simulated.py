@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from dataclasses import replace
+from random import Random
 
 import pytest
 
@@ -14,6 +15,8 @@ from tests.campaigns.protection.scenario import Scenario
 from tests.campaigns.protection.world import DAY_S, Host
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.loop import SimLoop
+from tests.campaigns.sim.net import Network
+from tests.campaigns.sim.trace import Trace
 from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE, MemoryBackend
 
 BOTH = pytest.mark.parametrize("kind", [OBJECT_STORE, FILE_SYSTEM], ids=["bucket", "directory"])
@@ -95,6 +98,18 @@ async def steps(host, reply, count):
         if not (reply := await step(host, reply["index"]))["problem"]:
             return True
     return False
+
+
+async def is_protected(host):
+    return await steps(host, await step(host), 6)
+
+
+async def start_other(world, disk):
+    other = Host(world, Network(world.loop, Random(1), Trace()), world.hosts[0].config)
+    other.disk = disk
+    await other.boot()
+    await asyncio.sleep(2)
+    return other
 
 
 def new_history(number):

@@ -13,10 +13,12 @@ from neumann.errors import AccessDenied
 from neumann.storage.store import compaction
 from neumann.storage.store.checkpoint import Checkpointer
 from tests.campaigns.sim.disk import SimDisk
-from tests.node.protection.simulated import simulated, step
-from tests.node.protection.test_rivals import is_protected, start_other
+from tests.node.protection.simulated import is_protected, simulated, start_other, step
+from tests.support.memory_backend import OBJECT_STORE
 
 pytestmark = pytest.mark.integration
+
+LIKE_S3 = OBJECT_STORE._replace(parallel_reads=16)
 
 
 async def deploy(it):
@@ -50,7 +52,7 @@ def short_pages(monkeypatch):
 @simulated
 async def test_wait_protected_lists_the_earlier_logs_concurrently(it):
     """Bug: it listed the ends of the earlier logs one after the other."""
-    storage = await it.start()
+    storage = await it.start(LIKE_S3)
     await after_long_runs(it, 5)
     await it.world.write()
     listings = Counter()  # The consecutive requests of one thread have the same virtual time.
@@ -60,6 +62,7 @@ async def test_wait_protected_lists_the_earlier_logs_concurrently(it):
             listings[it.world.loop.time()] += 1
 
     storage.on_request = count
+    it.world.link.lane_s = lambda random: random.uniform(0.9, 1) * it.world.link.latency_s
     assert not (await step(it.world.leader()))["problem"]
     assert listings.total() <= 6 and max(listings.values()) <= 2
     assert max(listings) - min(listings) <= 2 * it.world.link.latency_s
@@ -69,7 +72,7 @@ async def test_wait_protected_lists_the_earlier_logs_concurrently(it):
 @pytest.mark.parametrize("run", [0, 1])
 @simulated
 async def test_a_write_of_any_earlier_instance_is_noticed_without_a_probe(it, run):
-    await it.start()
+    await it.start(LIKE_S3)
     disks = await after_long_runs(it, 3)
     stray = await start_other(it.world, disks[run])
     await asyncio.sleep(5)
@@ -83,7 +86,7 @@ async def test_a_write_of_any_earlier_instance_is_noticed_without_a_probe(it, ru
 @pytest.mark.usefixtures("short_pages")
 @simulated
 async def test_one_denied_listing_fails_the_whole_look(it):
-    storage = await it.start()
+    storage = await it.start(LIKE_S3)
     await after_long_runs(it, 3)
 
     def deny_once(operation, key):

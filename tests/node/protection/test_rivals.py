@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-from random import Random
 
 import pytest
 
@@ -10,11 +9,8 @@ from neumann.errors import AccessDenied
 from neumann.format import names
 from neumann.format.status import Status
 from neumann.node.protection import seen_rivals
-from tests.campaigns.protection.world import Host
 from tests.campaigns.sim.disk import SimDisk
-from tests.campaigns.sim.net import Network
-from tests.campaigns.sim.trace import Trace
-from tests.node.protection.simulated import BOTH, simulated, step, steps
+from tests.node.protection.simulated import BOTH, is_protected, simulated, start_other, step, steps
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend
 
 
@@ -27,24 +23,12 @@ class NoBackupsAfterRestore(MemoryBackend):
         return super().write(key, *arguments, **options)
 
 
-async def is_protected(host):
-    return await steps(host, await step(host), 6)
-
-
 async def missing_at_close(host):
     protection = host.node.host.protector
     replica = host.node.replica
     protection.expect_last_upload(0, retries=True)
     await host.stop()
     return protection.missing_writes(replica)
-
-
-async def start_other(world, disk):
-    other = Host(world, Network(world.loop, Random(1), Trace()), world.hosts[0].config)
-    other.disk = disk
-    await other.boot()
-    await asyncio.sleep(2)
-    return other
 
 
 def restored_disk(world):
