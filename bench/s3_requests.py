@@ -19,8 +19,13 @@ from bench.harness.load import LoadFailed
 from bench.harness.measured import Measured, growth, progress
 from bench.harness.s3_node import S3Node
 from bench.harness.stage import OURS, Stage
+from neumann.backup.files.access import opened
+from neumann.backup.retention.policy import Keep
+from neumann.config import BackupConfig
+from neumann.node.protection import expiry_schedule
 from tests.procedures.releases import ROOT
 from tests.support import bucket as buckets
+from tests.support.many_starts import write_starts
 
 _MONTH_S = 30 * 86_400
 _WRITE_DOLLARS, _READ_DOLLARS = 5e-6, 0.4e-6
@@ -28,6 +33,8 @@ _WRITE_DOLLARS, _READ_DOLLARS = 5e-6, 0.4e-6
 _SECONDS, _QUICK_SECONDS = 120, 60
 """Multiples of the intervals of probes and seals."""
 _OLD_SEGMENTS = 20
+_SEGMENTS_PER_DEPLOYMENT = 400
+"""More than a page of the node's listings can pass, so the 1,440 segments of a day would cost the same."""
 _SETTLE_S = 10
 """For the probe that follows an expiry."""
 _CONSOLE = ROOT / "neumann/server/console/overview.js"
@@ -37,9 +44,11 @@ class Workload(NamedTuple):
     """One client repeats `action` at a fixed rate."""
 
     action: str
-    per_s: int = 1
+    per_s: float = 1
     upload_interval_s: int = 0
     is_restored: bool = False
+    deployments: int = 0
+    """The earlier runs without a volume whose log is still in the repository."""
 
 
 _WORKLOADS = {
@@ -52,6 +61,8 @@ _WORKLOADS = {
     "write_1m": Workload("put", upload_interval_s=60),
     "wait_protected": Workload("wait_protected"),
     "wait_restored": Workload("wait_protected", is_restored=True),
+    "idle_deployed": Workload("nothing", deployments=30),
+    "wait_deployed": Workload("wait_protected", per_s=0.1, deployments=30),
 }
 
 
@@ -71,12 +82,16 @@ def measure(stage: Stage) -> Measured:
 
 def _run(root: Path, seconds: int, ready: Barrier, name: str) -> dict[str, float]:
     workload = _WORKLOADS[name]
+    repository, restores = root / name / "bucket" / s3_node.PREFIX, workload.deployments > 0
+    if restores:
+        _write_deployments(repository, workload.deployments)
     with (
-        buckets.serving(root / name / "bucket") as bucket,
-        s3_node.running(root / name, bucket.environ, workload.upload_interval_s) as node,
+        buckets.serving(repository.parent) as bucket,
+        s3_node.running(root / name, bucket.environ, workload.upload_interval_s, restores=restores) as node,
     ):
         _age(node)
-        _wait_for_expiry(bucket.root / s3_node.PREFIX / "records")
+        if not restores:
+            _wait_for_expiry(repository / "records")
         if workload.is_restored:
             node.cluster.stop()
             node.restore(node.cluster.members[0].data)
@@ -95,9 +110,9 @@ def _run(root: Path, seconds: int, ready: Barrier, name: str) -> dict[str, float
     return {f"{name}_dollars": dollars, f"{name}_requests_per_min": requests * 60 / seconds}
 
 
-def _repeat(action: Callable[[], object], per_s: int, seconds: int) -> None:
+def _repeat(action: Callable[[], object], per_s: float, seconds: int) -> None:
     started_s = time.monotonic()
-    for number in range(1, seconds * per_s + 1):
+    for number in range(1, round(seconds * per_s) + 1):
         action()
         time.sleep(max(0.0, started_s + number / per_s - time.monotonic()))
     if (taken_s := time.monotonic() - started_s) > 1.02 * seconds:
@@ -131,6 +146,13 @@ def _dollars(bucket: buckets.Bucket) -> float:
     methods = bucket.methods
     writes = methods["PUT"] + methods["POST"] + bucket.pages
     return writes * _WRITE_DOLLARS + (methods["GET"] + methods["HEAD"] - bucket.pages) * _READ_DOLLARS
+
+
+def _write_deployments(repository: Path, count: int) -> None:
+    """The last of them has just applied the retention policy, so the node does not."""
+    last = write_starts(repository, count, segments=_SEGMENTS_PER_DEPLOYMENT)[-1]
+    with opened(str(repository), "") as (_, files):
+        expiry_schedule.note_done(files, Keep.of(BackupConfig()), str(last.history.timeline), time.time_ns())
 
 
 def _age(node: S3Node) -> None:

@@ -63,9 +63,16 @@ class S3Node(NamedTuple):
 
 
 @contextmanager
-def running(root: Path, environ: Mapping[str, str], upload_interval_s: int = 0) -> Iterator[S3Node]:
+def running(
+    root: Path, environ: Mapping[str, str], upload_interval_s: int = 0, *, restores: bool = False
+) -> Iterator[S3Node]:
+    """With `restores`, the server continues the store in the repository."""
     settings = {"protect": f"{LOCATION}/{PREFIX}", "upload_interval": upload_interval_s}
     with Cluster(root, ["n1"], {"backup": settings}) as cluster:
         node = S3Node(cluster, environ)
-        node.start("--bootstrap")
+        if restores:
+            node.restore(cluster.members[0].data)
+            node.start()
+        else:
+            node.start("--bootstrap")
         yield node

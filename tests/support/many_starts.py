@@ -53,8 +53,10 @@ def peak_of_job(directory: Path, location: str) -> int:
     return int(subprocess.run(words, stdout=subprocess.PIPE, check=True).stdout.split()[-1])
 
 
-def write_starts(root: Path, runs: int, interval_ns: int = _MINUTE_NS, *, expired: int = 0) -> list[Manifest]:
-    """Write what each run leaves: a history file, two segments, a part, and a verified backup. Returns the
+def write_starts(
+    root: Path, runs: int, interval_ns: int = _MINUTE_NS, *, expired: int = 0, segments: int = 2
+) -> list[Manifest]:
+    """Write what each run leaves: a history file, its segments, a part, and a verified backup. Returns the
     state at the end of each run. Of the `expired` runs before those, nothing is written: a start finds their
     records in the later histories, and their own history files would take gigabytes."""
     for name in (names.WAL, names.TABLES):
@@ -73,7 +75,8 @@ def write_starts(root: Path, runs: int, interval_ns: int = _MINUTE_NS, *, expire
         history_file = root / names.WAL / names.history_name(state.history.timeline)
         history_file.write_bytes(history.encode(state.history))
         state = write_log(root, state, [put(run), seal])
-        state = write_log(root, state, [seal])
+        for _ in range(segments - 1):
+            state = write_log(root, state, [seal])
         _write_backup(repository, state, run)
         state = write_log(root, state, [special.encode(special.Archived(state.point.index))], names.PART)
         ends.append(state)
