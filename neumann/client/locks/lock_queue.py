@@ -220,8 +220,10 @@ class Contender:
                 raise
 
         self.sent_s = self._loop.time()
-        self._writing = self._transport.context.background.spawn(commit())
-        return await asyncio.shield(self._writing)
+        writing = self._writing = self._transport.context.background.spawn(commit())
+        # On Python 3.14, `asyncio.shield` would log an expected refusal that follows a cancellation.
+        await asyncio.wait([writing])
+        return writing.result()
 
     async def _undo(self) -> None:
         if self._may_hold:

@@ -92,7 +92,8 @@ class Rejoin:
         continues if the caller is cancelled, because the replica may already be closed."""
         task = self._host.create_task(self._rejoin())
         try:
-            return await asyncio.shield(task)
+            await asyncio.wait([task])  # On Python 3.14, `asyncio.shield` would log a failure twice.
+            return task.result()
         except asyncio.CancelledError:
             task.add_done_callback(_log_failure)
             raise
