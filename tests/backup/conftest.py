@@ -16,7 +16,13 @@ from neumann.env.disk import RealDisk
 from tests.support import remotes
 
 
-@pytest.fixture(params=["directory", pytest.param("host", marks=pytest.mark.release), "store"])
+@pytest.fixture(
+    params=[
+        "directory",
+        pytest.param("host", marks=pytest.mark.release),
+        pytest.param("store", marks=pytest.mark.integration),
+    ]
+)
 def location(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     """The name of an empty repository on each backend."""
     if request.param == "store":

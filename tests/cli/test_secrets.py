@@ -46,7 +46,8 @@ def test_no_secret_is_shown_logged_or_stored(admin, tmp_path):
         try:
             shown.append(urllib.request.urlopen(request, timeout=20).read().decode())
         except urllib.error.HTTPError as error:
-            shown.append(error.read().decode())
+            with error:
+                shown.append(error.read().decode())
 
     server.start("--bootstrap")
     try:

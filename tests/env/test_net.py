@@ -70,6 +70,7 @@ async def test_a_call_to_a_closed_port_was_not_done(net: RealNet) -> None:
 
 async def test_a_call_without_a_response_is_unknown(net: RealNet) -> None:
     async with server() as (address, connections):
+        await net.call(address, "echo", [], 5.0)  # Connecting can take longer than the next timeout.
         with pytest.raises(OutcomeUnknown):
             await net.call(address, "silence", [], 0.05)
         heard = len(connections[0].heard)

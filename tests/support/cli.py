@@ -9,6 +9,7 @@ import os
 import shutil
 import sys
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -115,6 +116,9 @@ class Server:
         try:
             with urllib.request.urlopen(f"{self.url}/health", timeout=5) as response:
                 return bool(response.status == 200)
+        except urllib.error.HTTPError as response:
+            response.close()
+            return False
         except OSError:
             return False
 
