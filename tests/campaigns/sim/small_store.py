@@ -26,7 +26,7 @@ HARD_RESERVE = RESERVE // 2
 SETTLE_S = 10.0
 
 
-def configure(name: str, peers: Any, random: Random, is_archived: bool) -> Config:
+def configure(name: str, peers: dict[str, str], random: Random, is_archived: bool) -> Config:
     config = make_config(name, peers, random, False)
     return replace(
         config,
