@@ -22,6 +22,7 @@ from neumann.raft.follower import Follower
 from neumann.raft.state import State
 from neumann.storage.store import helper_jobs
 from neumann.storage.wal import recover
+from tests.campaigns.sim import faults, scenario
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.disk import SimFile
 from tests.campaigns.sim.planted import found
@@ -37,6 +38,9 @@ def test_a_disk_that_does_not_sync(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.timeout(1800)
 def test_pages_that_a_failed_fsync_has_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the log's syncs fail. With failures spread over all files, 30 seeds can miss this bug."""
+    monkeypatch.setattr(faults, "_FILES_TO_FAIL", (".wal",))
+    scenario.run(0, ("failed-sync", "crash"))  # Without the bug, these faults do no harm.
     monkeypatch.setattr(recover, "write_again", lambda file, begin, end: None)
     assert isinstance(found("failed-sync", "crash"), Violation)
 
