@@ -40,6 +40,7 @@ FORWARDS = {
     "client.undo.row_change": _PUBLIC,
     "client.undo.source": _PUBLIC,
     "client.watch": _PUBLIC,
+    "format.compact_result": _PUBLIC,
     "format.job_states": _PUBLIC,
     "format.one_of": _PUBLIC,
     "format.status": _PUBLIC,
