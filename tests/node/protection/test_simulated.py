@@ -57,7 +57,7 @@ def test_a_fault_alone(fault):
 def test_the_simulation_finds_a_planted_bug(fault, owner, name, bug, monkeypatch):
     monkeypatch.setattr(owner, name, bug)
     with pytest.raises(AssertionError, match="SAFE"):
-        for seed in range(20):
+        for seed in range(150):  # Only about one seed in 30 shows an ignored timeline.
             simulate(seed, faults=[fault])
 
 
