@@ -162,7 +162,9 @@ class Scrub:
 
     def _hurry(self) -> None:
         """A repair has failed between two passes: start the next one soon."""
-        if self._timeout is not None and not self._timeout.expired():
+        if self._timeout is None:  # The wait has not begun, as during the refresh after the start.
+            self._wait_s = min(self._wait_s, PASS_AFTER_CORRUPTION_S)
+        elif not self._timeout.expired():
             soon = asyncio.get_running_loop().time() + PASS_AFTER_CORRUPTION_S
             self._timeout.reschedule(min(soon, self._timeout.when() or soon))
 
