@@ -34,6 +34,7 @@ def filled(page, keys="a", bytes_max=1 << 20):
 
 
 @given(st.lists(ENTRIES, min_size=1, max_size=5))
+@pytest.mark.integration
 def test_every_row_that_a_frame_changes_is_invalidated(entries):
     page = Page()
     cache = filled(page, "abc")

@@ -47,6 +47,7 @@ def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.integration
 def test_helpers_change_no_row(
     tmp_path: Path, jobs: list[str], monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

@@ -92,6 +92,7 @@ def kept_aside(data: Path) -> bytes:
     return (kept / "raft/vote").read_bytes()
 
 
+@pytest.mark.integration
 def test_a_few_kill_times(tmp_path: Path) -> None:
     rounds(6, tmp_path)
 

@@ -73,6 +73,7 @@ def test_random_targets_restore_exactly_what_was(tmp_path: Path, seed: int) -> N
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.integration
 def test_random_targets_across_restores(tmp_path: Path, seed: int) -> None:
     """Restores of restores into one archive. A later target follows the ancestors across forks and jumps."""
     rng = random.Random(seed)
