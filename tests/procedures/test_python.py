@@ -30,13 +30,23 @@ EXAMPLES = sorted(set((DOCS / "examples").glob("*.py")) - {DOCS / "examples/raft
 """Those that use a store. tests/raft/test_example.py runs the other one."""
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def run_cluster(root: Path) -> Iterator[Cluster]:
     raft = {"heartbeat_ms": 50, "election_timeout_ms": 250}
-    with Cluster(tmp_path_factory.mktemp("cluster"), sections={"raft": raft}) as running:
+    with Cluster(root, sections={"raft": raft}) as running:
         running.start("--bootstrap")
         running.wait_voters(3)
         yield running
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    yield from run_cluster(tmp_path_factory.mktemp("cluster"))
+
+
+@pytest.fixture
+def disposable_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """For a test that does not leave three voters behind."""
+    yield from run_cluster(tmp_path_factory.mktemp("disposable"))
 
 
 async def test_a_watcher_and_a_reader_leave_a_leader_that_is_silent(cluster):
@@ -148,8 +158,9 @@ async def test_every_acknowledged_increment_counts_once(cluster: Cluster) -> Non
     assert total == sum(done) > 50
 
 
-def test_a_client_does_not_follow_a_restore(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_client_does_not_follow_a_restore(disposable_cluster: Cluster, tmp_path: Path) -> None:
     """It does not take another cluster for its own either. A new client works at once."""
+    cluster = disposable_cluster
     with (
         neumann.sync.connect(cluster.contact) as db,
         neumann.sync.connect(cluster.contact) as stranger,
