@@ -151,6 +151,12 @@ def _read_all(disk: Disk, paths: Paths, progress: Progress | None) -> Report:
     return run.report
 
 
+def _check_commit_note(data: bytes, path: str) -> None:
+    """The note is not synced, so a loss of power or a full disk can leave it empty or zeroed."""
+    if any(data):
+        node_files.decode_committed(data, path)
+
+
 def _verify_node_files(run: _Pass) -> SyncMark | None:
     """The files beside the log. Returns the sync mark, if there is one."""
     disk, paths, report = run.disk, run.paths, run.report
@@ -163,6 +169,7 @@ def _verify_node_files(run: _Pass) -> SyncMark | None:
         (paths.journal, journal_format.decode, _REMEDY_JOURNAL),
         (paths.archived, node_files.decode_note, _REMEDY_REWRITTEN),
         (paths.skipped, node_files.decode_skipped, _REMEDY_REWRITTEN),
+        (paths.committed, _check_commit_note, _REMEDY_REWRITTEN),
         (f"{paths.raft}/pair", node_files.decode_note, _REMEDY_REWRITTEN),
         (f"{paths.store}/pair", node_files.decode_note, _REMEDY_REWRITTEN),
         *((path, history_format.decode, _REMEDY_REWRITTEN) for path in histories),
