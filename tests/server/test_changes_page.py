@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from contextlib import suppress
 
@@ -86,7 +87,7 @@ def test_the_page_opens_on_the_writers_and_undoes_one(browser, store, tmp_path):
     assert not (tmp_path / "a").exists()
     db.wait_protected()
     browser.click("#all-writers")
-    assert "revert (run " in text(browser, "writers")
+    assert re.search(r"revert( \(run |, \d+ runs)", text(browser, "writers"))  # Other tests revert too.
     browser.resize(360, 640)
     browser.wait("document.documentElement.scrollWidth <= 360")
 
