@@ -24,7 +24,7 @@ def test_sound_files_verify(admin: Admin, data: Path) -> None:
     assert ended.code == 0
     report = ended.json
     assert report["damage"] == []
-    assert report["scope"]["state"]["files"] == 8  # identity, vote, sync mark, history, four notes
+    assert report["scope"]["state"]["files"] == 9  # identity, vote, sync mark, history, five notes
     assert report["scope"]["log"]["files"] == len(list((data / "raft/wal").glob("*.wal")))
     assert report["scope"]["log"]["entries"] > 10
     assert report["scope"]["snapshots"]["files"] >= 2
