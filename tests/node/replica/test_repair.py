@@ -153,10 +153,14 @@ async def test_an_uncommitted_segment_repairs_nothing(tmp_path: Path) -> None:
 
 def unreadable(patch: pytest.MonkeyPatch, *paths: Path) -> None:
     """Make the present content of these files unreadable."""
-    bad, pread = {path.stat().st_ino for path in paths}, RealFile.pread
+
+    def identify(status: os.stat_result) -> tuple[int, int]:
+        return status.st_ino, status.st_mtime_ns  # A repaired copy can reuse the inode of a deleted file.
+
+    bad, pread = {identify(path.stat()) for path in paths}, RealFile.pread
 
     def read(file: RealFile, length: int, offset: int) -> bytes:
-        if os.fstat(file._fd).st_ino in bad:
+        if identify(os.fstat(file._fd)) in bad:
             raise OSError(errno.EIO, "Input/output error")
         return pread(file, length, offset)
 
