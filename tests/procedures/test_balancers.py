@@ -73,7 +73,10 @@ def test_reads_continue_while_writes_are_paused(cluster: Cluster, balancer: str)
 def test_a_node_of_another_authority_gets_no_request(cluster: Cluster, tmp_path: Path, balancer: str) -> None:
     must([BIN / "neumann-admin", "cert-create", "--dir", tmp_path, "n1=127.0.0.1"])
     with guide.BALANCERS[balancer](cluster, ca_file=str(tmp_path / "ca.pem")) as address:
-        assert curl(cluster, f"http://{address}/kv") in [(502, ""), (503, "")]
+        # HAProxy trusts a node until its first check fails, and then closes the requests that wait for it.
+        # That happens at most once for each node.
+        responses = {curl(cluster, f"http://{address}/kv") for _ in range(len(cluster.members) + 1)}
+    assert responses - {(0, "")} == {(503 if balancer == "haproxy" else 502, "")}
 
 
 def test_haproxy_drops_a_hung_follower_until_it_returns(cluster: Cluster) -> None:
