@@ -41,6 +41,8 @@ async def _with_a_merge(root: Path) -> AsyncIterator[Node]:
             await until(lambda: not replica.snapshots.checkpointer.is_busy, "no merge is under way")
         assert number < 2 * SNAPSHOTS - 1
         await until(lambda: not replica.snapshots.checkpointer.is_busy, "the next merge has ended too")
+        # The cleanup after a snapshot may still be running, and would remove the files that a test plants.
+        await replica.snapshots.checkpointer.unlink_unneeded()
         yield node
 
 
