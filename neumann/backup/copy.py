@@ -544,7 +544,10 @@ def _copy_records(source: RepositoryFiles, target: RepositoryFiles, backup_ids: 
     unreadable: list[Corrupt] = []
     for kind in (BACKUP, CLUSTER):
         here, there = source.records(kind), target.records(kind).good
-        unreadable += here.unreadable.values()
+        errors = here.unreadable
+        if kind == CLUSTER and limits.CONFIG in here.corrupt and limits.CONFIG not in there:
+            errors[limits.CONFIG] = here.corrupt[limits.CONFIG]  # `expire` would apply the defaults there
+        unreadable += errors.values()
         for name, record in here.good.items():
             if there.get(name) == record:
                 continue

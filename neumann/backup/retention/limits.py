@@ -93,8 +93,8 @@ def record_as_leader(repository: RepositoryFiles, record: Mapping[str, Any]) -> 
 def record_without_lowering(repository: RepositoryFiles, record: Mapping[str, Any]) -> None:
     """Replace the stored record, but keep those of its limits that are longer."""
     try:
-        stored = repository.read_unless_corrupt(CLUSTER, CONFIG)
-    except Corrupt:  # It may be intact, so it stays. Checks and `expire` report it.
+        stored = repository.read_record(CLUSTER, CONFIG)
+    except Corrupt:  # Its limits may be longer, so it stays. Checks and `expire` report it.
         return
     limits = _limits_in(record)
     longer = {key: value for key, value in _limits_in(stored).items() if value > limits[key]}

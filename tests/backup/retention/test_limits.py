@@ -79,6 +79,22 @@ def test_a_corrupt_record_stops_expiry_but_not_a_listing(months):
     assert Repository(months.path).list().problems
 
 
+def test_only_the_leader_replaces_a_corrupt_record(months):
+    (months.path / "records/cluster/config.json").write_text("{")
+    limits.record_without_lowering(months.repository(), record(months))
+    with pytest.raises(Corrupt):
+        full_days(months.repository())
+    limits.record_as_leader(months.repository(), record(months, keep_full_days=180))
+    assert full_days(months.repository()) == 180
+
+
+def test_a_copy_that_is_left_without_limits_reports_it(months):
+    (months.root / "second").mkdir()
+    (months.path / "records/cluster/config.json").write_text("{")
+    copied = copy(months.repository(), months.repository(months.root / "second"), lambda: 0)
+    assert copied.backups and [type(problem) for problem in copied.problems] == [Corrupt]
+
+
 @pytest.mark.integration
 def test_a_short_run_without_backups_records_its_limits(tmp_path, monkeypatch):
     (repo := tmp_path / "repo").mkdir()
