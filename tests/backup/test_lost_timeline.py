@@ -7,11 +7,13 @@ import pytest
 
 import neumann.sync
 from neumann import Repository
+from neumann.backends.router import Backends
 from neumann.backup import verify
 from neumann.backup.files.extent import note_log
 from neumann.backup.files.header_cache import remember_log
 from neumann.backup.files.probe_cache import ProbeCache
-from neumann.backup.files.repository import BACKUP
+from neumann.backup.files.repository import BACKUP, RepositoryFiles
+from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap
 from tests.backup.months import Months
 from tests.support.cli import run_admin
@@ -62,6 +64,58 @@ def test_each_trace_refuses_latest_until_a_restore_accepts_the_loss(tmp_path, mo
     assert chosen.index == refused.value.detail["last_index"]
     follow(refused.value.remedy, monkeypatch, "--make-latest")
     assert repository.restore(tmp_path / "later", until="latest").rows == 2
+
+
+def refusal(repository, root):
+    with pytest.raises(ArchiveGap) as refused:
+        repository.restore(root / "restored", until="latest", dry_run=True)
+    return refused.value
+
+
+def make_unreadable(path):
+    """Unlike a mode of 0, a link to itself also stops root."""
+    if path.is_dir():
+        shutil.rmtree(path)
+    path.unlink(missing_ok=True)
+    path.symlink_to(path.name)
+
+
+@pytest.mark.parametrize(("trace", "unreadable"), [("backup", "check"), ("manifest", "backup")])
+def test_an_unreadable_kind_of_record_hides_no_other_trace(tmp_path, trace, unreadable):
+    repository = partial_copy(tmp_path, trace)
+    make_unreadable(tmp_path / "copy/records" / unreadable)
+    assert "lost_timeline" in refusal(repository, tmp_path).detail
+
+
+def test_the_name_of_an_unreadable_probe_record_is_a_trace(tmp_path):
+    repository = partial_copy(tmp_path, "probe")
+    [record] = (tmp_path / "copy").glob(TRACES["probe"])
+    make_unreadable(record)
+    assert "lost_timeline" in refusal(repository, tmp_path).detail
+
+
+@pytest.mark.parametrize("fault", ["unreadable record", "invalid timeline", "corrupt check"])
+def test_a_bad_record_does_not_hide_an_intact_check(tmp_path, fault):
+    repository = partial_copy(tmp_path, "check")
+    files = RepositoryFiles(Backends(RealDisk()), repository.location, b"x")
+    [record] = (tmp_path / "repo").glob(TRACES["backup"])
+    if fault == "corrupt check":
+        for year in (2000, 2100):
+            files.write(f"records/check/{year}-01-01T00:00:00.000Z-{record.name}", b"{")
+    else:
+        files.write_record(BACKUP, record.stem, {"timeline": "invalid"})
+    if fault == "unreadable record":
+        make_unreadable(tmp_path / "copy/records/backup" / record.name)
+    assert "lost_timeline" in refusal(repository, tmp_path).detail
+
+
+def test_an_unreadable_record_does_not_hide_a_lost_end_either(tmp_path):
+    months = Months(tmp_path)
+    months.pass_days(1)
+    timeline = str(months.cluster.manifest.history.timeline)
+    months.repository().write_record(BACKUP, "91-1", {"timeline": timeline})
+    make_unreadable(months.path / "records/backup/90-1.json")
+    assert refusal(Repository(months.path), tmp_path).detail["known_index"] == 91
 
 
 def test_retiring_the_lost_timeline_accepts_the_loss(tmp_path, monkeypatch):

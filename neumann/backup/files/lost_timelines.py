@@ -9,23 +9,25 @@ the lost one. No restore needs a record, so one that cannot be read is skipped w
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.files.check_records import check_names, read_check
+from neumann.backup.files.check_records import check_names
 from neumann.backup.files.extent import EXTENT
 from neumann.backup.files.probe_cache import ProbeCache, probed_timelines
 from neumann.backup.files.repository import BACKUP, CHECK, LOG, Backup, Records, RepositoryFiles
-from neumann.errors import AccessDenied, ArchiveGap, Corrupt, RefusedByState
+from neumann.errors import AccessDenied, ArchiveGap, BadInput, Corrupt, RefusedByState
 from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.remedy import admin_command, repository_options
-from neumann.storage.snapshot.publish import list_published
+from neumann.storage.snapshot.publish import Published, list_published
 
 _log = logging.getLogger("neumann.restore")
+_UNREADABLE = (AccessDenied, BadInput, Corrupt, OSError, RefusedByState)
 
 
 class LostTimeline(NamedTuple):
@@ -58,12 +60,19 @@ def lost_timelines(repository: RepositoryFiles, catalog: Catalog, after_index: i
         _from_probes(repository, catalog),
         _from_backups(repository, catalog, after_index),
     ):
-        try:
+        with skip_if_unreadable():
             traces.extend(trace for trace in source if trace.timeline not in catalog.histories)
-        except (AccessDenied, Corrupt, OSError, RefusedByState) as error:
-            _log.warning("a record that could show a lost timeline was skipped: %s", error)
     furthest = {trace.timeline: trace for trace in sorted(traces)}
     return sorted(furthest.values(), reverse=True)
+
+
+@contextlib.contextmanager
+def skip_if_unreadable() -> Iterator[None]:
+    """Turn a lasting failure into a warning. Use it for each read, so that one file cannot hide another."""
+    try:
+        yield
+    except _UNREADABLE as error:
+        _log.warning("a file that could show lost writes was skipped: %s", error)
 
 
 def are_all_known(catalog: Catalog, backups: Iterable[Backup], records: Mapping[str, Records]) -> bool:
@@ -121,33 +130,70 @@ def _from_extent(repository: RepositoryFiles) -> Iterator[LostTimeline]:
 def _from_probes(repository: RepositoryFiles, catalog: Catalog) -> Iterator[LostTimeline]:
     for timeline in probed_timelines(repository.record_names(LOG)):
         if timeline not in catalog.histories:
-            ends = ProbeCache.read(repository, timeline).ends.values()
-            index = max((end.point.index for end in ends if end.point is not None), default=0)
+            index = 0  # The record's name alone shows that the timeline existed.
+            with skip_if_unreadable():
+                ends = ProbeCache.read(repository, timeline).ends.values()
+                index = max((end.point.index for end in ends if end.point is not None), default=0)
             yield LostTimeline(timeline, index, "the leader's record")
 
 
 def _from_backups(repository: RepositoryFiles, catalog: Catalog, after_index: int) -> Iterator[LostTimeline]:
     """The manifest of a backup names its timeline, and so do its record and its checks."""
-    listed = set(repository.files.list(repository.snapshots))
-    checks = {backup: name for name, backup in check_names(repository)}
+    listed: set[str] = set()
+    with skip_if_unreadable():
+        listed.update(repository.files.list(repository.snapshots))
+    records = _records_by_backup(repository)
     later = {
         backup: point[0]
-        for backup in sorted({*listed, *repository.record_names(BACKUP), *checks})
+        for backup in sorted({*listed, *records})
         if (point := names.parse_snapshot(backup)) is not None and point[0] > after_index
     }
     if not later:
         return
-    published = list_published(repository.files, repository.snapshots, sorted(listed & later.keys()))
+    published = _readable_backups(repository, sorted(listed & later.keys()))
     histories = {backup.id: backup.manifest.history for backup in published if backup.manifest is not None}
-    restorable = {str(histories[backup.id].timeline) for backup in published if backup.complete}
+    restorable = {histories[backup.id].timeline for backup in published if backup.complete}
     own_clusters = {history.cluster_id.hex() for history in catalog.histories.values()}
     for backup_id, index in later.items():
-        if (history := histories.get(backup_id)) is not None:
-            timeline, cluster = str(history.timeline), history.cluster_id.hex()
+        if (history := histories.get(backup_id)) is None:
+            timeline, cluster = _recorded_origin(repository, records.get(backup_id, []))
         else:
-            record = repository.read_cache(BACKUP, backup_id)
-            timeline, cluster = record.get("timeline", ""), record.get("cluster_id", "")
-        if not timeline and backup_id in checks and (check := read_check(repository, checks[backup_id])):
-            timeline = check.timeline
-        if timeline and timeline not in restorable and (not cluster or cluster in own_clusters):
-            yield LostTimeline(Timeline.parse(timeline), index, f"what is left of backup {backup_id}")
+            timeline, cluster = history.timeline, history.cluster_id.hex()
+        if timeline is not None and timeline not in restorable and (not cluster or cluster in own_clusters):
+            yield LostTimeline(timeline, index, f"what is left of backup {backup_id}")
+
+
+def _records_by_backup(repository: RepositoryFiles) -> dict[str, list[tuple[str, str]]]:
+    """For the id of each backup, the kind and name of its own record, and then those of its checks."""
+    records: dict[str, list[tuple[str, str]]] = {}
+    with skip_if_unreadable():
+        records = {name: [(BACKUP, name)] for name in repository.record_names(BACKUP)}
+    with skip_if_unreadable():
+        for name, backup_id in reversed(check_names(repository)):
+            records.setdefault(backup_id, []).append((CHECK, name))
+    return records
+
+
+def _readable_backups(repository: RepositoryFiles, backup_ids: list[str]) -> list[Published]:
+    """Reading them together takes fewer requests, so they are read one by one only if that fails."""
+    with contextlib.suppress(*_UNREADABLE):
+        return list_published(repository.files, repository.snapshots, backup_ids)
+    published: list[Published] = []
+    for backup_id in backup_ids:
+        with skip_if_unreadable():
+            published += list_published(repository.files, repository.snapshots, [backup_id])
+    return published
+
+
+def _recorded_origin(
+    repository: RepositoryFiles, records: Iterable[tuple[str, str]]
+) -> tuple[Timeline | None, str]:
+    """The timeline and the cluster id of a backup, as far as these records of it name them."""
+    cluster = ""
+    for kind, name in records:
+        with skip_if_unreadable():
+            record = repository.read_record(kind, name)
+            cluster = record.get("cluster_id", cluster)
+            if timeline := record.get("timeline"):
+                return Timeline.parse(timeline), cluster
+    return None, cluster

@@ -5,7 +5,6 @@ No restore needs a record, so one that cannot be read is skipped with a warning.
 
 from __future__ import annotations
 
-import logging
 import posixpath
 from collections.abc import Container, Iterator, Sequence
 from functools import partial
@@ -14,18 +13,17 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.files.check_records import check_names, read_check
 from neumann.backup.files.extent import last_segment
 from neumann.backup.files.header_cache import open_log
+from neumann.backup.files.lost_timelines import skip_if_unreadable
 from neumann.backup.files.probe_cache import ProbeCache
 from neumann.backup.files.repository import BACKUP, RepositoryFiles
 from neumann.backup.restore.lost_end import Evidence, evidence_beyond, refusal
 from neumann.backup.restore.path import RecoveryPath, Snapshot, empty_snapshots, outline_latest, snapshots_in
-from neumann.errors import AccessDenied, Corrupt, RefusedByState
 from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 
 _CHECKS_MAX = 8
 """Frequent checks of one backup must not slow its restore down, and the newest ones reach furthest."""
-_log = logging.getLogger("neumann.restore")
 
 
 def require_end(
@@ -67,10 +65,8 @@ def recorded_evidence(
         _from_backups(repository, path, foreign),
         _from_checks(repository, catalog, path, foreign),
     ):
-        try:
+        with skip_if_unreadable():
             yield from source
-        except (AccessDenied, Corrupt, OSError, RefusedByState) as error:
-            _log.warning("a record that could show a lost end of the log was skipped: %s", error)
 
 
 def _from_headers(repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath) -> Iterator[Evidence]:
@@ -126,8 +122,9 @@ def _from_backups(
     timeline = str(path.cut.history.timeline)
     for backup in repository.record_names(BACKUP):
         is_later = _index_of(backup) > path.cut.index and backup not in foreign
-        if is_later and repository.read_cache(BACKUP, backup).get("timeline") == timeline:
-            yield Evidence(_index_of(backup), f"the record of backup {backup}")
+        with skip_if_unreadable():
+            if is_later and repository.read_cache(BACKUP, backup).get("timeline") == timeline:
+                yield Evidence(_index_of(backup), f"the record of backup {backup}")
 
 
 def _from_checks(
@@ -144,10 +141,11 @@ def _from_checks(
         if _index_of(backup) >= base_index and backup not in foreign
     ]
     for name in recent[:_CHECKS_MAX]:
-        check = read_check(repository, name)
-        if check is not None and not check.error and check.timeline == str(history.timeline):
-            index = check.index if is_newest else _index_of(check.backup)
-            yield Evidence(index, f"the check {name}", check.time_ns)
+        with skip_if_unreadable():
+            check = read_check(repository, name)
+            if check is not None and not check.error and check.timeline == str(history.timeline):
+                index = check.index if is_newest else _index_of(check.backup)
+                yield Evidence(index, f"the check {name}", check.time_ns)
 
 
 def _index_of(backup_id: str) -> int:
