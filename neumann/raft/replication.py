@@ -1,5 +1,16 @@
 """The leader's half of replication. A `Leadership` lives for one term.
 
+These terms are not in the paper ("thesis" is Ongaro's dissertation):
+
+    frame        consecutive entries of one term, which are stored, sent and committed together
+    driver       the caller, which does all I/O, and calls `tick` at a fixed interval in place of a clock
+    member       a voter, or a learner, which receives the log but counts towards no majority
+    incarnation  one run of a member: the id of its data directory (storage id), and its start number there
+    probe        an empty AppendEntries that finds where two logs agree, before any frames are sent
+    log.base     the last entry that log compaction has dropped
+
+How it works:
+
 * The leader sends frames without waiting for replies, and in parallel with its own disk write. What a
   majority has durable is committed if it is of the leader's term, together with all before it (raft paper
   5.4.2).
@@ -7,10 +18,10 @@
   number. A round that a majority acknowledged confirms reads; a leader that completes none within an
   election timeout steps down.
 * The next frames carry the commit index to the followers. If no frames follow, a message of its own does so
-  within three ticks; while frames flow there is no such message.
+  at the second tick after the commit; while frames flow there is no such message.
 * With `config.holds_back`, members that a quorum does not need get their messages in batches (holdback.py).
-* No input sends anything itself. `flush`, called by `Raft.ready`, sends once for everything since the last
-  call, so one message carries many frames and one round serves many reads.
+* Proposals, reads, replies and ticks send nothing themselves. `flush`, called by `Raft.ready`, sends once for
+  everything since the last call, so one message carries many frames and one round serves many reads.
 """
 
 from __future__ import annotations
@@ -51,7 +62,8 @@ class Leadership:
         self._round_confirmed = 0
         """The newest round that a majority has acknowledged."""
         self._is_round_due = True
-        """Whether the next flush starts a periodic round. The first one announces the new leader."""
+        """Whether the next flush starts a periodic round: one for the heartbeat timer, as opposed to one for
+        reads. The first one announces the new leader."""
         self._heartbeat_ticks = 0
         """Ticks since a periodic round was last due."""
         self._quorum_check_ticks = 0
@@ -64,7 +76,8 @@ class Leadership:
         """A commit index that has waited a whole tick for frames to carry it, or 0. The next flush sends an
         empty Append to each member that still lacks it."""
         self._idle_index = 0
-        """The commit index at the tick before the last. If the log still ends there, the leader is idle."""
+        """The commit index at the tick before the last. If the log still ends there, the leader is idle.
+        Unlike `_overdue_commit_index`, a flush does not reset it."""
         self._needs_flush = True
         """Whether an input since the last flush may have left something to send, such as a new frame."""
         self.holdback = Holdback()
@@ -82,9 +95,9 @@ class Leadership:
         next_index = self._state.log.last.index + 1
         known, self.progress = self.progress, {}
         for node_id in memberships.others:
-            named = memberships.storages[node_id]
-            self.progress[node_id] = known.get(node_id) or Progress(next_index, named)
-            self.progress[node_id].configure(named)
+            storage_id = memberships.storages[node_id]
+            self.progress[node_id] = known.get(node_id) or Progress(next_index, storage_id)
+            self.progress[node_id].configure(storage_id)
         if self.transferring not in memberships.voters:
             self.transferring = ""
         self.holdback.forget_quorums()
@@ -155,18 +168,16 @@ class Leadership:
         if progress is None or (self._retired and self._is_retired(incarnation)):
             return
         if not progress.meet(incarnation, state.log.last.index + 1):
-            return
+            return  # The sender has restarted since it sent this reply.
         if progress.round_acknowledged < reply.round <= self._round:
             progress.round_acknowledged = reply.round
             self._confirm_reads()
         if not reply.ok:
             self._on_refusal(progress, reply)
-        elif (
-            self._in_own_log(reply)
-            and progress.matched(reply.match_index)
-            and reply.match_index > state.commit_index
-        ):
-            self.advance_commit()
+        elif self._in_own_log(reply):
+            has_advanced = progress.matched(reply.match_index)
+            if has_advanced and reply.match_index > state.commit_index:
+                self.advance_commit()
         replicates = progress.mode is Mode.REPLICATE
         if not replicates or progress.next_index <= state.log.last.index or self.transferring:
             self._needs_flush = True
@@ -187,7 +198,8 @@ class Leadership:
         return incarnation.start_number <= self._retired.get(incarnation.storage_id, -1)
 
     def _in_own_log(self, reply: AppendReply) -> bool:
-        """Whether the acknowledged frame is in this log. A dropped frame counts, because it is committed."""
+        """Whether the acknowledged frame is in this log. A reply names it by index and term, because replies
+        are not paired with requests. A compacted frame counts, because it is committed."""
         log = self._state.log
         if reply.match_index < log.base.index:
             return True
@@ -195,21 +207,30 @@ class Leadership:
         return point is not None and point.term == reply.match_term
 
     def _on_refusal(self, progress: Progress, reply: AppendReply) -> None:
-        """Move the follower's next index back to where the logs may agree. Ignore an outdated refusal."""
+        """Move the follower's next index back to where the logs may agree.
+
+        The paper decrements nextIndex by one. Here a refusal's `match_index` and `match_term` are a hint: the
+        follower's last entry that may still match.
+        """
         log = self._state.log
         point = log.end_before(reply.match_index, reply.match_term)
         if progress.mode is Mode.SNAPSHOT:
+            # A follower refuses while it fetches the snapshot. Probe if the log can serve it after all.
             if point is not None and point.index >= progress.match_index:
                 progress.probe(point.index + 1)
         elif reply.match_index >= progress.next_index - 1 or reply.match_index < progress.match_index:
-            return
+            return  # The refusal is outdated: next_index has already moved back, or more has matched since.
         elif point is None:
             progress.offer_snapshot()
         else:
             progress.probe(max(point.index, progress.match_index) + 1)
 
     def advance_commit(self) -> None:
-        """Commit what a majority has durable, if it is of this leader's term."""
+        """Commit what a majority has durable, if it is of this leader's term.
+
+        A voter counts only with the storage that the configuration names, so not after its disk was replaced.
+        `is_voter` checks that for this node, and `Progress.counts` for the others.
+        """
         state, progress, voters = self._state, self.progress, self._state.memberships.voters
         reached = []
         for voter in voters:
@@ -257,6 +278,9 @@ class Leadership:
 
         A member gets the frames from its `next_index` on, if the log has any. Otherwise it gets an empty
         message when a round of heartbeats starts, or when the commit index is overdue.
+
+        Frames wait while too many are unacknowledged, or while `holdback` delays them. A member gets a probe
+        instead until its log is known to match, and a snapshot offer if its next entry was compacted.
         """
         starts_round = self._is_round_due
         if self._reads.waiting:
@@ -356,6 +380,8 @@ class Leadership:
         self._send_append(node_id, progress, prev, prev.index)
 
     def _send_append(self, node_id: str, progress: Progress, prev: LogPoint, last_index: int) -> None:
+        """Send AppendEntries for the entries after `prev`, up to `last_index`. The message leaves here with
+        no frames, `()`, and the driver attaches them. `make` is a faster `Append(*fields)`."""
         state = self._state
         progress.commit_sent = min(state.commit_index, last_index)
         fields = (state.term, *prev, state.commit_index, self._round, last_index, ())
@@ -363,6 +389,8 @@ class Leadership:
         state.send(node_id, message)
 
     def _send_offer(self, node_id: str) -> None:
+        """The paper's InstallSnapshot, without the data: the member fetches the snapshot itself. The offer
+        never lies before the log's base, because the log has to continue from it."""
         state = self._state
         point = max(state.snapshot, state.log.base)
         state.send(node_id, SnapshotOffer(state.term, *point, self._round))
