@@ -63,12 +63,14 @@ class Applier:
         self.lag = lag
         self.unsealed_entries = unsealed_entries
         self.pause_index = state.applied.index if state.pause is not None else 0
+        """The index of the last pause of writes, or that of the snapshot in which one was in force."""
         self.visible_index = state.applied.index
         """For other threads: the memtable has all rows up to here. `applied_index` rises before them."""
         self.ages = EntryAges()
         self.changes = RecentChanges(state.applied.index, context.config.limits.watch_bytes_max)
         self.indexes = Indexes(context, repair)
         self.expiring: list[tuple[int, str, int]] = []
+        """(deadline, row, index) of each expiry that this leader applied since expiry.py last took them."""
         self.rows_since_snapshot = 0
         self.bytes_since_snapshot = 0
         self._context = context
@@ -80,10 +82,14 @@ class Applier:
         self._metrics = context.metrics
         self._commit_index = state.applied.index
         self._tail: dict[int, Frame] = {}
+        """Frames that wait to be applied, by first index. A frame that is not here is read from the log."""
         self._tail_bytes = 0
         self._truncations = 0
+        """Counts truncations of the log, to recognize a read that one of them has interrupted."""
         self._busy = False
+        """Whether applying waits for a read from disk."""
         self._scheduled = False
+        """Whether a call of `_run` is already queued on the event loop."""
         self._stopped = False
 
     @property

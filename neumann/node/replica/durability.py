@@ -61,6 +61,7 @@ class Durability:
         self._io_thread = context.io_threads.wal
         # A node without a port has no peers that wait for its event loop, so it may sync on that loop.
         self._is_portless = not context.config.node.listen
+        """Whether the node has no RPC port. Only then may a short write run on the event loop."""
         self._wal = context.wal
         self._clock = context.env.clock
         self._vote_staged: tuple[int, Candidate] | None = None

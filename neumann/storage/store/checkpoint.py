@@ -103,9 +103,12 @@ class Checkpointer:
         self._owner = owner
         self._waiting: deque[_Work] = deque()
         self._pipeline: asyncio.Task[None] | None = None
+        """The task that writes the waiting checkpoints, one at a time."""
         self._merge: _Merge | None = None
         self._inherited = store.manifest.compaction
+        """The merge that was already pending when the store was opened, if any."""
         self._cleared = asyncio.Event()
+        """Set once the leftover files of the previous run are removed, so that jobs may write new ones."""
         self._more_waits = asyncio.Event()
         self._has_ended = False
         self._previous: list[bytes] = []  # the tables of the manifest before the newest

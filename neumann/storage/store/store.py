@@ -47,6 +47,7 @@ class LsmTree:
         self._disk = disk
         self._deleted = DeletedRanges()
         self._table_ends = (manifest.point.index,) * len(manifest.tables)
+        """For each table file, an upper bound on the log indexes of its writes."""
         self._levels = _Levels(Memtable(manifest.point), (), ())
 
     @classmethod
