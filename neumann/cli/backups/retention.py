@@ -33,12 +33,14 @@ _DATE = re.compile(r"\d{4}-\d\d-\d\d")
 
 def _configured_limits(call: Call, repo: str | None) -> dict[str, Limit]:
     """The limits that the configuration sets explicitly. An embedded store's retention applies to its own
-    repository, and not to one that --repo names."""
+    repository, and not to one that --repo names. That store reports only values, so a default counts as
+    not set."""
     section, keys = BackupConfig(), set[str]()
     if call.config is not None:
         section, keys = call.config.backup, settings.explicit_keys(call.config_path, "backup")
     if not repo and call.backup != section:
-        section, keys = call.backup, set(limits.KEYS)
+        section, defaults = call.backup, BackupConfig()
+        keys = {key for key in limits.KEYS if getattr(section, key) != getattr(defaults, key)}
     return {key: Limit(getattr(section, key), "configuration") for key in limits.KEYS if key in keys}
 
 

@@ -120,3 +120,18 @@ def test_the_remedies_work_if_log_and_snapshots_are_stored_apart(tmp_path, monke
             for command in commands:
                 assert run_admin([*shlex.split(command), "--data-dir", data], {}, monkeypatch).code == 0
             assert not repository.expire().held
+
+
+@pytest.mark.integration
+def test_only_the_limits_that_an_embedded_store_sets_override_the_record(tmp_path, monkeypatch):
+    def applied(**settings):
+        with neumann.sync.open(data, shared=True, **settings):
+            result = run_admin(["expire", "--data-dir", data, "--format", "json"], {}, monkeypatch)
+        return limits.Limit(**result.json["limits"]["keep_full_days"])
+
+    data, repo = tmp_path / "data", tmp_path / "repo"
+    repo.mkdir()
+    with neumann.sync.open(data, protect=repo, backup_every=0, keep_full_days=180) as db:
+        db.put("t", "k", 1)
+    assert applied(repo=repo) == (180, "repository")
+    assert applied(protect=repo, backup_every=0, keep_full_days=10) == (10, "configuration")
