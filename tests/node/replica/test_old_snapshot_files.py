@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import time
+from dataclasses import replace
 
 import pytest
 
@@ -67,6 +68,15 @@ async def test_a_start_refreshes_all_but_corrupt_files(tmp_path, monkeypatch, ca
         await until(lambda: any(one.name == scrub.log.name for one in caplog.records), "the scrub warns")
         assert old(tmp_path) == {manifest, *(path for path in files(tmp_path) if path.name == table.name)}
         assert node.scrub()["begun"] is None
+
+
+async def test_a_requested_pass_refreshes_files_although_the_scrub_is_off(tmp_path):
+    config = config_of(tmp_path)
+    async with one_node(replace(config, store=replace(config.store, scrub_bytes_per_s=0))) as node:
+        await take_snapshots(node)
+        age(tmp_path, 9)
+        await scrubbed(node)
+        assert not old(tmp_path)
 
 
 async def test_nothing_is_touched_during_a_pause(node, tmp_path):
