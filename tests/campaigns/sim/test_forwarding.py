@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from neumann.errors import OutcomeUnknown
 from neumann.storage.machine.outcome import Outcome
 from tests.campaigns.sim.formed import LIMIT_S, formed, put_command, write
@@ -55,6 +57,20 @@ def test_the_wait_continues_while_no_other_leader_is_known():
         frozen.resume()
         _, outcome = await request
         assert outcome == Outcome.APPLIED
+
+    with world:
+        world.loop.run(script())
+
+
+def test_a_caller_can_still_cancel_its_request():
+    world = World("frozen and cancelled")
+
+    async def script():
+        frozen, (follower, _) = await freeze_leader(world)
+        process, node = follower.running
+        with pytest.raises(TimeoutError):
+            await process.call(asyncio.wait_for(node.write(put_command(1)), 0.2))
+        frozen.resume()
 
     with world:
         world.loop.run(script())
