@@ -168,6 +168,18 @@ async def test_a_write_whose_outcome_is_unknown_is_sent_again_under_its_serial(l
     assert sent == [(5, 1), (5, 2), (5, 2), (5, 2), (5, 3)]
 
 
+@pytest.mark.parametrize("lost", [(), (HANG_UP,)])
+async def test_a_serial_that_a_pause_used_up_is_not_sent_again(lost: tuple[Any, ...]) -> None:
+    """A new leader can log a write after a pause that it has inherited and not yet applied."""
+    sent: list[tuple[int, int]] = []
+    responses = writes(*lost, (7, Outcome.PAUSED), (9, Outcome.APPLIED))
+    async with server(responses, sent) as address, neumann.connect(address) as db:
+        with pytest.raises(Paused):
+            await db.put("t", "k", 1)
+        assert await db.put("t", "k", 1) == 9
+    assert sent == [(5, 1)] * (len(lost) + 1) + [(5, 2)]
+
+
 @pytest.mark.parametrize("lost", [HANG_UP, OutcomeUnknown("perhaps")])
 async def test_a_restore_point_whose_outcome_is_unknown_is_not_requested_again(lost: Any) -> None:
     """It is in no session, so a second request would not be recognised."""
