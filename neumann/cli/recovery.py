@@ -82,6 +82,7 @@ def begin(config: Config, **more: Any) -> engine.InitReport:
         config.node.others,
         config.store.block_bytes,
         config.wal.segment_bytes_max,
+        backup=config.backup,
         **more,
     )
     with changing(config.node.data_dir):

@@ -28,8 +28,10 @@ from neumann.env.worker import (
 from neumann.errors import StorageFailed
 from neumann.release_check import are_files_replaced
 
-_AWAITED_JOBS = frozenset({"flush", "flush_frames", "restore_latest", "list_backups", "summarize_changes"})
-"""These keep the normal priority, because writes, a start or the console wait for them."""
+_AWAITED_JOBS = frozenset(
+    {"flush", "flush_frames", "restore_latest", "list_backups", "summarize_changes", "search_members"}
+)
+"""These keep the normal priority, because writes, a start, a command or the console wait for them."""
 _AGAIN_S = 1.0
 log = logging.getLogger(__name__)
 

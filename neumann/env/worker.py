@@ -44,6 +44,7 @@ _JOBS = {
     "verify_tables": ("neumann.storage.store.helper_jobs", "verify"),
     "count_content": ("neumann.backup.restore.content", "count_content"),
     "check_state": ("neumann.backup.restore.init_cluster", "check_state"),
+    "search_members": ("neumann.backup.restore.archived_members", "search_members"),
     "restore_latest": ("neumann.node.lifecycle.restoring", "restore_latest"),
     "take_backup": ("neumann.node.protection.helper_jobs", "take_backup"),
     "verify_backup": ("neumann.node.protection.helper_jobs", "verify_backup"),

@@ -16,6 +16,7 @@ notes.py          what a plan tells the operator
 destination.py    the directory and node of a restore, and what it will do to them
 execute.py        executes a plan
 membership.py     the newest membership in a data directory or an archive
+archived_members.py  the same search with a time limit, for init-cluster and rejoin
 roster.py         the nodes to query: `peers`, and the recorded members
 peers.py          checks that none of them serves the cluster
 base_tables.py    finds, checks and links the table files of the snapshot

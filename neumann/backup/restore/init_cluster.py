@@ -43,12 +43,14 @@ from neumann.backup.restore.adopt import (
     newest_data,
     write_member,
 )
+from neumann.backup.restore.archived_members import find_membership
 from neumann.backup.restore.base_tables import check_tables, copy_tables
 from neumann.backup.restore.execute import refuse_changed
-from neumann.backup.restore.membership import Membership, newest_membership
+from neumann.backup.restore.membership import Membership
 from neumann.backup.restore.peers import access_denied, query_peer, refuse_living_cluster
 from neumann.backup.restore.replay import Replay
 from neumann.backup.restore.roster import Roster, roster_of
+from neumann.config import BackupConfig
 from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.format import names, node_files
@@ -89,6 +91,8 @@ class InitRequest:
     new_timeline: bool = False
     aside: str = ""
     if_log_end: int | None = None
+    backup: BackupConfig = field(default_factory=BackupConfig)
+    """Names the repository, which may record a newer membership than the data directory."""
 
     @property
     def voter(self) -> SoleVoter:
@@ -198,15 +202,15 @@ async def _adopt(env: Env, paths: Paths, request: InitRequest, unpacked: Paths |
     snapshots = find_data(env.disk, unpacked or paths)
     if not snapshots:
         raise NotFound(f"{paths.root} holds no snapshot {request.snapshot_id}")
-    roster = _roster(env.disk, request, snapshots[0].manifest)
+    roster = await _roster(env, request, snapshots[0].manifest)
     seen = await refuse_living_cluster(env.net, roster, snapshots[0].manifest.history.cluster_id)
     adopted = adopt(env, paths, request.voter, Fork("init-cluster", seen), request.snapshot_id, unpacked)
     return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted, roster.notes)
 
 
-def _roster(disk: Disk, request: InitRequest, manifest: Manifest) -> Roster:
+async def _roster(env: Env, request: InitRequest, manifest: Manifest) -> Roster:
     paths, cluster_id = Paths(request.data_dir), manifest.history.cluster_id
-    recorded = newest_membership(disk, paths, cluster_id, [Membership.of(manifest)])
+    recorded = await find_membership(env, request.backup, paths, cluster_id, [Membership.of(manifest)])
     return roster_of(request.node_id, request.address, request.peers, recorded)
 
 
@@ -296,7 +300,7 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
     disk = env.disk
     catalog = Catalog(disk, old.wal)
     (manifest, directory), parts = _own_state(disk, old, catalog)
-    roster = _roster(disk, request, manifest)
+    roster = await _roster(env, request, manifest)
     seen = await refuse_living_cluster(env.net, roster, manifest.history.cluster_id)
     with contextlib.suppress(Corrupt):  # no other node counts on this vote any more
         _, vote = TwoSlotFile(disk, old.vote, node_files.encode_vote_slot, node_files.decode_vote).read()

@@ -43,7 +43,7 @@ from typing import Any, NamedTuple
 
 from neumann.backup.restore import swap
 from neumann.backup.restore.adopt import read_identity
-from neumann.backup.restore.membership import newest_membership
+from neumann.backup.restore.archived_members import find_membership
 from neumann.backup.restore.peers import query_peers
 from neumann.backup.restore.roster import Roster, roster_of
 from neumann.config import Config
@@ -266,7 +266,8 @@ async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
         if not on_disk.vote:
             return ()
         cluster_id = on_disk.history.cluster_id if on_disk.history is not None else b""
-        roster = roster_of(own.id, own.advertise, own.others, newest_membership(env.disk, paths, cluster_id))
+        recorded = await find_membership(env, config.backup, paths, cluster_id)
+        roster = roster_of(own.id, own.advertise, own.others, recorded)
         reports = await formation.probe_after_wait()
         for node_id, report in (await formation.probe(roster.unlisted)).items():
             if report.serves and report.history is not None and report.history.cluster_id == cluster_id:
