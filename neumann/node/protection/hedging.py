@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -12,7 +12,8 @@ from neumann.env.interfaces import Env, IoThread
 from neumann.errors import NeumannError, Unavailable, repository_full
 
 T = TypeVar("T")
-_THREADS_MAX = 32
+_THREADS_MAX = 48
+"""No call is repeated while this many threads are busy. Concurrent listings can take 16 of them at once."""
 _SLOWEST_BYTES_PER_S = 256 * 1024
 
 
@@ -34,20 +35,32 @@ class Calls:
     async def run(self, work: Callable[[], T], patience_s: float, size: int = 0) -> T:
         """The result of `work`, which transfers about `size` bytes. Failures of the storage are raised as
         NeumannError."""
-        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        attempts = 0
+        [result] = await self.run_all([work], patience_s + size / _SLOWEST_BYTES_PER_S)
+        return result
+
+    async def run_all(self, works: Sequence[Callable[[], T]], patience_s: float) -> list[T]:
+        """The results of concurrent calls, or the first of their errors. Slow calls are repeated one
+        at a time, because in an outage they would otherwise take the threads that uploads need."""
+        results: list[asyncio.Future[T]] = [asyncio.get_running_loop().create_future() for _ in works]
         try:
-            while not result.done():
-                if not attempts or self._busy < _THREADS_MAX:
-                    io_thread = self._idle.pop() if self._idle else self._env.io_thread("protect")
-                    self._busy += 1
-                    attempts += 1
-                    io_thread.submit(work, partial(self._done, io_thread, result))
-                await asyncio.wait([result], timeout=patience_s + size / _SLOWEST_BYTES_PER_S)
-            return result.result()
+            for work, result in zip(works, results, strict=True):
+                self._attempt(work, result)
+            await asyncio.wait(results, timeout=patience_s)
+            for work, result in zip(works, results, strict=True):
+                while not result.done():
+                    if self._busy < _THREADS_MAX:
+                        self._attempt(work, result)
+                    await asyncio.wait([result], timeout=patience_s)
+            return [result.result() for result in results]
         finally:
-            if not result.cancel():
-                result.exception()  # the caller was cancelled just when an attempt had failed
+            for result in results:
+                if not result.cancel():
+                    result.exception()  # asyncio would log an error that nobody has retrieved
+
+    def _attempt(self, work: Callable[[], T], result: asyncio.Future[T]) -> None:
+        io_thread = self._idle.pop() if self._idle else self._env.io_thread("protect")
+        self._busy += 1
+        io_thread.submit(work, partial(self._done, io_thread, result))
 
     def _done(
         self, io_thread: IoThread, result: asyncio.Future[Any], value: Any, error: BaseException | None

@@ -194,14 +194,14 @@ class Rivals:
         def list_range(after: str, through: str) -> dict[str, Entry]:
             return self._list(self._stream.backend(), after, pushed, through)
 
+        # A cancelled look leaves its requests hanging, so only a look that gets through restores the limit.
+        at_once, self._parallel_reads = self._parallel_reads, 1
         listed: dict[str, Entry] = {}
-        for first in range(0, len(ranges), self._parallel_reads):
-            group = ranges[first : first + self._parallel_reads]
-            calls = (self._calls.run(partial(list_range, *bounds), _PATIENCE_S) for bounds in group)
-            for result in await asyncio.gather(*calls, return_exceptions=True):  # No call outlives its look.
-                if isinstance(result, BaseException):
-                    raise result
-                listed |= result
+        for first in range(0, len(ranges), at_once):
+            group = ranges[first : first + at_once]
+            listings = [partial(list_range, *bounds) for bounds in group]
+            for entries in await self._calls.run_all(listings, _PATIENCE_S):
+                listed |= entries
         return listed
 
     def _start_of_look(self, pushed: int) -> str:

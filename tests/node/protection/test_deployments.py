@@ -9,7 +9,7 @@ from neumann.backup import automatic_restore
 from neumann.backup.restore import execute
 from neumann.backup.restore.merging import OVERDUE_FILES
 from neumann.embedded import lifecycle
-from neumann.errors import AccessDenied
+from neumann.errors import AccessDenied, WrongHistory
 from neumann.storage.store import compaction
 from neumann.storage.store.checkpoint import Checkpointer
 from tests.campaigns.sim.disk import SimDisk
@@ -32,15 +32,19 @@ async def deploy(it):
     return old_disk
 
 
-async def after_long_runs(it, runs):
+async def after_long_runs(it, runs, segments=12):
     """Each run leaves more log than a page of a look shows. Returns their disks."""
     disks = []
     for _ in range(runs):
-        await it.segments(12)
+        await it.segments(segments)
         disks.append(await deploy(it))
     await asyncio.sleep(5)
     await it.ask()  # Until the next probe, only the look of `wait_protected` can notice anything.
     return disks
+
+
+def monitor_of(host):
+    return host.node.host.protector._leadership._monitor
 
 
 @pytest.fixture
@@ -72,15 +76,24 @@ async def test_wait_protected_lists_the_earlier_logs_concurrently(it):
 @pytest.mark.parametrize("run", [0, 1])
 @simulated
 async def test_a_write_of_any_earlier_instance_is_noticed_without_a_probe(it, run):
+    """Why a look cannot skip the log of an instance that has stopped, even several deployments ago."""
     await it.start(LIKE_S3)
     disks = await after_long_runs(it, 3)
+    newest = it.world.leader()
     stray = await start_other(it.world, disks[run])
     await asyncio.sleep(5)
-    assert await is_protected(it.world.leader())
+    assert await is_protected(newest)
+    probed = monitor_of(newest).view
+
     await it.world.write(stray)
     await asyncio.sleep(1)
     await it.world.write()
-    assert not await is_protected(it.world.leader())
+    with pytest.raises(WrongHistory):
+        it.world.restore(SimDisk(), newest.config)
+    assert "remedy" in await step(newest)
+    assert monitor_of(newest).view is probed
+    assert not await is_protected(newest)
+    assert not await is_protected(stray)
 
 
 @pytest.mark.usefixtures("short_pages")
@@ -98,6 +111,30 @@ async def test_one_denied_listing_fails_the_whole_look(it):
     storage.on_request = deny_once
     assert (await step(it.world.leader()))["problem"]
     assert await is_protected(it.world.leader())
+
+
+@pytest.mark.usefixtures("short_pages")
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@simulated
+async def test_listings_that_hang_leave_threads_for_the_uploads(it, is_cancelled):
+    """Bug: they were all repeated at once. After a short outage, no thread was left to repeat an upload."""
+    await it.start(LIKE_S3)
+    await after_long_runs(it, 9, segments=24)
+    leader = it.world.leader()
+    it.world.link.is_black = True
+    if is_cancelled:
+        for _ in range(6):
+            await step(leader)  # Without a new write, each call runs its own look, and gives up on it.
+    else:
+        monitor_of(leader).rivals.request_look()
+        await asyncio.sleep(16)
+    await it.world.write()
+    await asyncio.sleep(1)
+    assert not it.is_uploaded()
+    it.world.link.is_black = False
+    await asyncio.sleep(4)
+    assert it.is_uploaded()
+    assert await is_protected(leader)
 
 
 @simulated
