@@ -49,7 +49,7 @@ done()
 
 
 def measure(stage: Stage) -> Measured:
-    """Litestream and the restore with 32 MiB take turns in each round. The other figures are taken once.
+    """Each round times every restore, and the releases take turns going first. The rest is measured once.
     With --large, only restores and the deployment are timed."""
     divisor = _QUICK_DIVISOR if stage.quick else 1
     rows = (_LARGE_ROWS if stage.large else _ROWS) // divisor
@@ -68,21 +68,26 @@ def measure(stage: Stage) -> Measured:
         return Measured.of_ratios("busy_store", _MEANINGS, rounds, _BASELINE)
 
     scratch = stage.root / "busy_store"
-    baseline = install(stage.root, _BASELINE).directory if THEIRS in stage.sides else None
-    downtimes = _downtimes(shop, baseline, scratch, rows)
-    rounds.append(downtimes)
-    tell("busy_store", 1, 1, downtimes)
+    releases = [(OURS, ROOT)]
+    if THEIRS in stage.sides:
+        releases.append((THEIRS, install(stage.root, _BASELINE).directory))
+    deployment = shop_deployment.measure(root / GROWN, scratch, rows, visits)
+    rounds.append({OURS: deployment})
+    tell("busy_store", 1, 1, rounds[-1])
     for number in range(1, stage.rounds + 1):
-        figures = {"limited_restore_s": _restore(shop, LIMITED, ROOT, scratch).wall_s}
+        sides = _restores(shop, releases if number % 2 else releases[::-1], scratch)
+        figures = sides[OURS]
+        if THEIRS in sides:
+            figures["planned_ratio"] = deployment["planned_downtime_s"] / sides[THEIRS]["longest_restore_s"]
         if replica is not None:
             used = shop_sqlite.restore(replica, scratch, visits)
             figures |= {
                 "litestream_restore_s": used.wall_s,
                 "litestream_peak_mib": used.peak_mib,
-                "litestream_ratio": used.wall_s / downtimes[OURS]["longest_restore_s"],
+                "litestream_ratio": used.wall_s / figures["longest_restore_s"],
                 "limited_litestream_ratio": used.wall_s / figures["limited_restore_s"],
             }
-        rounds.append({OURS: figures})
+        rounds.append(sides)
         tell("busy_store", number, stage.rounds, rounds[-1])
     if not stage.large:
         progress("busy_store: diffs, histories and a running node")
@@ -100,27 +105,29 @@ def _litestream_replica(root: Path, rows: int, visits: int) -> Path | None:
     return root / "litestream"
 
 
-def _downtimes(shop: Shop, baseline: Path | None, scratch: Path, rows: int) -> Round:
-    """With default settings. The cost of a replay is that of a restore, less that of one without log."""
-    writes = shop.logs[LONGEST].writes
-    ours = shop_deployment.measure(shop.root / GROWN, scratch, rows, writes // WRITES_PER_VISIT)
-    fixed, longest = (_restore(shop, name, ROOT, scratch) for name in (NO_LOG, LONGEST))
-    ours |= {
-        "no_log_restore_s": fixed.wall_s,
-        "longest_replay_us_per_write": (longest.cpu_s - fixed.cpu_s) / writes * 1e6,
-        "longest_restore_s": longest.wall_s,
-        "longest_restore_peak_mib": longest.peak_mib,
+def _restores(shop: Shop, releases: list[tuple[str, Path]], scratch: Path) -> dict[str, dict[str, float]]:
+    """The releases restore the longest log in the given order. The cost of a replay is that of a restore,
+    less that of one without log."""
+    fixed, limited = (_restore(shop, name, ROOT, scratch) for name in (NO_LOG, LIMITED))
+    longest = {side: _restore(shop, LONGEST, release, scratch) for side, release in releases}
+    sides = {
+        side: {"longest_restore_s": used.wall_s, "longest_restore_cpu_s": used.cpu_s}
+        for side, used in sorted(longest.items())
     }
-    if baseline is None:
-        return {OURS: ours}
-    worst_s = _restore(shop, LONGEST, baseline, scratch).wall_s
-    ours["planned_ratio"] = ours["planned_downtime_s"] / worst_s
-    return {OURS: ours, THEIRS: {"longest_restore_s": worst_s}}
+    sides[OURS] |= {
+        "longest_restore_peak_mib": longest[OURS].peak_mib,
+        "longest_replay_us_per_write": (longest[OURS].cpu_s - fixed.cpu_s) / shop.logs[LONGEST].writes * 1e6,
+        "no_log_restore_s": fixed.wall_s,
+        "limited_restore_s": limited.wall_s,
+    }
+    return sides
 
 
 def _restore(shop: Shop, name: str, release: Path, scratch: Path) -> usage.Usage:
     """From the start of an application without a data directory until its first get has returned."""
     copy_repository(shop.root / name, scratch / "repo")
+    for table in scratch.rglob("*.table"):
+        table.read_bytes()  # These are only linked, so the first restore alone would find them uncached.
     os.sync()
     script = _RESTORE.format(
         data=str(scratch / "data"),
