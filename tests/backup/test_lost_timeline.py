@@ -10,7 +10,8 @@ from neumann import Repository
 from neumann.backends.router import Backends
 from neumann.backup import verify
 from neumann.backup.files.extent import note_log
-from neumann.backup.files.header_cache import remember_log
+from neumann.backup.files.header_cache import open_log, remember_log
+from neumann.backup.files.lost_timelines import lost_timelines
 from neumann.backup.files.probe_cache import ProbeCache
 from neumann.backup.files.repository import BACKUP, RepositoryFiles
 from neumann.env.disk import RealDisk
@@ -85,6 +86,13 @@ def test_an_unreadable_kind_of_record_hides_no_other_trace(tmp_path, trace, unre
     repository = partial_copy(tmp_path, trace)
     make_unreadable(tmp_path / "copy/records" / unreadable)
     assert "lost_timeline" in refusal(repository, tmp_path).detail
+
+
+def test_an_unreadable_manifest_hides_no_other_one(tmp_path):
+    files = RepositoryFiles(Backends(RealDisk()), partial_copy(tmp_path, "manifest").location, b"x")
+    (tmp_path / "copy/snapshots/1-1").mkdir()
+    make_unreadable(tmp_path / "copy/snapshots/1-1/manifest")
+    assert [lost.timeline.counter for lost in lost_timelines(files, open_log(files))] == [2]
 
 
 def test_the_name_of_an_unreadable_probe_record_is_a_trace(tmp_path):
