@@ -116,6 +116,7 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
     if not disk.exists(paths.journal):  # An interrupted adoption may have moved half of a tarball.
         _check_directory(disk, paths, request)  # before the lock creates a file there
     disk.make_dirs(paths.root)
+    entries_before = disk.list(paths.root)
     release = disk.lock(paths.lock)
     try:
         swap.finish_or_undo(disk, paths.root)
@@ -141,6 +142,9 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
         if request.snapshot_id or newest_data(disk, paths) is not None:
             return await _adopt(env, paths, request)
         return await _create(env, paths, request)
+    except NeumannError:
+        tarball.remove_leftovers(disk, paths, entries_before)
+        raise
     finally:
         release()
 

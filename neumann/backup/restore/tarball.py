@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from neumann.env.interfaces import Disk
 from neumann.format import names
 from neumann.format.names import Paths
@@ -27,3 +29,14 @@ def is_alone(disk: Disk, paths: Paths) -> bool:
         return all(set(disk.list(f"{paths.root}/{parent}")) <= {only} for parent, only in _PARENTS.items())
     except NotADirectoryError:
         return False
+
+
+def remove_leftovers(disk: Disk, paths: Paths, entries_before: Container[str]) -> None:
+    """After a refusal, remove the empty scratch/ and the lock file, if the attempt has created them. The
+    caller still holds the lock, which also covers the directory itself (env/lock.py)."""
+    if nested_data(disk, paths) is None:
+        return
+    if names.SCRATCH not in entries_before and not disk.list(paths.scratch):
+        disk.remove_tree(paths.scratch)
+    if names.LOCK not in entries_before and disk.exists(paths.lock):
+        disk.unlink(paths.lock)

@@ -42,7 +42,7 @@ def unpack(disk, base, parts=("raft/snapshots", "store")):
 
 def refusal(root, error, **options):
     def files():
-        return {p: p.read_bytes() for p in Path(root).rglob("*") if p.is_file() and p.name != names.LOCK}
+        return {path: path.read_bytes() if path.is_file() else None for path in Path(root).rglob("*")}
 
     before = files()
     with pytest.raises(error) as refused:
