@@ -51,10 +51,8 @@ class LeaderCalls:
         self._host = host
         self._verified: tuple[Identity, object] | None = None
         self._verifying: dict[str, asyncio.Future[Problem | None]] = {}
-        self._in_flight: dict[asyncio.Task[Any], str] = {}
-        """The id of the leader that each task waits for. The check removes a task when it cancels it."""
-        self._deadlines_s: dict[str, float] = {}
-        """When the wait for each deposed leader ends, by its id."""
+        self._in_flight: dict[asyncio.Timeout, str] = {}
+        """The id of the leader that each call waits for."""
         self._is_check_scheduled = False
 
     async def run(
@@ -108,46 +106,34 @@ class LeaderCalls:
     async def _call(
         self, leader: str, address: str, method: str, params: list[object], timeout_s: float
     ) -> Any:
-        """Cancellation works as in `asyncio.timeout`, which is too expensive to enter for every write."""
-        task = asyncio.current_task()
-        assert task is not None
-        earlier_cancellations = task.cancelling()
-        self._in_flight[task] = leader
-        if not self._is_check_scheduled:
-            self._schedule_check()
         try:
-            return await self._host.env.net.call(address, method, params, timeout_s)
-        except asyncio.CancelledError:
-            if task in self._in_flight or task.uncancel() > earlier_cancellations:
-                raise
+            async with asyncio.timeout(None) as limit:
+                self._in_flight[limit] = leader
+                self._schedule_check()
+                return await self._host.env.net.call(address, method, params, timeout_s)
+        except TimeoutError:
             is_write = method in (FORWARDED_WRITE, FORWARDED_WRITE_IF)
             raise OutcomeUnknown(
                 f"{leader} at {address} lost the leadership, and has not responded to this request",
                 remedy=_REMEDY if is_write else "check neumann-admin status, then try again",
             ) from None
         finally:
-            self._in_flight.pop(task, None)
+            del self._in_flight[limit]
 
     def _schedule_check(self) -> None:
         """All calls share one timer, because a timer or a waiter for each would slow down every write."""
-        self._is_check_scheduled = True
-        asyncio.get_running_loop().call_later(_DEPOSED_CHECK_S, self._end_calls_to_deposed_leaders)
+        if self._in_flight and not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            asyncio.get_running_loop().call_later(_DEPOSED_CHECK_S, self._limit_calls_to_deposed_leaders)
 
-    def _end_calls_to_deposed_leaders(self) -> None:
+    def _limit_calls_to_deposed_leaders(self) -> None:
         self._is_check_scheduled = False
-        now_s, replica = asyncio.get_running_loop().time(), self._host.replica
-        current = replica.raft.leader if replica is not None else ""
-        earlier, self._deadlines_s = self._deadlines_s, {}
-        for task, leader in list(self._in_flight.items()):
-            if leader != current and (current or leader in earlier):
-                deadline_s = earlier.get(leader, now_s + _DEPOSED_WAIT_S)
-                if now_s < deadline_s:
-                    self._deadlines_s[leader] = deadline_s
-                else:
-                    del self._in_flight[task]
-                    task.cancel()
-        if self._in_flight:
-            self._schedule_check()
+        replica = self._host.replica
+        if replica is not None and replica.raft.leader:
+            for limit, leader in self._in_flight.items():
+                if leader != replica.raft.leader and limit.when() is None:
+                    limit.reschedule(asyncio.get_running_loop().time() + _DEPOSED_WAIT_S)
+        self._schedule_check()
 
     def _is_verified(self, replica: Replica, address: str) -> bool:
         return self._verified == (replica.identity, self._host.env.net.connection(address))
