@@ -245,6 +245,7 @@ class Formation:
         """Announce this node to the leader, fetch its newest snapshot and become a learner. After Unavailable
         the caller tries again."""
         assert leader.history is not None and leader.leader_address
+        await self._check_connection(leader)
         term = await self._announce(leader)
         reuse: list[str] = []
         lies_here = on_disk.data is not None or on_disk.unreadable or on_disk.log_alone
@@ -253,6 +254,20 @@ class Formation:
         fetched = await self._fetch(leader, reuse)
         await self._io_thread.run(lambda: self._settle(fetched, term))
         log.info("joined %s as a learner after index %d", leader.leader, fetched.manifest.point.index)
+
+    async def _check_connection(self, leader: PeerReport) -> None:
+        """Raise Unavailable if a stale name leads to another node than the leader that a peer has reported.
+        Any other failure is left to `_announce`, which has the better remedy."""
+        node_id, address = leader.leader, leader.leader_address
+        if node_id in self.responding and self.peers.get(node_id) == address:
+            return  # The last probe of the peers has checked this connection.
+        result = await self.probe_one(node_id, address)
+        if isinstance(result, PeerReport) and result.history != leader.history:
+            self._env.net.drop_wrong_peer(address)
+            result = diagnosis.of_wrong_response(node_id, address, "is not of this cluster and timeline")
+        if isinstance(result, Problem) and result.step == diagnosis.WRONG_RESPONSE:
+            remedy = f"wait, or check that {address} resolves to {node_id} on this machine"
+            raise Unavailable(f"the leader {result.cause}", remedy=remedy)
 
     async def _announce(self, leader: PeerReport) -> int:
         """Get into the leader's configuration, and return the leader's term."""

@@ -72,6 +72,24 @@ def test_the_simulation_finds_a_node_that_ignores_reported_members(monkeypatch: 
         simulate(miss_an_addition)
 
 
+@pytest.mark.parametrize("wrong_target", [0, 1], ids=["follower", "itself"])
+def test_a_join_outlasts_a_stale_name_of_the_added_leader(wrong_target: int) -> None:
+    """Only connections to `peers` were checked, so the node kept announcing itself to the wrong one."""
+
+    async def script(world: World) -> None:
+        _, n2, n3 = world.machines
+        n4 = await replacing.replace_machine(world, n3)
+        world.crash(n2)
+        world.wipe(n2)
+        world.network.stale_names[n4.address] = world.machines[wrong_target].address
+        await world.start(n2)
+        await asyncio.sleep(3)
+        world.network.stale_names.clear()
+        await world.until(world.is_formed, LIMIT_S, "n2 votes again")
+
+    simulate(script)
+
+
 def test_a_reported_member_is_refused_after_its_removal() -> None:
     async def script(world: World) -> None:
         await miss_an_addition(world)
