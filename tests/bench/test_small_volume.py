@@ -9,21 +9,30 @@ import pytest
 from bench.harness.volume_workloads import WORKLOADS
 from bench.small_volume import formula_bytes, run_week
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(1200), pytest.mark.parametrize("workload", WORKLOADS)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
+each_workload = pytest.mark.parametrize("workload", WORKLOADS)
 
 MB = 10**6
 
 
+@each_workload
 def test_a_large_volume_holds_a_week_in_thirty_times_the_rows(tmp_path: Path, workload: str) -> None:
     week = run_week(tmp_path, workload, 100 * MB, 2**40)
     assert week["tables_and_snapshots_peak_mb"] < 30 * 100
     assert week["restored_days"] == 7
 
 
+@each_workload
 def test_the_recommended_volume_refuses_no_write(tmp_path: Path, workload: str) -> None:
     assert run_week(tmp_path, workload, 100 * MB, formula_bytes(100 * MB))["refused_hours"] == 0
 
 
+@each_workload
 def test_an_undersized_volume_recovers_without_an_operator(tmp_path: Path, workload: str) -> None:
     week = run_week(tmp_path, workload, 200 * MB, 2**30)
     assert week["longest_refusal_hours"] < 24 and not week["refuses_at_end"]
+
+
+def test_expiry_ends_the_refusals_on_a_volume_that_is_far_too_small(tmp_path: Path) -> None:
+    week = run_week(tmp_path, "sessions", 200 * MB, 680 * MB)
+    assert 0 < week["longest_refusal_hours"] < 24 and not week["refuses_at_end"]
