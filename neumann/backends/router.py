@@ -139,6 +139,8 @@ class Backends:
 
     def open_exact(self, path: str) -> ReadableFile:
         """See `Backend.open_exact`."""
+        if self.is_on_disk(path):
+            return self.open(path)
         backend, key = self._route(path)
         entry = self._entry(backend, key)
         listed = entry if entry is not None and entry.kind == "file" else None

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher, read_each
 from neumann.backends.reader_pool import ReaderPool
-from neumann.backends.router import entry_of, parallel_reads
+from neumann.backends.router import entry_of, open_exact, parallel_reads
 from neumann.env import helpers
 from neumann.env.files import size_of
 from neumann.env.interfaces import Disk, Files
@@ -107,7 +107,7 @@ class _Copy:
 
     def __init__(self, files: Files, original: Original, ref: TableRef, disk: Disk, directory: str) -> None:
         self.missing = set(range(-(-original.size // RANGE_BYTES)))
-        self._source = ReaderPool(partial(files.open, original.path))
+        self._source = ReaderPool(partial(open_exact, files, original.path))
         self._original = original
         self._ref = ref
         self._disk = disk

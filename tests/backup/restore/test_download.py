@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -83,6 +84,17 @@ def test_the_backup_is_downloaded_once(bucket, repo, backed_up, tmp_path, how):
     table = largest_table(repo / "snapshots" / backed_up[1][1])
     assert bucket.downloads[str(table.relative_to(bucket.root))] > 10, "in ranges"
     assert 1 <= bucket.sent_bytes / table.stat().st_size < 1.15
+
+
+def test_adjacent_ranges_are_not_read_ahead(bucket, repo, backed_up, tmp_path):
+    """Bug: a reader that happened to get two adjacent ranges also fetched those of the other readers."""
+    disk, directory = RealDisk(), f"snapshots/{backed_up[1][1]}"
+    table = largest_table(repo / directory)
+    with closing(Backends(disk)) as files:
+        refs = [Table(disk, str(table), None).ref]
+        originals = download.locate(files, f"{buckets.LOCATION}/repo/{directory}", refs)
+        download.download(files, originals, disk, str(tmp_path), jobs=1)
+    assert bucket.table_bytes == table.stat().st_size
 
 
 def test_the_next_expiry_does_not_download_the_replayed_log_again(bucket, repo, backed_up, tmp_path):
