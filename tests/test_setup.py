@@ -30,6 +30,12 @@ def test_bad_input_creates_nothing(checkout, extra, python):
     assert not (checkout / ".venv").exists()
 
 
+def test_help_names_the_extras_and_creates_nothing(checkout):
+    ended = run([checkout / "scripts/setup", "--help"])
+    assert (ended.code, ended.err) == (0, "") and "scripts/setup drill" in ended.out
+    assert not (checkout / ".venv").exists()
+
+
 @pytest.mark.integration
 def test_a_peer_that_cannot_be_installed_stops_nothing(checkout):
     (checkout / "pyproject.toml").write_text('[project.optional-dependencies]\npeers = ["plyvel", "pip>=1"]')
