@@ -12,6 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.procedures.drill.__main__ import execute
+from tests.procedures.drill.stage import Stage
+
 ROOT = Path(__file__).resolve().parents[2]
 PROCEDURES = [
     "snapshot",
@@ -102,3 +105,22 @@ def test_an_archive_command_that_drops_files_is_found_out(tmp_path: Path) -> Non
         r"entries \d+\.\.\d+ are missing|alone ends at index \d+"  # the last file may be the one that is gone
     )
     assert re.search(f"WRONG: the archive has a gap.*({gap})", done.stdout), done.stdout
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("step", ["stage.Stage.begin", "archive.check_end"])
+def test_a_crash_outside_the_procedures_prints_the_nodes_log(tmp_path, monkeypatch, capsys, step) -> None:
+    def crash(stage: Stage) -> None:
+        node = stage.cluster["n1"]
+        node.start(launcher=["sh", "-c", "echo the last line; exit 3"])
+        node.process.wait(60)
+        raise ConnectionError(node.id)
+
+    monkeypatch.setattr(Stage, "begin", lambda stage: None)
+    monkeypatch.setattr(f"tests.procedures.drill.{step}", crash)
+    stage = Stage(tmp_path, row_count=1)
+    try:
+        execute(stage, ["snapshot"])
+    finally:
+        stage.end()
+    assert "the last line" in capsys.readouterr().err

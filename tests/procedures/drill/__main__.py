@@ -94,6 +94,7 @@ def execute(stage: Stage, names: list[str]) -> list[Row]:
     except FAILURES as error:
         for row in table:
             row.problem = f"not run: {error}"
+        stage.report_crashes()
         return table
     for row in table:
         if not all(member.serves() for member in stage.cluster.members):
@@ -113,6 +114,7 @@ def execute(stage: Stage, names: list[str]) -> list[Row]:
     except FAILURES as error:
         table[-1].problem = table[-1].problem or str(error)
         stage.terminal.say(str(error))
+        stage.report_crashes()
     return table
 
 
