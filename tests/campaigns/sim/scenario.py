@@ -195,7 +195,7 @@ def _innermost(error: BaseException) -> BaseException:
     return error
 
 
-async def _live_alone(world: World, kinds: tuple[str, ...]) -> None:
+async def live_alone(world: World, kinds: tuple[str, ...]) -> None:
     """Run the first machine without a port and peers, and stop it, so that it can start with them."""
     first, *others = world.machines
     in_cluster = first.config
@@ -228,7 +228,7 @@ async def _replace_members(world: World) -> None:
 
 async def _script(world: World, kinds: tuple[str, ...], is_alone: bool, replaces: bool = False) -> None:
     if is_alone:
-        await _live_alone(world, kinds)
+        await live_alone(world, kinds)
     for machine in world.machines:
         await world.start(machine)
     if replaces:

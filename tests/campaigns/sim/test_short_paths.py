@@ -1,5 +1,7 @@
 """The simulation takes the short paths of the only member, and finds planted bugs in them."""
 
+from dataclasses import replace
+
 import pytest
 
 from neumann.errors import BadInput, Corrupt
@@ -11,6 +13,9 @@ from tests.campaigns.sim import scenario
 from tests.campaigns.sim.callers import SHORT_PATHS
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.disk import SimFile
+from tests.campaigns.sim.formed import LIMIT_S
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.world import World
 
 pytestmark = pytest.mark.integration
 
@@ -48,13 +53,36 @@ def test_a_read_without_a_round_before_the_log_is_applied(monkeypatch):
         run_all("crash")
 
 
-@pytest.mark.timeout(1800)
-def test_a_read_without_a_round_after_the_growth(monkeypatch):
+async def read_from_a_deposed_leader(world):
+    """The store grows, and is then cut off from its peers, but not from the clients.
+
+    Its long election timeout keeps it leading beside its successor. Random faults rarely cause that."""
+    first, *others = world.machines
+    await scenario.live_alone(world, ("reset",))
+    first.config = replace(first.config, raft=replace(first.config.raft, election_timeout_ms=30_000))
+    assert await form(world) is first
+    await world.until(world.is_converged, LIMIT_S, "all replicas equal")
+    for other in others:
+        world.network.cut(first.name, other.name)
+        world.network.cut(other.name, first.name)
+    await world.until(lambda: world.leading() is not first, LIMIT_S, "another leader")
+    writes = world.clients.acknowledged + 100
+    await world.client(1, is_reader=False).run(lambda: world.clients.acknowledged >= writes)
+    assert world.replica(first).leads
+    reads = world.clients.reads + 100
+    await world.client(2, is_reader=True).run(lambda: world.clients.reads >= reads)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_read_without_a_round_after_the_growth(monkeypatch, seed):
+    def simulate():
+        with World(f"deposed/{seed}") as world:
+            world.loop.run(read_from_a_deposed_leader(world), scenario.RUN_LIMIT_S)
+
+    simulate()  # Without the bug, the deposed leader does no harm.
     monkeypatch.setattr(Context, "reads_alone", property(lambda self: self.leads))
-    # After a restore, the deposed leader may return a value that the new timeline did not write.
-    with pytest.raises(Violation, match=r"read revision|never so|did not write"):
-        for kind in ("partition", "one-way", "stall"):  # few seeds read from a deposed leader in time
-            run_all(kind)
+    with pytest.raises(Violation, match=r"read revision|never so"):
+        simulate()
 
 
 @pytest.mark.timeout(1800)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from dataclasses import replace
 
@@ -19,6 +20,7 @@ from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
 from tests.campaigns.transactions import scenario
 from tests.campaigns.transactions.client import SimClient
+from tests.campaigns.transactions.workload import Workload
 
 pytestmark = pytest.mark.integration
 
@@ -102,8 +104,6 @@ def trust_stale_gets(patch):
 SEEDS_BY_BUG = {
     skip_the_round_of_the_first_get: scenario.GETTING_SEEDS[:50],
     trust_stale_gets: scenario.GETTING_SEEDS[:50],
-    # Few seeds find this bug, so the search starts at one that did. An outdated start only costs time.
-    check_too_early: range(95, 95 + SEEDS),
     shorten_an_enclosing_range: scenario.NESTING_SEEDS[:10],
 }
 
@@ -116,7 +116,6 @@ SEEDS_BY_BUG = {
         (ignore_new_matches, "not serializable"),
         (check_only_the_first_value, "not serializable"),
         (ignore_returned_rows, "not serializable"),
-        (check_too_early, "not serializable"),
         (shorten_an_enclosing_range, "not serializable"),
         (trust_missing_history, "not serializable"),
         (skip_the_round_of_the_first_get, "not serializable"),
@@ -130,6 +129,58 @@ def test_a_planted_bug_is_found(monkeypatch, plant, symptom):
     with pytest.raises(Violation, match=symptom):
         for seed in SEEDS_BY_BUG.get(plant, range(SEEDS)):
             scenario.run(seed)
+
+
+async def commit_to_new_leaders(world):
+    """Each commit reaches a leader just after its election, while the log ends with uncommitted writes.
+
+    Random faults rarely cause that."""
+    await form(world)
+    world.calm()
+    workload, writer = Workload(world, nests_ranges=True, only_gets=False), SimClient(world, "writer", 20.0)
+    for machine in world.machines:
+        machine.pace.slowness = 20
+
+    class Overtaken(SimClient):
+        is_first_commit = True
+
+        async def send(self, address, method, params):
+            if method == "write_if" and self.is_first_commit:
+                self.is_first_commit = False
+                address = await replace_the_leader()
+            return await super().send(address, method, params)
+
+    async def replace_the_leader():
+        old = world.leading()
+        others = [machine for machine in world.machines if machine is not old]
+        for other in others:
+            world.network.cut(other.name, old.name)
+        for _ in range(6):
+            writes.create_task(workload.write(writer))
+        while not (elected := [one for one in others if world.replica(one).raft.role == "leader"]):
+            await asyncio.sleep(0.001)
+        world.network.heal()
+        return elected[0].address
+
+    for number in range(8):
+        await workload.write(writer)  # It finds the leader.
+        async with asyncio.TaskGroup() as writes:
+            await workload.transact(Overtaken(world, f"c{number}", 20.0))
+        await world.until(world.is_converged, scenario.LIMIT_S, "all replicas equal")
+    await workload.run(writer, (workload.queueing.work,), workload.queueing.is_drained)
+    workload.check()
+
+
+def test_a_leader_that_checks_too_early_is_found(monkeypatch):
+    def simulate():
+        for seed in range(3):
+            with World(f"new leaders/{seed}", configure=scenario.configure) as world:
+                world.loop.run(commit_to_new_leaders(world), 300.0)
+
+    simulate()  # Without the bug, these commits do no harm.
+    check_too_early(monkeypatch)
+    with pytest.raises(Violation, match="not serializable"):
+        simulate()
 
 
 @pytest.mark.parametrize("is_first_copy_in_time", [False, True])

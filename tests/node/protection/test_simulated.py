@@ -11,7 +11,7 @@ from neumann.node.protection import helper_jobs, monitor, report
 from neumann.node.protection.listings import Listings
 from neumann.node.protection.service import Protection
 from tests.campaigns.protection.scenario import new_key_file, simulate
-from tests.campaigns.protection.world import DAY_S, Unversioned
+from tests.campaigns.protection.world import DAY_S, Unversioned, World
 from tests.campaigns.sim.disk import SimDisk
 from tests.node.protection.simulated import BOTH, restore_in_place, simulated
 from tests.support.memory_backend import FILE_SYSTEM
@@ -50,15 +50,24 @@ def test_a_fault_alone(fault):
     [
         ("blackout", report, "LAG_S_MAX", 1e9),
         ("emptied", monitor.Monitor, "corruption", lambda self, view: ""),
-        ("staging", monitor.Monitor, "conflict", None),
     ],
-    ids=["lag is ignored", "a gap is ignored", "another timeline is ignored"],
+    ids=["lag is ignored", "a gap is ignored"],
 )
 def test_the_simulation_finds_a_planted_bug(fault, owner, name, bug, monkeypatch):
     monkeypatch.setattr(owner, name, bug)
     with pytest.raises(AssertionError, match="SAFE"):
-        for seed in range(150):  # Only about one seed in 30 shows an ignored timeline.
+        for seed in range(150):
             simulate(seed, faults=[fault])
+
+
+def test_the_simulation_finds_an_ignored_timeline(monkeypatch):
+    """The cluster is idle, because a second check reports the timeline as soon as `latest` lacks a write."""
+    monkeypatch.setattr(World, "client", lambda self: asyncio.Event().wait())
+    simulate(0, faults=["staging"])  # Without the bug, the verdict is honest.
+    monkeypatch.setattr(monitor.Monitor, "conflict", None)
+    with pytest.raises(AssertionError, match="SAFE with"):
+        for seed in range(5):
+            simulate(seed, faults=["staging"])
 
 
 @BOTH
