@@ -26,7 +26,8 @@ async def test_both_ways_on(tmp_path: Path, *, takes_backup: bool) -> None:
     async with one_node(config) as node:
         await write_rows(node, range(10))
         await node.snapshot()
-        shutil.copytree(data / "store", backup / "store")
+        # After a snapshot, this thread still deletes and replaces files in store/.
+        await node.replica.io_threads.io.run(lambda: shutil.copytree(data / "store", backup / "store"))
         shutil.copytree(data / "raft/snapshots", backup / "raft/snapshots", symlinks=True)
         await write_rows(node, range(10, 30))
     shutil.rmtree(data / "raft/snapshots")

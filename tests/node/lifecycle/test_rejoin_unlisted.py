@@ -23,6 +23,11 @@ async def test_the_leader_is_asked_although_peers_lacks_it(tmp_path):
         await until(lambda: raft.durable_index >= leader.raft.configuration_index, "it has the membership")
         running.remove(leaving)
         await leaving.stop()
+        await until(lambda: leader.raft.commit_index == leader.raft.last.index, "the log is committed")
+        await until(
+            lambda: all(leader.membership.has_all(one.node.config.node.id) for one in running),
+            "the others have caught up, so the leader can consent",
+        )
         assert leader.raft.progress[config.node.id].incarnation is not None
         env = real_env()
         try:

@@ -6,6 +6,7 @@ import os
 import shutil
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -160,7 +161,9 @@ async def test_a_restart_keeps_the_log_for_an_archive_that_began_after_the_newes
     async with one_node(config) as node:
         await until(lambda: node.replica.state.archiving.on, "archiving is on")
         assert not node.replica.manifest.archiving.on
-        crashed = shutil.copytree(config.node.data_dir, tmp_path / "crashed")
+        # After a start, this thread replaces the `pair` files, so it must not run beside the copy.
+        copy = partial(shutil.copytree, config.node.data_dir, tmp_path / "crashed")
+        crashed = await node.replica.io_threads.io.run(copy)
     config = replace(config, node=replace(config.node, data_dir=str(crashed)))
     async with one_node(_without_space(config)) as node:
         await until(lambda: node.replica.space.refusal is not None, "the free space is checked")
