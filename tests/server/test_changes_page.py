@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import time
-from contextlib import suppress
 
 import pytest
 
@@ -218,14 +217,6 @@ def test_it_needs_the_role_backup_and_a_repository(browser, tmp_path):
             assert named in browser.wait("document.querySelector('#changes-note.trouble')?.innerText")
 
 
-def shows_progress(browser: Browser, scratch) -> bool:
-    """The helper waits for its repository, so this reports progress in its place."""
-    for directory in scratch.iterdir():
-        with suppress(FileNotFoundError):  # That of the list of writers is being removed.
-            save_progress(RealDisk(), f"{directory}/progress", "replaying the log", 1, 4, 60.0)
-    return "25%, 3 min" in text(browser, "changes-note")
-
-
 @pytest.mark.parametrize("leaving", ["#changes-note button", "a[href='#data']"])
 def test_cancelling_or_leaving_ends_the_work(browser, tmp_path, monkeypatch, leaving):
     scratch = tmp_path / "scratch"
@@ -234,8 +225,12 @@ def test_cancelling_or_leaving_ends_the_work(browser, tmp_path, monkeypatch, lea
     monkeypatch.setenv("NEUMANN_SSH", "sh -c 'cat >/dev/null; exit' --")  # it never responds
     with Cluster(tmp_path, ["n1"], {"backup": {"repo": "slow:/backups"}}) as slow:
         slow.start("--bootstrap")
-        show_table(browser, f"{slow['n1'].admin_url}/#changes", "orders")
-        browser.until(lambda: list(scratch.iterdir()))
-        browser.until(lambda: shows_progress(browser, scratch))
-        browser.click(leaving)
+        open_page(browser, f"{slow['n1'].admin_url}/#changes")
+        of_writers = browser.until(lambda: set(scratch.glob("neumann-*")))
+        browser.type("#changes-table", "orders" + ENTER)
+        [of_table] = browser.until(lambda: set(scratch.glob("neumann-*")) - of_writers)
+        # The helper waits for its repository, so the test reports progress in its place.
+        save_progress(RealDisk(), f"{of_table}/progress", "replaying the log", 1, 4, 60.0)
+        browser.until(lambda: "25%, 3 min" in text(browser, "changes-note"))
+        browser.type(leaving, ENTER)  # A click could miss, because a new status moves the page.
         browser.until(lambda: not list(scratch.iterdir()))
