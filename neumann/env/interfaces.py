@@ -302,6 +302,12 @@ class Net(Protocol):
         """Send a request and await its response; Unavailable or OutcomeUnknown if none comes in time."""
         ...
 
+    async def call_separately(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
+        """As `call`, but on a new connection that carries nothing else.
+
+        A peer that refuses this node closes the shared connection at each Raft message."""
+        ...
+
     def connection(self, address: str) -> object | None:
         """An object that identifies the open connection to this address, if there is one."""
         ...

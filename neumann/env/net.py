@@ -10,6 +10,7 @@ import asyncio
 import math
 import socket
 import ssl
+from contextlib import closing
 from typing import Any, cast
 
 import msgpack
@@ -304,6 +305,10 @@ class RealNet:
             if self._link(address).is_mute:
                 self.drop_wrong_peer(address)
             raise
+
+    async def call_separately(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
+        with closing(_Link(address, None, self._tls, self._token)) as link:
+            return await link.call(method, params, timeout_s)
 
     def connection(self, address: str) -> object | None:
         return self._link(address).connection

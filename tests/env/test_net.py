@@ -63,6 +63,20 @@ async def test_a_call_gets_a_response(net: RealNet) -> None:
         assert await net.call(address, "echo", [1, b"x"], 5.0) == (1, b"x")
 
 
+async def test_a_separate_call_shares_its_connection_with_no_message(net: RealNet) -> None:
+    async with server() as (address, connections), asyncio.timeout(30):
+        await net.call(address, "echo", [], 30)
+        call = asyncio.create_task(net.call_separately(address, "echo", [1], 30))
+        while not call.done():
+            net.send(address, b"a heartbeat")
+            await asyncio.sleep(0)
+        shared, separate = connections
+        assert call.result() == (1,) and len(separate.heard) == 1
+        while not separate.transport.is_closing():
+            await asyncio.sleep(0.01)
+        assert not shared.transport.is_closing()
+
+
 async def test_a_call_to_a_closed_port_was_not_done(net: RealNet) -> None:
     with pytest.raises(Unavailable):
         await net.call(f"127.0.0.1:{free_ports(1)[0]}", "echo", [], 5.0)

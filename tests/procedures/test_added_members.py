@@ -14,7 +14,8 @@ pytestmark = pytest.mark.integration
 
 async def test_a_leader_that_a_restored_member_refuses_does_not_serve(tmp_path: Path) -> None:
     """The member closes the connection at each Raft message, which the simulation does not reproduce."""
-    with Cluster(tmp_path, is_closed=True) as cluster:
+    one_leader = {"raft": {"election_timeout_ms": 3000}}  # A successor would serve until its first probe.
+    with Cluster(tmp_path, sections=one_leader, is_closed=True) as cluster:
         n1, *added = cluster.members
         n1.write_config({}, {})
         n1.start("--bootstrap")

@@ -246,7 +246,7 @@ async def _served_timeline(replica: Replica, node_id: str, address: str) -> Time
     """The timeline of this cluster that a node serves, according to the greeting that every client gets."""
     params: list[object] = [rpc.PROTOCOL_VERSION, "", replica.identity.cluster_id, None]
     try:
-        hello = await replica.env.net.call(address, "hello", params, _HELLO_TIMEOUT_S)
+        hello = await replica.env.net.call_separately(address, "hello", params, _HELLO_TIMEOUT_S)
         is_served = hello["node_id"] == node_id and hello["leader"] and not hello.get("has_ended")
         return Timeline.parse(hello["timeline"]) if is_served else None
     except (NeumannError, LookupError, TypeError, ValueError) as error:

@@ -434,6 +434,10 @@ class SimNet:
             if answer.done() and not answer.cancelled():
                 self.mute_since_s.pop(address, None)
 
+    async def call_separately(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
+        """A refused message never breaks a simulated call, so this needs no second connection."""
+        return await self.call(address, method, params, timeout_s)
+
     async def close(self) -> None:
         self._connected.clear()
         self.handler = None
