@@ -160,6 +160,8 @@ async def test_a_restart_keeps_the_log_for_an_archive_that_began_after_the_newes
     config = _config(tmp_path, archive_command="false %p")
     async with one_node(config) as node:
         await until(lambda: node.replica.state.archiving.on, "archiving is on")
+        # The archiver writes and renames the history file before its first attempt.
+        await until(lambda: node.replica.archiving.archiver.status.failures_in_a_row > 0, "it has tried")
         assert not node.replica.manifest.archiving.on
         # After a start, this thread replaces the `pair` files, so it must not run beside the copy.
         copy = partial(shutil.copytree, config.node.data_dir, tmp_path / "crashed")
