@@ -21,7 +21,8 @@ each_balancer = pytest.mark.parametrize("balancer", guide.BALANCERS)
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     programs.require("curl", *guide.BALANCERS)
-    with Cluster(tmp_path_factory.mktemp("cluster"), is_closed=True) as cluster:
+    one_leader = {"raft": {"election_timeout_ms": 3000}}  # Every node fails its check during an election.
+    with Cluster(tmp_path_factory.mktemp("cluster"), sections=one_leader, is_closed=True) as cluster:
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
         yield cluster

@@ -11,6 +11,7 @@ import pytest
 import neumann.sync
 from neumann.config import StoreConfig
 from neumann.errors import DiskFull
+from tests.support.cli import until
 from tests.support.cluster import Cluster, must
 from tests.support.open_files import deleted_table_files
 from tests.support.pages import DOCS, blocks
@@ -22,12 +23,14 @@ RESERVE = StoreConfig().disk_free_bytes_min
 USABLE_BYTES = 96 << 20
 """Less than the rows take, so that nothing but their deletion ends the refusal. More than the log that
 watches keep, which is `watch_bytes_max` rounded up to whole segments."""
+ONE_LEADER = {"raft": {"election_timeout_ms": 3000}}
+"""An election would end `compact` with an unknown outcome."""
 
 
 @pytest.fixture
 def site(tmp_path):
     site = Site(tmp_path, DOCS / "runbook.md", {})
-    site.cluster = Cluster(tmp_path)
+    site.cluster = Cluster(tmp_path, sections=ONE_LEADER)
     with ExitStack() as cleanup:
         for node in site.cluster.members:
             mount = ["mount", "-t", "tmpfs", "-o", "size=1g,mode=700", "neumann-test", node.data]
@@ -64,12 +67,13 @@ def test_the_procedure_frees_the_space_of_deleted_rows(site):
 
         for sections, block in (lowered, freeing), ({}, ending):
             for node in cluster.members:
-                node.write_config(peers, sections)
+                node.write_config(peers, ONE_LEADER | sections)
             for typed in dialogue(block):
                 site.type(typed, block.line)
         db.put("events", "2024-02", "new")
         assert [row.value for row in db.scan("events")] == ["kept", "new"]
     for node in cluster.members:
-        assert shutil.disk_usage(node.data).free > RESERVE
+        # A node counts dropped log as free before its I/O thread has unlinked it.
+        until(lambda node=node: shutil.disk_usage(node.data).free > RESERVE)
         assert not deleted_table_files(node.process.pid, node.data)
     assert not site.problems, "\n\n".join(site.problems)

@@ -140,7 +140,7 @@ def test_an_added_node_loses_its_disk_under_an_added_leader(cluster: Cluster) ->
 def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) -> None:
     n1, n4, n5 = cluster.members
     wait_noted(cluster, "n1", "n4", "n5")
-    copy_peers(n4.must_admin("status"), n4, n5)
+    copy_peers(n4.must_admin("status", "--wait", "100"), n4, n5)
     for member in (n4, n5):
         member.must_request("POST", "/admin/reload")
     wait_noted(cluster, "n1")
@@ -149,7 +149,8 @@ def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) ->
     n1.wait_live()
     cluster.wait_for(lambda status: status["verdict"] == "DEGRADED", "a leader misses n1")
     until(lambda: "`peers`" in n1.request("GET", "/health").body["remedy"])
-    copy_peers(n4.admin("status").out, n1)
+    # Only a leader reports the line, and this goal also waits for the end of an election.
+    copy_peers(n4.must_admin("cluster-status", "--wait", "100", "--for", "voters=3"), n1)
     n1.must_admin("reload")
     wait_safe(cluster, "after")
     wait_noted(cluster)

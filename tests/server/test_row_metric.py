@@ -41,7 +41,8 @@ def test_the_member_with_the_newest_count_has_the_rows_of_the_backup(tmp_path):
         return float(values[f"neumann_{TIME}"]), float(values[f"neumann_{ROWS}"])
 
     (tmp_path / "repository").mkdir()
-    with Cluster(tmp_path) as cluster:
+    one_leader = {"raft": {"election_timeout_ms": 3000}}  # An election would fail the request in flight.
+    with Cluster(tmp_path, sections=one_leader) as cluster:
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
         cluster["n1"].must_request("PUT", "/kv/t/a", 1)

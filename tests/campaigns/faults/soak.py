@@ -17,7 +17,7 @@ from random import Random
 from typing import Any
 
 from neumann.env.net import RealNet
-from neumann.errors import NeumannError
+from neumann.errors import NeumannError, OutcomeUnknown
 from neumann.format import command
 from tests.campaigns.faults.clients import TABLES, Tally, make_clients
 from tests.campaigns.faults.hosts import NODES, Hosts
@@ -34,6 +34,7 @@ from tests.campaigns.faults.nemesis import (
 from tests.campaigns.faults.world import Network
 from tests.campaigns.history.judge import judge
 from tests.campaigns.history.record import GET, Recorder, read
+from tests.support.cluster import Cluster
 from tests.support.open_files import deleted_table_files
 
 CALM_S = 1.0
@@ -193,8 +194,7 @@ async def _look(hosts: Hosts, recorder: Recorder, report: Report) -> None:
 
 async def _check_deleted_files(hosts: Hosts, report: Report) -> None:
     """Replace every table file that the run has read. No server may keep one of them open."""
-    leader = await asyncio.to_thread(hosts.cluster.leader)
-    await asyncio.to_thread(leader.must_admin, "compact", "--upgrade")
+    await asyncio.to_thread(_compact, hosts.cluster)
     deadline_s = time.monotonic() + _CLOSE_LIMIT_S
     for member in hosts.cluster.running():
         assert member.process is not None
@@ -203,6 +203,15 @@ async def _check_deleted_files(hosts: Hosts, report: Report) -> None:
                 report.failures.append(f"{member.id} is quiet, but keeps deleted table files open: {paths}")
                 break
             await asyncio.sleep(0.2)
+
+
+def _compact(cluster: Cluster) -> None:
+    """A request ends with its leader's term, so ask the next leader after an election."""
+    deadline_s = time.monotonic() + RECOVERY_LIMIT_S
+    while (ended := cluster.leader().admin("compact", "--upgrade")).code:
+        was_deposed = ended.code == OutcomeUnknown.exit_code and "stopped leading" in ended.err
+        if not was_deposed or time.monotonic() > deadline_s:
+            raise ConvergeFailed(f"compact ended with {ended.code}: {ended.err}")
 
 
 async def _rows(net: RealNet, address: str, *, stale: bool) -> _Rows:

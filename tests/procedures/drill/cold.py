@@ -19,10 +19,12 @@ def make(stage: Stage) -> Backup:
         )
         stage.terminal.request(node, "POST", "/admin/snapshot")
         wait_until(lambda: stage.users.refused > refused_before, "no write was refused during the pause")
-        parts = ["var/lib/neumann/raft/snapshots", "var/lib/neumann/store", "etc/neumann"]
-        stage.terminal.run("tar", "-czf", tarball, "-C", node.directory, *parts)
+        parts = "var/lib/neumann/raft/snapshots var/lib/neumann/store etc/neumann"
+        target, machine = tarball.relative_to(stage.root), node.directory.relative_to(stage.root)
+        # As in the guide: tar exits with 1 if the node renews store/pair, a second after the snapshot.
+        stage.terminal.shell(f"tar -czf {target} -C {machine} {parts} || [ $? = 1 ]")
         resumed = json.loads(stage.terminal.admin(node, "resume-writes", "--format", "json"))
-        stage.terminal.shell(f"tar -tzf {tarball.relative_to(stage.root)} | head")
+        stage.terminal.shell(f"tar -tzf {target} | head")
         wait_until(
             lambda: stage.record.last().index > resumed["index"], "no write was accepted after resume-writes"
         )
