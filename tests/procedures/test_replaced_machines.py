@@ -28,7 +28,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     (tmp_path / "repository").mkdir()
     sections = {
         "backup": {"protect": str(tmp_path / "repository")},
-        "raft": {"heartbeat_ms": 50, "election_timeout_ms": 400},
+        "raft": {"heartbeat_ms": 50, "election_timeout_ms": 1000},
     }
     with Cluster(tmp_path, sections=sections, is_closed=True) as cluster:
         n1, n2, n3 = cluster.members
