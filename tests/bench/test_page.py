@@ -1,4 +1,4 @@
-"""docs/internals/performance.md: its command works as printed, and it has the figures of every question."""
+"""docs/internals/performance.md: its command works as printed, and it names every benchmark."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ pytestmark = pytest.mark.integration
 PAGE = DOCS / "internals/performance.md"
 
 
-def test_every_question_has_its_figures() -> None:
-    named = re.findall(r"^\| (\w+)(?: †)? \|", PAGE.read_text(), re.MULTILINE)
+def test_every_benchmark_is_named() -> None:
+    named = re.findall(r"^\| (\w+) \|", PAGE.read_text(), re.MULTILINE)
     assert sorted(name for name in named if name != "name") == sorted(questions())
 
 
