@@ -27,8 +27,11 @@ def signalled_drill(repository, scratch, disposition, signals):
 
     def before_reply(size):
         with bucket.lock:
-            while unsent and list(scratch.iterdir()):
-                drill.send_signal(unsent.pop())
+            if unsent and list(scratch.iterdir()):
+                drill.send_signal(signal.SIGSTOP)  # Otherwise it could exit between two signals.
+                while unsent:
+                    drill.send_signal(unsent.pop())
+                drill.send_signal(signal.SIGCONT)
 
     with serving(repository) as bucket:
         bucket.wait_for_link = before_reply
