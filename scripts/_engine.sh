@@ -27,7 +27,7 @@ refuse() { # exit code, what is wrong
 say() { echo "$(date +%T) $*" >&2; }
 
 in_engine() {
-    if [[ "${NEUMANN_IN_ENGINE:-}" != 1 ]]; then
+    if [[ "${TESTS_IN_ENGINE:-}" != 1 ]]; then
         need_system
         mkdir -p "$cache"
         ( # the lock: two scripts that begin together fetch once
@@ -35,7 +35,7 @@ in_engine() {
             [[ -s "$base_tar" ]] || fetch_base
             [[ -d "$wheels" ]] || fetch_wheels
         ) 8>"$cache/lock"
-        NEUMANN_IN_ENGINE=1 exec unshare --net --mount --pid --fork --mount-proc --kill-child -- "$@"
+        TESTS_IN_ENGINE=1 exec unshare --net --mount --pid --fork --mount-proc --kill-child -- "$@"
     fi
     start_engine
 }

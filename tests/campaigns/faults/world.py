@@ -15,7 +15,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-_INSIDE = "NEUMANN_IN_FAULTS_WORLD"
+_INSIDE = "TESTS_IN_FAULTS_WORLD"
 _TOOLS = {"ip": "iproute2", "iptables": "iptables", "mkfs.ext4": "e2fsprogs", "setpriv": "util-linux"}
 _UNSHARE = ("unshare", "--net", "--mount")
 CLIENTS = "clients"
