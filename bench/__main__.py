@@ -21,6 +21,7 @@ from bench.harness.load import LoadFailed, Missing
 from bench.harness.machine import describe
 from bench.harness.stage import OURS, THEIRS, Stage
 from tests.procedures.releases import RELEASED
+from tests.support.environment import isolate
 from tests.support.process import StartFailed
 
 FAILURES = (LoadFailed, StartFailed, OSError)  # a TimeoutError is an OSError
@@ -175,4 +176,5 @@ def print_results(results: Sequence[Answer], machine: dict[str, object]) -> None
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

@@ -7,7 +7,6 @@ fixtures, so an expensive fixture requests the fixture `integration`, which mark
 from __future__ import annotations
 
 import gc
-import os
 import random
 import signal
 from collections.abc import Callable, Iterator
@@ -17,6 +16,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.support import ports, remotes
+from tests.support.environment import isolate
 
 # A slow machine is no failure: bench/ measures times, and no test asserts them.
 settings.register_profile("random", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -27,15 +27,7 @@ settings.load_profile("fixed")
 # A shell starts background jobs with SIGINT ignored. Tests send it, and their programs would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# A test that names s3:// without its own server must reach neither a real account nor a metadata service.
-for name in [name for name in os.environ if name.startswith("AWS_")]:
-    del os.environ[name]
-os.environ.update(
-    AWS_ACCESS_KEY_ID="test",
-    AWS_SECRET_ACCESS_KEY="test",
-    AWS_ENDPOINT_URL="http://127.0.0.1:1",
-    AWS_EC2_METADATA_DISABLED="true",
-)
+isolate()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import email
+import os
 import re
 import shutil
 import subprocess
@@ -19,6 +20,7 @@ from tests.procedures import readme
 from tests.support import programs, remotes
 from tests.support.apps import run_example_cluster
 from tests.support.cluster import Cluster
+from tests.support.environment import user_proxies
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -27,8 +29,8 @@ DATA = {"neumann/py.typed", *(str(path.relative_to(ROOT)) for path in ROOT.glob(
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 
-def must(*command: str | Path, cwd: Path) -> str:
-    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True)
+def must(*command: str | Path, cwd: Path, env: dict[str, str] | None = None) -> str:
+    done = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -59,7 +61,9 @@ def built(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     command = ["env", "-u", "PYTHONDONTWRITEBYTECODE", sys.executable, "-m", "build", "--outdir", ".", source]
     log = directory / "build.log"
     with log.open("w") as output:
-        done = subprocess.run(command, cwd=directory, stdout=output, stderr=output)
+        done = subprocess.run(
+            command, cwd=directory, env=os.environ | user_proxies(), stdout=output, stderr=output
+        )
     assert done.returncode == 0, log.read_text()
     return directory
 
@@ -67,7 +71,8 @@ def built(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 def install(requirement: str | Path, root: Path) -> Path:
     """Install it in a new virtual environment below `root`. Returns the directory of its programs."""
     must(sys.executable, "-m", "venv", "--without-pip", "venv", cwd=root)
-    must(sys.executable, "-m", "pip", "--python", "venv", "install", "--no-compile", requirement, cwd=root)
+    pip = (sys.executable, "-m", "pip", "--python", "venv")
+    must(*pip, "install", "--no-compile", requirement, cwd=root, env=os.environ | user_proxies())
     return root / "venv/bin"
 
 

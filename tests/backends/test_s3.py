@@ -213,6 +213,8 @@ def test_the_files_of_the_aws_command(front: Front, tmp_path: Path, monkeypatch:
     (tmp_path / ".aws/config").write_text(
         f"[profile backup]\nregion = eu-north-1\nendpoint_url = http://127.0.0.1:{front.server_port}\n"
     )
+    monkeypatch.delenv("AWS_CONFIG_FILE")
+    monkeypatch.delenv("AWS_SHARED_CREDENTIALS_FILE")
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("AWS_PROFILE", "backup")
     S3Backend(THERE).write("profile", b"")
@@ -235,10 +237,9 @@ INVALID_SETTINGS: list[tuple[dict[str, str], str]] = [
 
 @pytest.mark.parametrize(("environ", "message"), INVALID_SETTINGS)
 def test_invalid_settings_are_named_before_any_request(
-    front: Front, environ: dict[str, str], message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    front: Front, environ: dict[str, str], message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(s3_client, "_may_have_role", lambda: False)
-    monkeypatch.setenv("HOME", str(tmp_path))
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
     with pytest.raises(ConfigError, match=message):

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.cluster import run
+from tests.support.environment import isolate
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -95,4 +96,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    isolate()
     main()

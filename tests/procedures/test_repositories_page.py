@@ -75,7 +75,6 @@ def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp
     }
     for name, value in remote.items():
         monkeypatch.setenv(f"RCLONE_CONFIG_REMOTE_{name}", value)
-    monkeypatch.delenv("AWS_CA_BUNDLE", raising=False)  # rclone 1.60 fails if it is set
     monkeypatch.setenv("NEUMANN_NODE__ID", "embedded")
     monkeypatch.setenv("NEUMANN_NODE__DATA_DIR", str(tmp_path / "restored"))
     run_block("rclone", [("2024-01-15T10:00:00Z", before)])

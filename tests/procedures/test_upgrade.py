@@ -34,6 +34,7 @@ from tests.procedures.releases import (
 )
 from tests.procedures.writer import Writer, scan
 from tests.support.cluster import Cluster, Member, must
+from tests.support.environment import user_proxies
 
 BUILT = {"90.0": FEATURE_LEVEL, "91.0": FEATURE_LEVEL + 1}
 """This release and the next one: a made-up version, which /metrics shows -> its feature level."""
@@ -59,7 +60,7 @@ def build(root: Path, version: str) -> Release:
     change(source / "neumann/format/limits.py", r"(?m)^FEATURE_LEVEL = \d+$", f"FEATURE_LEVEL = {level}")
     if version == NEXT:
         change(source / "neumann/format/limits.py", r"(?m)(?<=^AUTOMATIC_LEVEL_MAX = )\d+$", str(level))
-    must([sys.executable, "-m", "build", "--wheel", "--outdir", root, source], timeout_s=600)
+    must([sys.executable, "-m", "build", "--wheel", "--outdir", root, source], user_proxies(), timeout_s=600)
     (wheel,) = root.glob("*.whl")
     assert release.version in wheel.name
     must([sys.executable, "-m", "pip", "install", "--no-deps", "--target", release.directory, wheel])

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tests.released import data, surface
 from tests.support.cluster import Cluster
+from tests.support.environment import isolate
 
 HERE = Path(__file__).parent
 
@@ -28,4 +29,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    isolate()
     main()

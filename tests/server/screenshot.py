@@ -12,6 +12,7 @@ from typing import Any
 import neumann.sync
 from tests.server.browser import Browser
 from tests.support.cluster import Cluster
+from tests.support.environment import isolate
 
 README_PICTURE = Path(__file__).resolve().parents[2] / "docs" / "console.png"
 _TABLE = "orders"
@@ -112,4 +113,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    isolate()
     main()

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from tests.campaigns.advice.real import RealDeadEnd
 from tests.campaigns.advice.simulated import DeadEnd, Outcome
+from tests.support.environment import isolate
 
 SERVE_SHARE_MIN = 0.95
 
@@ -56,4 +57,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

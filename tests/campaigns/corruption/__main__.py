@@ -25,6 +25,7 @@ from tests.campaigns.corruption.directory import ROOT, files, load, make
 from tests.campaigns.corruption.every import KINDS, OPENS_MAX, Case, every_flip, every_length
 from tests.campaigns.corruption.judge import Tally
 from tests.support.cli import run_admin
+from tests.support.environment import isolate
 
 
 def draw(rng: Random, sizes: dict[Path, int]) -> tuple[Path, int, int]:
@@ -119,4 +120,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    isolate()
     main()

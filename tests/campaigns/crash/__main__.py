@@ -15,6 +15,7 @@ from collections import Counter
 from tests.campaigns.crash.enumerate import Bounds, Tally, go_through
 from tests.campaigns.crash.full import is_in_place, points, run_into
 from tests.campaigns.crash.runs import RUNS, witness
+from tests.support.environment import isolate
 
 OF_STARTS = {"subsets": 16, "torn": 2, "again": 20}
 """The options of the restarts, with their defaults."""
@@ -71,4 +72,5 @@ def full(name: str, every: int, seed: int) -> bool:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

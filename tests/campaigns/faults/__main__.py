@@ -20,6 +20,7 @@ import uvloop
 from tests.campaigns.faults.nemesis import KINDS
 from tests.campaigns.faults.soak import Goal, Report, soak
 from tests.campaigns.faults.world import enter, why_impossible
+from tests.support.environment import isolate
 
 _FAILURES_SHOWN = 20
 
@@ -81,4 +82,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

@@ -20,6 +20,7 @@ import neumann
 from neumann.errors import NeumannError
 from tests.campaigns.faults.hosts import NODES, SMALL_DISK, Hosts
 from tests.campaigns.faults.world import Network, enter
+from tests.support.environment import isolate
 
 _LIMIT_S = 30.0
 
@@ -93,4 +94,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    isolate()
     main()

@@ -11,6 +11,7 @@ from functools import partial
 
 from tests.campaigns.instances.faults import FAULTS
 from tests.campaigns.instances.scenario import simulate
+from tests.support.environment import isolate
 
 
 def run(seed, fault):
@@ -48,4 +49,5 @@ def main():
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

@@ -21,6 +21,7 @@ import neumann.sync
 from tests.campaigns.faults import world
 from tests.campaigns.kubernetes.emulator import Kubernetes
 from tests.support.cluster import BIN
+from tests.support.environment import isolate
 from tests.support.pages import DOCS, blocks
 from tests.support.remotes import BUCKET, Store
 
@@ -47,9 +48,7 @@ class Operator:
         def create_bucket():
             request = urllib.request.Request(f"{url}/{BUCKET}", method="PUT")
             with contextlib.suppress(OSError):
-                return (
-                    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).status == 200
-                )
+                return urllib.request.urlopen(request).status == 200
 
         self.cluster.until(create_bucket, "the S3 server")
         environ = Store(S3_PORT).environ | {"AWS_ENDPOINT_URL": url}
@@ -204,4 +203,6 @@ def main():
     operator.cluster.stop(PODS, is_graceful=False)
 
 
-main()
+if __name__ == "__main__":
+    isolate()
+    main()

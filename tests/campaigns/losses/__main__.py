@@ -17,6 +17,7 @@ from random import Random
 
 from tests.campaigns.losses.scenario import EVENTS, PLACES, Disasters, Loss, environment, place
 from tests.support.cluster import Cluster
+from tests.support.environment import isolate
 
 STEADY_S_MAX, DISTURBED_S_MAX = 1.0, 3.0
 
@@ -58,4 +59,5 @@ def run(kind: str, event: str, count: int, seed: int) -> list[Loss]:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

@@ -17,6 +17,7 @@ from tests.campaigns.memory import dying
 from tests.campaigns.memory.verdict import late_growth
 from tests.campaigns.memory.workload import Workload
 from tests.support.cluster import Cluster, Sections
+from tests.support.environment import isolate
 from tests.support.process import cpu_seconds
 
 _GROWTH_MAX = {"MiB": 0.1, "files": 0.5, "threads": 0.2}
@@ -130,4 +131,5 @@ def _conclude(series: Series, minutes: int, untested: list[str]) -> int:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

@@ -17,6 +17,7 @@ from tests.campaigns.oracle.etcd import Etcd
 from tests.campaigns.oracle.recorder import Recorder
 from tests.raft.disk import members
 from tests.raft.harness import ELECTION_TICKS, report_unreachable
+from tests.support.environment import isolate
 
 STEPS = 300
 SHAPES = (("abc", ""), ("abcde", ""), ("abc", "de"), ("ab", "c"), ("a", "bc"), ("abcd", ""))
@@ -215,4 +216,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

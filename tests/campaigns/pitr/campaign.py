@@ -29,6 +29,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError
 from tests.backup.restore.branches import BEYOND, Branch, Branches
 from tests.backup.restore.wrong_clocks import KINDS, WrongResult, run_clocks
+from tests.support.environment import isolate
 from tests.support.histories import make_env, rows_in
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
@@ -152,4 +153,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

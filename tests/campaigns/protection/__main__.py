@@ -11,6 +11,7 @@ from functools import partial
 
 from tests.campaigns.protection import lasting
 from tests.campaigns.protection.scenario import FAULTS, Scenario, new_key_file, simulate
+from tests.support.environment import isolate
 
 
 def run(seed, key_file, faults, kind):
@@ -57,4 +58,5 @@ def main():
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

@@ -20,6 +20,7 @@ from random import Random
 from tests.campaigns.proxied.guide import BALANCERS
 from tests.campaigns.proxied.scenario import FREEZE, KILL, PAUSE, STOP, SUSPEND, THIS_RELEASE, run
 from tests.procedures.releases import RELEASED, check_out
+from tests.support.environment import isolate
 
 
 def main() -> int:
@@ -58,4 +59,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

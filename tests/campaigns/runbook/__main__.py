@@ -20,6 +20,7 @@ from tests.campaigns.runbook.scenario import EVERY_DAY, SHORT, Calendar, Scenari
 from tests.procedures.drill.stage import Stage
 from tests.procedures.releases import RELEASED, ROOT, check_out
 from tests.support import bucket, remotes
+from tests.support.environment import isolate
 from tests.support.standard_tools import PAGE, ByHand
 
 TOOLS = ("aws", "curl", "rsync", "scp", "ssh")
@@ -89,4 +90,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

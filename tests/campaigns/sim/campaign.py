@@ -28,6 +28,7 @@ from typing import NamedTuple, Self
 from tests.campaigns.sim import liveness, scenario
 from tests.campaigns.sim.faults import KINDS
 from tests.campaigns.sim.scenario import Report
+from tests.support.environment import isolate
 
 WRITE_EVERY = 20
 
@@ -252,4 +253,5 @@ def _write(path: Path, summary: Summary) -> None:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

@@ -8,6 +8,7 @@ import time
 
 from tests.campaigns.sim.campaign import Outcome, Summary
 from tests.campaigns.transactions import queue_scenario, scenario
+from tests.support.environment import isolate
 
 SCENARIOS = {"transactions": scenario.run, "queues": queue_scenario.run}
 
@@ -42,4 +43,5 @@ def run_seeds(name: str, seeds: range, keep_trace: bool) -> int:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

@@ -30,6 +30,7 @@ from tests.procedures.drill import (
 )
 from tests.procedures.drill.stage import DrillFailed, Row, Stage
 from tests.support.cluster import CommandFailed
+from tests.support.environment import isolate
 from tests.support.process import StartFailed
 
 PROCEDURES: dict[str, Callable[[Stage, Row], None]] = {
@@ -143,4 +144,5 @@ def print_table(table: list[Row]) -> None:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

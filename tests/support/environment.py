@@ -1,0 +1,39 @@
+"""Keeps the settings of the user's shell away from the tests, the drill, the campaigns and the benchmarks."""
+
+from __future__ import annotations
+
+import json
+import os
+
+_SAVED_PROXIES = "TESTS_SAVED_PROXIES"
+"""A variable, because the workers of pytest start from an environment that is already isolated."""
+
+
+def isolate() -> None:
+    """Give this process, and the programs that it starts, the same settings in every shell.
+
+    Call it once at an entry point, and never when a shared module is imported: tests give such variables to
+    their child processes on purpose.
+    """
+    proxies = {name: value for name, value in os.environ.items() if name.lower().endswith("_proxy")}
+    os.environ.setdefault(_SAVED_PROXIES, json.dumps(proxies))
+    for name in list(os.environ):
+        if name in proxies or name.upper().startswith(("NEUMANN_", "AWS_")):
+            del os.environ[name]
+
+    # A test that names s3:// without its own server must reach neither a real account nor a metadata service.
+    os.environ.update(
+        AWS_ACCESS_KEY_ID="test",
+        AWS_SECRET_ACCESS_KEY="test",
+        AWS_ENDPOINT_URL="http://127.0.0.1:1",
+        AWS_EC2_METADATA_DISABLED="true",
+        AWS_CONFIG_FILE="/nonexistent/config",
+        AWS_SHARED_CREDENTIALS_FILE="/nonexistent/credentials",
+    )
+    os.environ["COLUMNS"] = "80"
+    os.umask(0o022)
+
+
+def user_proxies() -> dict[str, str]:
+    """The proxy variables that `isolate` has removed. An installation needs them to reach its index."""
+    return dict(json.loads(os.environ[_SAVED_PROXIES]))

@@ -1,0 +1,45 @@
+"""The tests, the drill, the campaigns and the benchmarks inherit no settings from the user's shell."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+PROXIES = {"http_proxy": "http://127.0.0.1:1", "ALL_PROXY": "socks5://127.0.0.1:1", "no_proxy": "mirror"}
+ISOLATED = """
+import json, os, shutil
+from tests.support.environment import isolate, user_proxies
+isolate()
+state = {"environ": dict(os.environ), "umask": os.umask(0), "columns": shutil.get_terminal_size().columns}
+print(json.dumps(state | {"proxies": user_proxies()}))
+"""
+
+
+def isolated(environ):
+    """The state of a process that starts with these variables, and then isolates itself."""
+    for_python = {name: value for name, value in os.environ.items() if name == "LD_LIBRARY_PATH"}
+    command = [sys.executable, "-c", ISOLATED]
+    return json.loads(subprocess.check_output(command, cwd=ROOT, env=for_python | environ, umask=0o077))
+
+
+def test_the_settings_of_the_shell_are_removed():
+    settings = {"NEUMANN_CONFIG": "gone.toml", "neumann_node__id": "n9", "AWS_PROFILE": "production"}
+    state = isolated(PROXIES | settings | {"COLUMNS": "40", "AWS_ACCESS_KEY_ID": "real"})
+    assert not state["environ"].keys() & {*settings, *PROXIES}
+    assert (state["umask"], state["columns"], state["environ"]["AWS_ACCESS_KEY_ID"]) == (0o022, 80, "test")
+
+
+def test_an_installation_keeps_the_proxy_and_the_index_in_a_worker_too():
+    controller = isolated(PROXIES | {"PIP_INDEX_URL": "http://mirror/simple"})
+    worker = isolated(controller["environ"])
+    assert (worker["proxies"], worker["environ"]["PIP_INDEX_URL"]) == (PROXIES, "http://mirror/simple")
+
+
+def test_every_entry_point_isolates_itself_first():
+    campaigns = [path for path in ROOT.glob("tests/campaigns/**/*.py") if '"__main__"' in path.read_text()]
+    programs = {ROOT / "bench/__main__.py", *ROOT.glob("tests/**/__main__.py"), *campaigns}
+    assert len(programs) > 15
+    assert [path for path in programs if not re.search(r'"__main__":\s+isolate\(\)', path.read_text())] == []
