@@ -101,17 +101,12 @@ async def cluster(root: Path, count: int = 3) -> AsyncIterator[list[Running]]:
         await asyncio.gather(*(one.stop() for one in running))
 
 
-class _NeverStalled(Replica):
-    has_stalled = False
-
-
 def suspend_election_timeouts(running: list[Running]) -> None:
-    """From now on, no election timeout ends on these nodes, and no leader steps down after a stall.
+    """From now on, no election timeout ends on these nodes, and no leader steps down for a slow disk.
 
     A leader abandons a transfer after one timeout, and a slow sync of the next leader can take longer."""
     for one in running:
         replica = one.node.replica
-        replica.__class__ = _NeverStalled
         replica._stalls._timeout_ms = 10**9
         raft = replica.raft
         raft._state.config = replace(raft._state.config, election_ticks=10**6)

@@ -15,7 +15,18 @@ from neumann.errors import Unavailable
 from neumann.node.discovery import fencing
 from neumann.node.lifecycle import peer_watch
 from neumann.runtime import real_env
-from tests.support.nodes import Running, configs_of, is_formed, keys_of, leads, put, start, until, write_rows
+from tests.support.nodes import (
+    Running,
+    cluster,
+    configs_of,
+    is_formed,
+    keys_of,
+    leads,
+    put,
+    start,
+    until,
+    write_rows,
+)
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
@@ -138,6 +149,14 @@ async def test_a_cluster_that_ran_on_through_a_restore_keeps_running(
         await asyncio.gather(*(one.stop() for one in running))
 
 
+async def test_in_other_tests_a_leader_outlasts_a_stall(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as running:
+        leading = next(one.node for one in running if leads(one.node))
+        leading.replica._ticked_ns -= 2 * 10**9
+        assert leads(leading)
+
+
+@pytest.mark.usefixtures("real_stall_limit")
 async def test_a_suspended_leader_begins_another_term_before_it_writes(tmp_path: Path) -> None:
     """Others may have restored the cluster meanwhile. Then its log must not look as if it had run on."""
     running = await formed(configs_of(tmp_path, 3))
