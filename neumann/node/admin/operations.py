@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
-from neumann.errors import BadInput, OutcomeUnknown, RefusedByState, Unavailable
+from neumann.errors import BadInput, NeumannError, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.format.ids import LogPoint
 from neumann.format.status import down
 from neumann.node import leader_operations, status
@@ -58,6 +58,8 @@ _READ_TIMEOUT_S = 3.0
 _MARGIN_S = 2.0
 """How long after its timeout an operation is cancelled if it has not ended."""
 _PROPOSE_S = 0.05  # long enough to propose a snapshot, which then continues in the background
+_SNAPSHOT_REPEATS_MAX = 2
+"""Each repeat can add a snapshot, and so more load, to a cluster that keeps losing its leader."""
 _TIMEOUT, _LONG_TIMEOUT = timeout(), timeout(60.0)
 _WAIT = Flag("wait", default=True)
 _ID = Text("id", needed=True)
@@ -306,7 +308,10 @@ async def post_snapshot(admin: Admin, inputs: Inputs) -> Result:
 
 async def _take_snapshot(admin: Admin, timeout_s: float) -> Result:
     host, deadline_s = admin.host, asyncio.get_running_loop().time() + timeout_s
-    taken = await admin.on_leader("snapshot", {"timeout_s": timeout_s})
+    try:
+        taken = await admin.on_leader("snapshot", {"timeout_s": timeout_s})
+    except OutcomeUnknown as interruption:
+        taken = await _repeat_snapshot(admin, interruption, deadline_s)
     try:
         async with asyncio.timeout_at(deadline_s):
             await host.waiters.until(
@@ -324,6 +329,33 @@ async def _take_snapshot(admin: Admin, timeout_s: float) -> Result:
     if host.replica.snapshots.find(taken["index"]) is not None and own not in taken["durable_on"]:
         taken["durable_on"] = sorted([*taken["durable_on"], own])
     return taken
+
+
+async def _repeat_snapshot(admin: Admin, interruption: OutcomeUnknown, deadline_s: float) -> Result:
+    """Request the snapshot from the next leader, because an extra snapshot does no harm.
+
+    The interrupted request may have taken one. So the outcome stays unknown even if a repeat is refused."""
+    for _ in range(_SNAPSHOT_REPEATS_MAX):
+        left_s = deadline_s - asyncio.get_running_loop().time()
+        if left_s <= 0 or "id" in interruption.detail:  # With an id, the leader is still taking it.
+            break
+        try:
+            async with asyncio.timeout_at(deadline_s):  # The leader's own timeout begins after its election.
+                return await admin.on_leader("snapshot", {"timeout_s": left_s})
+        except OutcomeUnknown as error:
+            interruption = error
+        except TimeoutError:
+            raise OutcomeUnknown(
+                f"{interruption.message}; the request was repeated, and has not ended within its timeout",
+                remedy="look for a new snapshot in neumann-admin snapshot-list, or try again",
+            ) from None
+        except NeumannError as refusal:
+            raise OutcomeUnknown(
+                f"{interruption.message}; the repeated request failed: {refusal.message}",
+                remedy=refusal.remedy or interruption.remedy,
+                detail=interruption.detail,
+            ) from refusal
+    raise interruption
 
 
 @operation("snapshot_list", "metrics", "GET /admin/snapshots")

@@ -29,7 +29,7 @@ def test_the_wait_ends_a_second_after_another_leader_is_known():
         frozen, followers = await freeze_leader(world)
         requests = []
         for process, node in (follower.running for follower in followers):
-            operations = [node.snapshot(), *(node.write(put_command(key)) for key in range(16))]
+            operations = [node.restore_point("p"), *(node.write(put_command(key)) for key in range(16))]
             requests += [asyncio.ensure_future(process.call(operation)) for operation in operations]
         await world.until(lambda: any(world.replica(one).leads for one in followers), LIMIT_S, "a new leader")
         await asyncio.sleep(0.7)

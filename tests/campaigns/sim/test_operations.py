@@ -83,7 +83,7 @@ def test_a_pause_whose_leader_s_clock_is_an_hour_ahead(ahead_s: int) -> None:
 
 
 def test_the_reason_for_the_end_of_a_leadership_is_reported() -> None:
-    """A sole voter's snapshot was answered with "the leader changed", without a reason."""
+    """A sole voter's request was answered with "the leader changed", without a reason."""
     world = World("alone", node_count=1)
 
     async def script() -> None:
@@ -102,7 +102,7 @@ def test_the_reason_for_the_end_of_a_leadership_is_reported() -> None:
         machine.disk.heal()
         await world.until(lambda: world.leader() is not None, LIMIT_S, "it leads again")
         machine.pace.slowness = 1000
-        asked = process.spawn(node.snapshot(60.0))
+        asked = process.spawn(node.restore_point("p", 60.0))
         await asyncio.sleep(0.01)
         process.run(node.replica.raft.step_down, "its disk is full")
         with pytest.raises(OutcomeUnknown, match="was in flight: its disk is full"):

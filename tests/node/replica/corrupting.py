@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 from pathlib import Path
 from typing import Any
 
 from neumann.env.disk import RealDisk
-from neumann.errors import OutcomeUnknown
 from neumann.format import frame, names, special
 from neumann.format.special import Marker
 from neumann.node.node import Node
@@ -57,10 +55,7 @@ async def with_a_snapshot(running: list[Running]) -> Running:
     """Write rows, wait until all nodes have a snapshot of them, and return a follower."""
     leading = next(one.node for one in running if leads(one.node))
     await write_rows(leading, range(ROWS), {"text": "x" * 50})
-    made = None
-    while made is None:
-        with contextlib.suppress(OutcomeUnknown):  # on a busy machine it may have stopped leading meanwhile
-            made = await leading.snapshot()
+    made = await leading.snapshot()
     for one in running:
         await until(
             lambda one=one: (
