@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.support import ports, remotes
+from tests.support import ports, programs, remotes
 from tests.support.environment import isolate
 from tests.support.stalls import leaders_outlast_stalls, real_stall_limit
 
@@ -94,6 +94,13 @@ def integration() -> None:
 def free_ports() -> Callable[[int], list[int]]:
     """`free_ports(n)`: n loopback TCP ports that nothing listens on, different at each call."""
     return ports.free_ports
+
+
+@pytest.fixture
+def program_dir() -> Iterator[Path]:
+    """A directory for the programs that a test creates. They may not be able to run from `tmp_path`."""
+    with programs.directory() as path:
+        yield path
 
 
 @pytest.fixture

@@ -114,8 +114,8 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("s3")
-def test_the_base_is_an_embedded_node(built: Path, tmp_path: Path) -> None:
-    bin_directory = install(wheel_of(built), tmp_path)
+def test_the_base_is_an_embedded_node(built: Path, tmp_path: Path, program_dir: Path) -> None:
+    bin_directory = install(wheel_of(built), program_dir)
     assert must(bin_directory / "neumann", "--version", cwd=tmp_path) == f"neumann {__version__}\n"
     example = ROOT / "docs/examples/embedded.py"
     said = must(bin_directory / "python", "-I", example, tmp_path / "data", cwd=tmp_path)
@@ -147,11 +147,13 @@ with neumann.sync.open("other", shared=True):
 
 @pytest.mark.usefixtures("s3")
 @pytest.mark.parametrize("origin", ["wheel", "git"])
-def test_with_its_extras_it_runs_the_readme(origin: str, source: Path, built: Path, tmp_path: Path) -> None:
+def test_with_its_extras_it_runs_the_readme(
+    origin: str, source: Path, built: Path, tmp_path: Path, program_dir: Path
+) -> None:
     programs.require("curl")
     # The pip of Debian 12 refuses a named Git URL without a host.
     url = wheel_of(built).as_uri() if origin == "wheel" else f"git+file://localhost{source}"
-    bin_directory = install(f"neumann[all] @ {url}", tmp_path)
+    bin_directory = install(f"neumann[all] @ {url}", program_dir)
     python = bin_directory / "python"
     shown = must(bin_directory / "neumann-admin", "--version", cwd=tmp_path)
     assert shown == f"neumann-admin {__version__}\n"

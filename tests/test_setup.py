@@ -13,9 +13,9 @@ ROOT = Path(__file__).parents[1]
 
 
 @pytest.fixture
-def checkout(tmp_path):
-    shutil.copytree(ROOT / "scripts", tmp_path / "a checkout/scripts")
-    return tmp_path / "a checkout"
+def checkout(program_dir):
+    shutil.copytree(ROOT / "scripts", program_dir / "scripts")
+    return program_dir
 
 
 def test_only_the_benchmarks_install_their_peers():

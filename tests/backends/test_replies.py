@@ -6,6 +6,7 @@ free name as taken, other bytes, or a change that was not made.
 
 import contextlib
 import errno
+import shlex
 import shutil
 import struct
 import threading
@@ -236,7 +237,7 @@ SSH_OPERATIONS = OPERATIONS | {
 class Host:
     """The shell of a host, without the network in between. One of its programs fails on the repository."""
 
-    def __init__(self, path):
+    def __init__(self, path, program_dir):
         self.path, self.root = path, path / "repo"
         functions = "".join(
             f'{name}() {{ if [[ "$*" != "-c 1000" && ("{name}" != printf || -f /dev/stdout) ]]; then\n'
@@ -244,11 +245,10 @@ class Host:
             f'command {name} "$@"; }}; export -f {name}\n'
             for name in PROGRAMS
         )
-        login = f'PATH={path}/bin:$PATH exec /bin/sh -c "${{@: -1}}"'
-        (path / "bin").mkdir()
-        for name, text in {"bin/sh": f'{functions}exec /bin/bash "$@"', "ssh": login}.items():
-            (path / name).write_text(f"#!/bin/bash\n{text}\n")
-            (path / name).chmod(0o755)
+        login = f'PATH={shlex.quote(str(program_dir))}:$PATH exec /bin/sh -c "${{@: -1}}"'
+        for name, text in {"sh": f'{functions}exec /bin/bash "$@"', "ssh": login}.items():
+            (program_dir / name).write_text(f"#!/bin/bash\n{text}\n")
+            (program_dir / name).chmod(0o755)
 
     def reset(self, program="", failure=""):
         shutil.rmtree(self.root, ignore_errors=True)
@@ -265,9 +265,9 @@ class Host:
 
 
 @pytest.fixture
-def shell(tmp_path, monkeypatch):
-    host = Host(tmp_path)
-    monkeypatch.setenv("NEUMANN_SSH", f"{tmp_path}/ssh")
+def shell(tmp_path, program_dir, monkeypatch):
+    host = Host(tmp_path, program_dir)
+    monkeypatch.setenv("NEUMANN_SSH", shlex.quote(f"{program_dir}/ssh"))
     monkeypatch.setattr(ssh, "SERVERS", ("/nonexistent/sftp-server",))
     with contextlib.closing(ssh.SshBackend(f"host:{host.root}")) as host.backend:
         host.reset()

@@ -3,6 +3,7 @@
 import json
 import logging
 import re
+import shlex
 import traceback
 from datetime import UTC, datetime, timedelta
 
@@ -62,10 +63,10 @@ def test_a_rejected_key_is_fetched_again(store, config, tmp_path, monkeypatch, r
 
 
 @pytest.mark.parametrize("fault", [f"echo '{session('k', -5)}'", "echo not JSON", "exit 1", None])
-def test_a_failing_credential_process_is_an_outage(config, tmp_path, caplog, monkeypatch, fault):
+def test_a_failing_credential_process_is_an_outage(config, program_dir, caplog, monkeypatch, fault):
     monkeypatch.setattr(s3_client, "_RECONNECT_S", 0)
-    program, backend = tmp_path / "program", S3Backend(LOCATION)
-    config.write_text(f"[default]\ncredential_process = {program}\n")
+    program, backend = program_dir / "program", S3Backend(LOCATION)
+    config.write_text(f"[default]\ncredential_process = {shlex.quote(str(program))}\n")
     for _ in range(2):
         program.write_text(f"#!/bin/sh\necho '{session('k', 300)}'")
         program.chmod(0o700)

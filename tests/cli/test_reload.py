@@ -139,9 +139,11 @@ def test_a_signal_does_the_same(online: Admin, server: Server) -> None:
 
 
 @pytest.mark.integration
-def test_a_signal_while_it_starts_is_remembered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_signal_while_it_starts_is_remembered(
+    tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Bug: SIGHUP ended a server that was still starting, since the default action ends the process."""
-    program = tmp_path / "neumann"
+    program = program_dir / "neumann"
     program.write_text(
         f"""#!/usr/bin/env -S '{sys.executable}'
 import os, signal
@@ -173,10 +175,10 @@ server.main()
 
 @pytest.mark.integration
 def test_the_default_file_must_stay_readable(
-    admin: Admin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    admin: Admin, tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bug: without the file, a reload applied the defaults, which have no tokens and no `protect`."""
-    node, program, token = Server(tmp_path / "server"), tmp_path / "neumann", tmp_path / "token"
+    node, program, token = Server(tmp_path / "server"), program_dir / "neumann", tmp_path / "token"
     token.write_text("secret\n")
     node.config.write_text(f"{node.config.read_text()}\n[security]\ntoken_file = '{token}'\n")
     program.write_text(

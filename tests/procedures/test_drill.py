@@ -91,13 +91,11 @@ def test_it_imports_no_tool_of_the_tests() -> None:
 
 @pytest.mark.integration
 @pytest.mark.timeout(180)
-def test_an_archive_command_that_drops_files_is_found_out(tmp_path: Path) -> None:
+def test_an_archive_command_that_drops_files_is_found_out(tmp_path: Path, program_dir: Path) -> None:
     """consul#4738: every backup reported success, but none could be restored. A drill restores them."""
-    tools = tmp_path / "bin"
-    tools.mkdir()
-    (tools / "cp").write_text(LOSING_CP)
-    (tools / "cp").chmod(0o755)
-    path = f"{tools}:{os.environ['PATH']}"
+    (program_dir / "cp").write_text(LOSING_CP)
+    (program_dir / "cp").chmod(0o755)
+    path = f"{program_dir}:{os.environ['PATH']}"
     done = drill(tmp_path, "--only", "archive", "--rows", "500", PATH=path, COUNT=str(tmp_path / "count"))
     assert done.returncode == 1, done.stdout + done.stderr
     assert done.stdout.splitlines()[-1].startswith("0 of 1 ")

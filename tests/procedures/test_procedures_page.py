@@ -75,7 +75,7 @@ adopted ...
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
+def site(tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
     programs.require("curl", "jq", "rsync", "aws")
     repository = tmp_path / "backup/backups/neumann"
     [config] = [block for block in blocks(PAGE) if block.language == "toml"]
@@ -85,7 +85,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
     with remotes.ssh_host(tmp_path / "sshd") as host, remotes.store() as bucket:
         for name, value in bucket.environ.items():
             monkeypatch.setenv(name, value)
-        site.install_tools(host)
+        site.install_tools(host, program_dir)
         site.replaced = {"$(date +%Y%m%d)": TODAY}
         try:
             yield site

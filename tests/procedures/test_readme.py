@@ -62,10 +62,10 @@ def test_the_two_commands_are_there() -> None:
 
 
 @pytest.mark.parametrize("script", ["scripts/drill", "scripts/test"])
-def test_on_a_mac_the_script_names_a_container(script: str, tmp_path: Path) -> None:
-    (tmp_path / "uname").write_text("#!/bin/sh\necho Darwin\n")
-    (tmp_path / "uname").chmod(0o755)
-    ended = run(["env", f"PATH={tmp_path}:/usr/bin:/bin", ROOT / script, "--help", "a b"])
+def test_on_a_mac_the_script_names_a_container(script: str, program_dir: Path) -> None:
+    (program_dir / "uname").write_text("#!/bin/sh\necho Darwin\n")
+    (program_dir / "uname").chmod(0o755)
+    ended = run(["env", f"PATH={program_dir}:/usr/bin:/bin", ROOT / script, "--help", "a b"])
     [line] = ended.err.splitlines()
     assert (ended.code, ended.out) == (2, "")
     assert shlex.split(line.partition("docker run")[2])[-3:] == [f"/copy/{script}", "--help", "a b"]

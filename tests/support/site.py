@@ -77,6 +77,7 @@ class Site:
         self.replaced: dict[str, str] = {}
         """Words of the page that are others here, such as the time of the accident."""
         self.environ: dict[str, str] = {}
+        self.program_dirs = [BIN]
         self.problems: list[str] = []
         """What printed something else than the page says: all of it, because one run takes long."""
         self.repository = root / "backup/backups/neumann"
@@ -88,12 +89,6 @@ class Site:
         self.fourth.write_config(peers, own)
         for machine in (*NODES, *NEW_NODES, "n4", "admin", BACKUP):
             (root / machine / "tmp").mkdir(parents=True, exist_ok=True)
-        (root / "bin").mkdir()
-
-    def program(self, name: str, script: str) -> None:
-        """Put a program first in PATH."""
-        (self.root / "bin" / name).write_text(f"#!/bin/bash\n{script}\n")
-        (self.root / "bin" / name).chmod(0o755)
 
     def close(self) -> None:
         self.cluster.stop()
@@ -154,7 +149,7 @@ class Site:
             fails = any(_FAILS.match(line) for line in typed.printed.splitlines())
             member = self.member(machine)
             environ = {**(member.environ if member else {}), **self.environ}
-            environ["PATH"] = f"{self.root}/bin:{BIN}:{os.environ['PATH']}"
+            environ["PATH"] = ":".join([*map(str, self.program_dirs), os.environ["PATH"]])
             command = f"cd {self.root / machine / 'tmp'}\n{self.adapted(typed.command, machine)}"
             if fails or "neumann-admin" in command:  # others print their progress there
                 command = f"exec 2>&1\n{command}"

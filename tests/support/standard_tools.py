@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from pathlib import Path
 
 from tests.support.pages import DOCS, Block
 from tests.support.remotes import SshHost
@@ -32,15 +33,21 @@ class ByHand(Site):
         for typed in dialogue(Block("", "console", text, 0)):
             self.type(typed, 0)
 
-    def install_tools(self, host: SshHost) -> None:
+    def install_tools(self, host: SshHost, program_dir: Path) -> None:
         """`backup` and `node1` lead to this sshd, and aws to the server in AWS_ENDPOINT_URL."""
+
+        def program(name: str, script: str) -> None:
+            (program_dir / name).write_text(f"#!/bin/bash\n{script}\n")
+            (program_dir / name).chmod(0o755)
+
+        self.program_dirs.insert(0, program_dir)
         host.config.write_text(host.config.read_text().replace("Host backup", "Host backup node1"))
-        self.program("ssh", f'exec /usr/bin/ssh -F {host.config} "$@"')
-        self.program("scp", f'exec -a scp /usr/bin/scp -F {host.config} "$@"')
+        program("ssh", f'exec /usr/bin/ssh -F {host.config} "$@"')
+        program("scp", f'exec -a scp /usr/bin/scp -F {host.config} "$@"')
         aws = f"env -u PYTHONPATH {shutil.which('aws')}"
-        self.program("aws", f'exec {aws} --endpoint-url "${{AWS_ENDPOINT_URL:?}}" "$@"')
-        self.program("watch", 'exec sh -c "$1"')  # once
-        self.program("vim", "true")  # every machine is configured already
-        self.program("sleep", "true")
+        program("aws", f'exec {aws} --endpoint-url "${{AWS_ENDPOINT_URL:?}}" "$@"')
+        program("watch", 'exec sh -c "$1"')  # once
+        program("vim", "true")  # every machine is configured already
+        program("sleep", "true")
         # An archive of a machine's directory has its paths as on that machine.
         self.environ = {"TAR_OPTIONS": f"--transform=s,^{str(self.root)[1:]}/n1/,,"}

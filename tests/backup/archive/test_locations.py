@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import shlex
 import socket
 import subprocess
 import sys
@@ -268,18 +269,20 @@ def test_a_host_that_does_not_respond_has_failed_and_is_not_empty(
         places.backend(f"backup:{tmp_path}").probe()
 
 
+def _ssh_with_tools(host: remotes.SshHost, tools: Path, variables: str = "") -> str:
+    """An ssh command whose remote shell has these variables, and `tools` first in its PATH."""
+    export = shlex.quote(f'export PATH={shlex.quote(str(tools))}:"$PATH" {variables}; ')
+    script = f'exec {host.environ["NEUMANN_SSH"]} "${{@:1:$#-1}}" {export}"${{@:$#}}"'
+    return shlex.join(["bash", "-c", script, "ssh"])
+
+
 @pytest.fixture
-def odd_ls(host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
+def odd_ls(
+    host: remotes.SshHost, program_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> Callable[[str], None]:
     """Makes `ls -lnA` on the host end with these shell words, after its real output."""
-    path = tmp_path / "odd" / "ls"
-    path.parent.mkdir()
-    ssh = tmp_path / "ssh"
-    ssh.write_text(
-        f'#!/bin/bash\nexec {host.environ["NEUMANN_SSH"]} "${{@:1:$#-1}}" '
-        f'"export PATH={path.parent}:\\$PATH; ${{@:$#}}"\n'
-    )
-    ssh.chmod(0o755)
-    monkeypatch.setenv("NEUMANN_SSH", str(ssh))
+    path = program_dir / "ls"
+    monkeypatch.setenv("NEUMANN_SSH", _ssh_with_tools(host, program_dir))
 
     def make(words: str) -> None:
         path.write_text(f'#!/bin/sh\n/bin/ls "$@" || exit\n[ "$1" != -lnA ] || {{ {words}; }}\n')
@@ -308,23 +311,19 @@ def test_a_name_that_goes_away_during_a_listing(odd_ls: Callable[[str], None], t
 
 
 @pytest.fixture
-def odd_host(host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
+def odd_host(
+    host: remotes.SshHost, tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> Callable[..., str]:
     """Makes `backup:` a host whose account sets variables, and whose tools are these scripts. Returns an
     empty directory there."""
 
     def make(variables: str = "", **scripts: str) -> str:
-        tools, there, ssh = tmp_path / "tools", tmp_path / "there", tmp_path / "ssh"
-        tools.mkdir()
+        there = tmp_path / "there"
         there.mkdir()
         for name, text in scripts.items():
-            (tools / name).write_text(f"#!/bin/sh\n{text}\n")
-            (tools / name).chmod(0o755)
-        ssh.write_text(
-            f'#!/bin/bash\nexec {host.environ["NEUMANN_SSH"]} "${{@:1:$#-1}}" '
-            f'"export PATH={tools}:\\$PATH {variables}; ${{@:$#}}"\n'
-        )
-        ssh.chmod(0o755)
-        monkeypatch.setenv("NEUMANN_SSH", str(ssh))
+            (program_dir / name).write_text(f"#!/bin/sh\n{text}\n")
+            (program_dir / name).chmod(0o755)
+        monkeypatch.setenv("NEUMANN_SSH", _ssh_with_tools(host, program_dir, variables))
         return f"backup:{there}"
 
     return make
@@ -407,14 +406,11 @@ def test_a_connection_that_ends_in_the_middle_of_a_file(
     monkeypatch.setattr("neumann.backends.ssh._PRINTED_BYTES_MAX", 0)
     cut = tmp_path / "cut"
     ssh = host.environ["NEUMANN_SSH"]
-    cut.write_text(
-        f'#!/bin/sh\ncase "$*" in\n*"sh -c"*) head -c 20 | {ssh} "$@" ;;\n*) exec {ssh} "$@" ;;\nesac\n'
-    )
-    cut.chmod(0o755)
+    cut.write_text(f'case "$*" in\n*"sh -c"*) head -c 20 | {ssh} "$@" ;;\n*) exec {ssh} "$@" ;;\nesac\n')
     there = tmp_path / "there"
     there.mkdir()
     node = make_node(DISK, str(tmp_path / "node"))
-    monkeypatch.setenv("NEUMANN_SSH", str(cut))
+    monkeypatch.setenv("NEUMANN_SSH", f"sh {cut}")
     places = Backends(DISK)
     with pytest.raises(Corrupt, match="is not what is read back"):
         push(DISK, node.history_path, places.backend(f"backup:{there}"))

@@ -19,7 +19,7 @@ from tests.campaigns.runbook.clocks import Clocks
 from tests.campaigns.runbook.scenario import EVERY_DAY, SHORT, Calendar, Scenario
 from tests.procedures.drill.stage import Stage
 from tests.procedures.releases import RELEASED, ROOT, check_out
-from tests.support import bucket, remotes
+from tests.support import bucket, programs, remotes
 from tests.support.environment import isolate
 from tests.support.standard_tools import PAGE, ByHand
 
@@ -36,7 +36,8 @@ def run(root: Path, seed: int, calendar: Calendar, release: str | None = None) -
     clocks = Clocks(root / "clocks", machines)
     site = ByHand(machines, PAGE, tomllib.loads(lines.CONFIGURATION.replace("/mnt/backup", str(repository))))
     with contextlib.ExitStack() as stack:
-        site.install_tools(stack.enter_context(remotes.ssh_host(root / "sshd")))
+        host = stack.enter_context(remotes.ssh_host(root / "sshd"))
+        site.install_tools(host, stack.enter_context(programs.directory()))
         store = stack.enter_context(bucket.serving(root / "bucket"))
         stack.enter_context(patch.dict(os.environ, store.environ, PYTHONPATH=f"{clocks.directory}:{source}"))
         stack.callback(site.close)
