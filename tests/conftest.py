@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import random
 import signal
+import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -94,6 +95,15 @@ def integration() -> None:
 def free_ports() -> Callable[[int], list[int]]:
     """`free_ports(n)`: n loopback TCP ports that nothing listens on, different at each call."""
     return ports.free_ports
+
+
+@pytest.fixture(scope="session")
+def ipv6() -> None:
+    """Skips the test where loopback has no IPv6 address, as in many containers."""
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError as error:
+        pytest.skip(f"loopback has no IPv6: {error.strerror}")
 
 
 @pytest.fixture

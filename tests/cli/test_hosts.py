@@ -65,6 +65,7 @@ def test_a_refusal_keeps_its_exit_code_without_a_log() -> None:
         assert subprocess.run([NEUMANN, "--listen", "nowhere"], stdout=full, stderr=full).returncode == 2
 
 
+@pytest.mark.usefixtures("ipv6")
 @pytest.mark.parametrize("address", ["[::1]", "[::]"])
 def test_the_admin_address_may_be_ipv6(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, address: str) -> None:
     """Bug: the commands made `http://::1:9090` of it, which no program can read."""

@@ -70,6 +70,7 @@ async def test_the_command_line_writes_under_its_own_name(web):
     assert name_at(web, revision) == "http/neumann-admin@127.0.0.1"
 
 
+@pytest.mark.usefixtures("ipv6")
 async def test_an_ipv6_address_gives_a_name(node_config):
     listen = node_config.node.admin_listen.replace("127.0.0.1", "[::1]")
     async with serving(replace(node_config, node=replace(node_config.node, admin_listen=listen))) as web:
