@@ -28,6 +28,7 @@ from neumann.runtime import real_env
 from neumann.storage.snapshot import publish
 from neumann.storage.store.memtable import FrozenMemtable
 from tests.support.nodes import config_of, one_node, put, rounds, until
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
 
@@ -36,7 +37,7 @@ def _config(root: Path) -> Config:
     config = Config()
     return replace(
         config,
-        node=replace(config.node, id="n1", data_dir=str(root)),
+        node=replace(config.node, id="n1", data_dir=str(root), listen=f"127.0.0.1:{free_ports(1)[0]}"),
         snapshot=replace(config.snapshot, interval_entries=10, publish_interval_s=1e9),
     )
 
