@@ -7,6 +7,7 @@ fixtures, so an expensive fixture requests the fixture `integration`, which mark
 from __future__ import annotations
 
 import gc
+import itertools
 import random
 import signal
 import socket
@@ -32,6 +33,8 @@ settings.load_profile("fixed")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 isolate()
+
+_directory_numbers = itertools.count()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -104,6 +107,15 @@ def ipv6() -> None:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError as error:
         pytest.skip(f"loopback has no IPv6: {error.strerror}")
+
+
+@pytest.fixture
+def tmp_path(tmp_path: Path) -> Path:
+    """A path that no earlier test had. pytest deletes the directory of a passed test and reuses its name,
+    which a cache, a bucket or a process that is still stopping may know."""
+    path = tmp_path / str(next(_directory_numbers))
+    path.mkdir(mode=0o700)
+    return path
 
 
 @pytest.fixture
