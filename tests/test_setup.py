@@ -1,5 +1,7 @@
 """scripts/setup, on a project without dependencies, so that no package index is needed."""
 
+import os
+import shlex
 import shutil
 import sys
 import tomllib
@@ -7,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import run
+from tests.support.cluster import must, run
 
 ROOT = Path(__file__).parents[1]
 
@@ -45,3 +47,31 @@ def test_a_peer_that_cannot_be_installed_stops_nothing(checkout):
     assert "pip>=1" in (checkout / ".venv/install.log").read_text()
     again = run(command)
     assert (again.code, again.err) == (0, "")
+
+
+@pytest.mark.integration
+def test_a_venv_without_pip_gets_it_and_keeps_its_files(checkout):
+    """`uv venv` creates such an environment."""
+    (checkout / "pyproject.toml").write_text("[project.optional-dependencies]\npeers = []")
+    must([sys.executable, "-m", "venv", "--without-pip", checkout / ".venv"])
+    (checkout / ".venv/kept").touch()
+    must([checkout / "scripts/setup", "peers"], {"PYTHON": ""})
+    must([checkout / ".venv/bin/pip", "--version"])
+    assert (checkout / ".venv/kept").exists()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("other_minor", "chosen"), [(12, "python3.12"), (10, "python3")])
+def test_a_python_without_wheels_is_the_last_choice(checkout, other_minor, chosen):
+    """`python3` reports 3.15. An interpreter that is asked to create .venv prints its name, and fails."""
+    setup = checkout / "scripts/setup"
+    setup.write_text(setup.read_text().replace("/usr/bin/python3 ", ""))
+    too_old = {f"python3.{minor}": 10 for minor in range(11, 16)}
+    for name, minor in (too_old | {"python3": 15, "python3.12": other_minor}).items():
+        pretend = f"import sys, venv, ensurepip; sys.version_info = (3, {minor}); sys.abiflags = ''"
+        (checkout / name).write_text(f"""#!/bin/sh
+[ "$1" = -c ] || {{ echo {name}; exit 1; }}
+exec {shlex.quote(sys.executable)} -c "{pretend}; $2"
+""")
+        (checkout / name).chmod(0o755)
+    assert run([setup], {"PATH": f"{checkout}:{os.environ['PATH']}", "PYTHON": ""}).out == f"{chosen}\n"
