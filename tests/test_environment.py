@@ -7,6 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from tests.support import awkward
+from tests.support.cluster import must, run
+
 ROOT = Path(__file__).parents[1]
 PROXIES = {"http_proxy": "http://127.0.0.1:1", "ALL_PROXY": "socks5://127.0.0.1:1", "no_proxy": "mirror"}
 ISOLATED = """
@@ -43,3 +48,45 @@ def test_every_entry_point_isolates_itself_first():
     programs = {ROOT / "bench/__main__.py", *ROOT.glob("tests/**/__main__.py"), *campaigns}
     assert len(programs) > 15
     assert [path for path in programs if not re.search(r'"__main__":\s+isolate\(\)', path.read_text())] == []
+
+
+def run_awkwardly(*command):
+    if not awkward.allows_namespaces():
+        pytest.skip("this machine does not allow new namespaces")
+    return run([sys.executable, "-P", awkward.__file__, *command])
+
+
+@pytest.mark.integration
+def test_the_awkward_environment_has_its_conditions():
+    checks = f"""
+import os, socket, pytest
+assert os.getuid() == {os.getuid()} and os.umask(0) == 0o077
+assert os.readlink("/proc/self/ns/net") != {os.readlink("/proc/self/ns/net")!r}
+assert os.statvfs(os.environ["TMPDIR"]).f_flag & os.ST_NOEXEC
+socket.create_server(("127.0.0.1", 0)).close()
+for port in 7878, 9090:
+    pytest.raises(OSError, socket.create_server, ("127.0.0.1", port))
+"""
+    ended = run_awkwardly(sys.executable, "-c", checks)
+    assert ended.code == 0, ended.err
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("script", "code"),
+    [("true", 0), ("exit 7", 7), ("mktemp", 1), ("cat </dev/tcp/127.0.0.1/9090; true", 1)],
+)
+def test_the_awkward_environment_fails_on_leftovers_and_calls_to_a_default_port(script, code):
+    assert run_awkwardly("bash", "-c", script).code == code
+
+
+@pytest.mark.integration
+def test_a_virtual_environment_lists_directories_in_the_chosen_order(tmp_path, program_dir):
+    for name in "bdace":
+        (tmp_path / name).touch()
+    must([sys.executable, "-m", "venv", "--without-pip", program_dir])
+    python = program_dir / "bin/python"
+    listings = "import os, pathlib; print(*os.listdir(), *pathlib.Path().glob('*'), sep='')"
+    for order, names in ("sorted", "abcde"), ("reversed", "edcba"):
+        must(["env", "-C", ROOT, python, "-m", "tests.support.listing_order", order])
+        assert must(["env", "-C", tmp_path, python, "-c", listings]).strip() == 2 * names

@@ -1,0 +1,142 @@
+"""Runs a command in an awkward environment, to find tests that depend on the user's shell or machine.
+
+    python -m tests.support.awkward COMMAND [ARGUMENT ...]
+
+The command gets a dead proxy, stale NEUMANN_* and AWS_* variables, a strict umask and a narrow terminal.
+If the machine allows new namespaces, it also gets a temporary directory on a tmpfs with noexec, a loopback
+without IPv6, and another program on the default ports. It then has no other network, so install first.
+
+The exit code is the command's. It is 1 if the command succeeded, but called a default port or left files in
+the temporary directory.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+DEFAULT_PORTS = (7878, 9090)
+_VARIABLES = {
+    **dict.fromkeys(["http_proxy", "https_proxy", "HTTP_PROXY", "ALL_PROXY"], "http://127.0.0.1:1"),
+    "no_proxy": "",
+    "NO_PROXY": "",
+    "NEUMANN_CONFIG": "/nonexistent/config.toml",
+    "NEUMANN_BACKUP__PROTECT": "/nonexistent/repository",
+    "AWS_PROFILE": "nonexistent",
+    "COLUMNS": "40",
+}
+
+# From the headers of Linux. Direct calls work for an ordinary user, whose capabilities would end at an exec.
+_CLONE_NEWNS, _CLONE_NEWUSER, _CLONE_NEWNET = 0x20000, 0x10000000, 0x40000000
+_MS_NOEXEC, _MS_REC, _MS_PRIVATE, _MNT_DETACH = 0x8, 0x4000, 0x40000, 0x2
+_SIOCSIFFLAGS, _IFF_UP = 0x8914, 0x1
+
+
+def allows_namespaces() -> bool:
+    """Try them in a child process, because a process cannot return from a half-finished attempt."""
+    as_user = "--map-root-user" if os.geteuid() else ""
+    return (
+        subprocess.run(f"unshare {as_user} --net --mount true", shell=True, capture_output=True).returncode
+        == 0
+    )
+
+
+def _libc(function: str, *arguments: object) -> None:
+    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
+        raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
+
+
+def _namespaces() -> set[str]:
+    return {os.readlink(f"/proc/self/ns/{kind}") for kind in ("net", "mnt")}
+
+
+def _enter_namespaces() -> None:
+    """Give this process its own network and mounts. It remains the same user."""
+    outer, user, group = _namespaces(), os.geteuid(), os.getegid()
+    _libc("unshare", _CLONE_NEWNET | _CLONE_NEWNS | (_CLONE_NEWUSER if user else 0))
+    if outer & _namespaces():
+        sys.exit("awkward: this process still shares the machine's network or mounts; nothing was changed")
+    if user:
+        Path("/proc/self/setgroups").write_text("deny")
+        Path("/proc/self/uid_map").write_text(f"{user} {user} 1")
+        Path("/proc/self/gid_map").write_text(f"{group} {group} 1")
+    _libc("mount", None, b"/", None, _MS_REC | _MS_PRIVATE, None)  # New mounts must not reach the machine.
+
+
+def _start_loopback_without_ipv6() -> None:
+    switch = Path("/proc/sys/net/ipv6/conf/lo/disable_ipv6")
+    if os.access(switch, os.W_OK, effective_ids=True):
+        switch.write_text("1")
+    elif switch.exists():
+        print(f"SKIPPED a loopback without IPv6: {switch} is read-only", flush=True)
+    with socket.socket() as control:
+        fcntl.ioctl(control, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
+
+
+def _occupy(port: int, problems: list[str]) -> None:
+    """Listen on the port until this process ends, and record each call as a problem."""
+    listener = socket.create_server(("127.0.0.1", port))
+
+    def record_calls() -> None:
+        while True:
+            with listener.accept()[0] as connection:
+                connection.settimeout(1.0)
+                try:
+                    request = repr(connection.recv(80))
+                except OSError as error:
+                    request = str(error)
+                problems.append(f"the default port {port} was called: {request}")
+
+    threading.Thread(target=record_calls, daemon=True).start()
+
+
+@contextmanager
+def _private_machine(temporary: Path, problems: list[str]) -> Iterator[None]:
+    _enter_namespaces()
+    _start_loopback_without_ipv6()
+    for port in DEFAULT_PORTS:
+        _occupy(port, problems)
+    _libc("mount", b"awkward", bytes(temporary), b"tmpfs", _MS_NOEXEC, None)
+    try:
+        yield
+    finally:
+        _libc("umount2", bytes(temporary), _MNT_DETACH)
+
+
+def _leftovers(temporary: Path) -> list[Path]:
+    """pytest keeps one empty directory for each user."""
+    others = [path for path in temporary.iterdir() if not path.match("pytest-of-*")]
+    return sorted([*others, *(path for path in temporary.glob("pytest-of-*/*") if not path.is_symlink())])
+
+
+def main(command: list[str]) -> int:
+    if not command or command[0].startswith("-"):
+        print(__doc__, file=sys.stderr)
+        return 2
+    problems: list[str] = []
+    with ExitStack() as stack:
+        temporary = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        if allows_namespaces():
+            stack.enter_context(_private_machine(temporary, problems))
+        else:
+            print("SKIPPED noexec, occupied ports and a loopback without IPv6: no new namespaces", flush=True)
+        code = subprocess.call(command, env=os.environ | _VARIABLES | {"TMPDIR": str(temporary)}, umask=0o077)
+        if code == 0:
+            problems += [f"{path} was left in the temporary directory" for path in _leftovers(temporary)]
+    for problem in problems:
+        print(f"awkward: {problem}", file=sys.stderr)
+    return code or int(bool(problems))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
