@@ -138,7 +138,6 @@ def encrypted_copy(repo, location, key_file):
     with opened(location, key_file) as (_, files):
         for path in filter(Path.is_file, Path(repo.location).rglob("*")):
             name = path.relative_to(repo.location)
-            files.backend.make_directory(str(name.parent))
             files.backend.create(str(name), path.read_bytes())
     return neumann.Repository(location, encryption_key_file=key_file)
 
