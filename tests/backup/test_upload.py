@@ -12,11 +12,13 @@ from pathlib import Path
 import pytest
 
 from neumann import sync
+from neumann.backends.directory import _FileUpload
 from neumann.backends.router import Backends
 from neumann.backup.files.repository import BEGUN, CLUSTER, MARKED, RepositoryFiles
 from neumann.backup.upload import remove_leftovers
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap
+from tests.cli.breakpoints import admin_held_at
 from tests.support import remotes
 from tests.support.cli import Admin, Server, run_admin
 from tests.support.cluster import BIN, Cluster
@@ -78,7 +80,7 @@ def test_killed_backups_and_two_at_once_do_no_harm(server: Server, typed: Admin,
     repository = RepositoryFiles(Backends(RealDisk()), f"{tmp_path}/repo", b"x")
     command = [BIN / "neumann-admin", "backup-create", "--repo", f"{tmp_path}/repo", "--format", "json"]
     environ = {**os.environ, "NEUMANN_ADMIN": server.url}
-    killed = subprocess.Popen(command, env=environ, stdout=subprocess.PIPE)
+    killed = admin_held_at(_FileUpload.commit, command[1:], env=environ, stdout=subprocess.PIPE)
     while not list(tmp_path.glob("repo/snapshots/*/*")):  # the first bytes of the first table
         assert killed.poll() is None
     killed.kill()

@@ -30,6 +30,7 @@ from neumann.errors import Unavailable, WrongHistory
 from neumann.format.command import pack_value
 from neumann.format.times import time_text
 from neumann.offline.tools.export_rows import export_rows
+from tests.cli.breakpoints import admin_held_at
 from tests.support.cli import Admin, Ended, Server
 from tests.support.cluster import BIN, Cluster, must
 
@@ -204,7 +205,7 @@ def test_a_broken_import_does_no_harm(tmp_path: Path) -> None:
         follower = next(member for member in cluster.members if member is not leader)
         words = [BIN / "neumann-admin", "--admin", follower.admin_url, "import", file, "--batch", "50"]
         with neumann.sync.connect(follower.address) as db:
-            importing = subprocess.Popen(words, stderr=subprocess.PIPE, text=True)
+            importing = admin_held_at(NodeRows.write, words[1:], call=100, stderr=subprocess.PIPE, text=True)
             _wait_until(lambda: len(db.tables()) == 1)
             leader.kill()
             _wait_until(lambda: db.get("t", "k01000") is not None)

@@ -2,7 +2,6 @@
 
 import asyncio
 import shutil
-import signal
 import subprocess
 import sys
 
@@ -10,12 +9,13 @@ import pytest
 
 import neumann
 import neumann.sync
+from neumann.cli.rows.node_rows import NodeRows
 from neumann.errors import BadInput
 from neumann.format import command
 from neumann.format.naming import Writer, encode_naming, name_like, read_naming
+from tests.cli.breakpoints import admin_held_at
 from tests.client.rpc.eviction import evict_sessions
 from tests.support.apps import until
-from tests.support.cluster import BIN
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
@@ -120,14 +120,11 @@ def test_an_import_is_one_run_even_if_its_session_expires(tmp_path):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with (
         neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", listen=address, timeout_s=60) as db,
-        subprocess.Popen([BIN / "neumann-admin", *words]) as importing,
+        admin_held_at(NodeRows.write, words, call=2) as importing,
     ):
         until(lambda: db.get("t", "0"), "the import has begun")
-        importing.send_signal(signal.SIGSTOP)
-        try:
-            asyncio.run(evict_sessions(address))
-        finally:
-            importing.send_signal(signal.SIGCONT)
+        asyncio.run(evict_sessions(address))
+        importing.stdin.close()
         assert importing.wait() == 0
     changes = list(neumann.Repository(tmp_path / "repo").history(writer="import"))
     assert len(changes) == 60 and len({change.writer for change in changes}) == 1
