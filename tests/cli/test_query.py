@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from neumann.format import names
 from tests.support.cli import Admin, Server, run_admin
 
 CITIES = {
@@ -100,7 +101,7 @@ def test_files_beside_a_running_server_hold_its_newest_snapshot(admin: Admin, ci
 
 
 def test_a_snapshot_in_any_directory(admin: Admin, cities: Server, tmp_path: Path) -> None:
-    newest = max((cities.data_dir / "raft/snapshots").glob("[0-9]*"), key=lambda path: path.stat().st_mtime)
+    newest = max(cities.data_dir.glob("raft/snapshots/[0-9]*"), key=lambda p: names.parse_snapshot(p.name))
     copy = tmp_path / "copy"
     copy.mkdir()
     for path in newest.iterdir():

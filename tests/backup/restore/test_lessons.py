@@ -19,7 +19,7 @@ from neumann.backup.restore.execute import RestoreReport
 from neumann.backup.restore.path import survey
 from neumann.env.disk import RealDisk, RealFile
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, WrongHistory
-from neumann.format.names import Paths
+from neumann.format.names import Paths, parse_segment, parse_snapshot
 from neumann.storage.snapshot.publish import list_published
 from neumann.storage.store.manifests import load_newest
 from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, make_env, rows_in, segment_files
@@ -288,9 +288,10 @@ def test_foundationdb_1740_what_another_tool_aged_out_is_not_promised(tmp_path: 
     cluster.snapshot(backup)
     cluster.data()
     cluster.seal()
-    by_age = sorted(
-        [*segment_files(cluster.archive), *Path(backup).iterdir()], key=lambda path: path.stat().st_mtime_ns
-    )
+    # Modification times can be equal. A snapshot is copied after the segment that ends at its index.
+    indexes = {path: parse_segment(path.name).first_index for path in segment_files(cluster.archive)}
+    indexes |= {path: parse_snapshot(path.name)[0] for path in Path(backup).iterdir()}
+    by_age = sorted(indexes, key=indexes.get)
     for number, path in enumerate(by_age[:-1]):
         shutil.rmtree(path) if path.is_dir() else path.unlink()
         (windows,) = survey(DISK, Source(cluster.archive, backup)).recoverable.values()

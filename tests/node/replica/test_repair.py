@@ -16,6 +16,7 @@ import pytest
 
 from neumann.env.disk import RealFile
 from neumann.errors import Corrupt
+from neumann.format import names
 from neumann.node.replica.scrub import Scrub
 from neumann.storage.wal.verify import SegmentSummary
 from tests.node.replica.corrupting import ROWS, flip, scrubbed, tables, with_a_snapshot, write_stale
@@ -113,7 +114,8 @@ async def test_a_scrub_repairs_tables_segments_and_manifests(tmp_path: Path) -> 
     async with cluster(tmp_path) as running:
         follower = await with_a_snapshot(running)
         node, node_id = follower.node, follower.node.config.node.id
-        manifest = max((tmp_path / node_id / "store").glob("*.manifest"), key=lambda p: p.stat().st_mtime)
+        manifests = (tmp_path / node_id / "store").glob("*.manifest")
+        manifest = max(manifests, key=lambda path: names.parse_manifest(path.name))
         corrupt = [sealed(tmp_path, node_id)[0], tables(tmp_path, node_id)[0], manifest]
         good = [path.read_bytes() for path in corrupt]
         for path in corrupt:
@@ -157,6 +159,8 @@ def unreadable(patch: pytest.MonkeyPatch, *paths: Path) -> None:
     def identify(status: os.stat_result) -> tuple[int, int]:
         return status.st_ino, status.st_mtime_ns  # A repaired copy can reuse the inode of a deleted file.
 
+    for path in paths:  # A copy that is written within the same clock tick must still get another mtime.
+        os.utime(path, ns=(path.stat().st_atime_ns, path.stat().st_mtime_ns - 10**9))
     bad, pread = {identify(path.stat()) for path in paths}, RealFile.pread
 
     def read(file: RealFile, length: int, offset: int) -> bytes:
