@@ -110,7 +110,7 @@ def test_a_tampered_object_is_corruption(admin, site, tmp_path, pattern):
 
 
 def test_wal_push_never_writes_clear_text_into_an_encrypted_repository(admin, site, stopped, tmp_path):
-    files = sorted(stopped.archive.iterdir(), key=lambda path: path.suffix)
+    files = sorted(stopped.archive.iterdir(), key=lambda path: (path.suffix, path.name))
     for path in files:
         assert admin("wal-push", path, tmp_path / "wal", KEY, site / "key").code == 0
     assert admin("wal-push", files[0], tmp_path / "wal", "--begin").code == 2
