@@ -31,11 +31,17 @@ def cluster(root: Path) -> Iterator[Cluster]:
         "wal": archiving | {"segment_bytes_max": "1 MiB"},  # a new segment has its whole size at once
         "snapshot": {"interval_entries": 500, "publish_interval_s": 0},
     }
+    with fixed_addresses(), Cluster(root, sections=sections, hosts=HOSTS) as made:
+        yield made
+
+
+@contextlib.contextmanager
+def fixed_addresses() -> Iterator[None]:
+    """Keep other workers and test runs from using the addresses in stored data at the same time."""
     lock = os.open(tempfile.gettempdir(), os.O_RDONLY)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        with Cluster(root, sections=sections, hosts=HOSTS) as made:
-            yield made
+        yield
     finally:
         os.close(lock)
 

@@ -28,6 +28,7 @@ def test_the_files_of_every_release_are_there() -> None:
         "v3.3",
         "v3.4",
         "v4",
+        "v4.1",
     ]
 
 

@@ -12,9 +12,13 @@ from collections.abc import Iterator
 # and is not bound yet. Each worker of pytest has a share of its own, and the start differs from process to
 # process.
 PORT_FIRST, PORT_LAST = 12_000, 32_000
+RESERVED_PORTS = range(23_901, 23_905)
+"""The log in tests/released/replaced-v4.1.tar.gz names these, so `free_ports` never returns them."""
 
 
 def _is_free(port: int) -> bool:
+    if port in RESERVED_PORTS:
+        return False
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
