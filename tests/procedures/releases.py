@@ -24,8 +24,9 @@ RELEASED = {
     "0.6.0": ("e6b82dc", 3),
     "0.7.0": ("68a62f5", 3),
     "0.8.0": ("4162ec1", 4),
+    "0.9.0": ("6a6f8df", 4),
 }
-"""Version -> its commit and its feature level."""
+"""Version -> its commit and its feature level, oldest first."""
 VERSION_PATTERN = r'(?m)^__version__ = ".*"$'
 _SERVER = "import sys; from neumann.cli.server import main; sys.exit(main())"
 

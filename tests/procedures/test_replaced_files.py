@@ -1,8 +1,8 @@
 """An upgrade in place: pip replaces the files of a running release, which is restarted only later.
 
 Until then, the old process starts helpers and node processes of the new release, and finds the new modules
-when it imports one for the first time. 0.4.0 to 0.7.0 are replaced by this tree. This tree is replaced by a
-copy with a higher version, in which private modules have other names.
+when it imports one for the first time. Every release since 0.4.0 is replaced by this tree. This tree is
+replaced by a copy with a higher version, in which private modules have other names.
 """
 
 import json
@@ -16,6 +16,7 @@ import pytest
 import neumann
 import neumann.sync
 from tests.procedures.releases import (
+    RELEASED,
     Release,
     check_out,
     copy_as_next,
@@ -32,6 +33,7 @@ pytestmark = pytest.mark.integration
 
 LEGACY = ["0.4.0", "0.5.0"]
 """The releases that have no check of their own, and whose backups wait for the restart."""
+EARLIER = list(RELEASED)[list(RELEASED).index(LEGACY[0]) :]
 THIS = [neumann.__version__]
 RENAMED = {
     "storage.store.helper_jobs": "storage.store.table_jobs",
@@ -62,7 +64,7 @@ class Upgrade(NamedTuple):
         return [json.loads(line) for line in output.splitlines()]
 
 
-@pytest.fixture(params=[*LEGACY, "0.6.0", "0.7.0", *THIS])
+@pytest.fixture(params=[*EARLIER, *THIS])
 def upgrade(request, tmp_path):
     installed, wheel = tmp_path / "site-packages", tmp_path / "wheel"
     installed.mkdir()
