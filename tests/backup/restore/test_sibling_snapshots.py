@@ -89,6 +89,15 @@ def test_an_unusable_directory_is_ignored(cluster, tmp_path, kind):
     assert (str(sibling) in refused.value.remedy) == (kind != "missing")
 
 
+def test_a_later_state_of_another_cluster_is_not_recommended(cluster, tmp_path):
+    sibling = tmp_path / "backups/snapshots"
+    other = Cluster.fresh(DISK, f"{tmp_path}/other", 2)
+    other.data(20)
+    other.snapshot(str(sibling))
+    keys, plan = restore(cluster, LATEST)
+    assert keys == "abc" and not any("--snapshot-dir" in note for note in plan.notes)
+
+
 @pytest.mark.parametrize(
     ("wal_dir", "sibling"),
     [

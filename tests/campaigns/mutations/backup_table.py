@@ -260,4 +260,25 @@ BUGS = (
         "",
         "backup/test_unreachable.py::test_no_backup_is_stored_beside_a_log_that_has_vanished",
     ),
+    Bug(
+        "a full disk keeps the newest snapshot instead of the newest complete one",
+        "storage/snapshot/prune.py",
+        "{*_essential(newest_first, ages_ns), *in_use}",
+        "{*_essential([one._replace(complete=True) for one in newest_first], ages_ns), *in_use}",
+        "storage/snapshot/test_prune.py::test_the_newest_complete_one_is_never_spare",
+    ),
+    Bug(
+        "log is dropped although a pause or corruption began during the plan",
+        "node/replica/reclaimer.py",
+        "if not self._keeps_everything() and (",
+        "if (",
+        "node/replica/test_reclaimer.py::test_the_log_stays_if_a_pause_or_corruption_begins_during_the_plan",
+    ),
+    Bug(
+        "the snapshots beside the log are not filtered by cluster",
+        "backup/restore/sibling_snapshots.py",
+        " if snapshot.manifest.history.cluster_id in clusters]",
+        "]",
+        "backup/restore/test_sibling_snapshots.py::test_a_later_state_of_another_cluster_is_not_recommended",
+    ),
 )

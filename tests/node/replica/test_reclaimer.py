@@ -100,6 +100,31 @@ async def test_nothing_goes_during_a_pause_or_with_unrepaired_corruption(tmp_pat
         assert await _reclaim(replica) > 0
 
 
+@pytest.mark.parametrize("event", ["pause", "corruption"])
+async def test_the_log_stays_if_a_pause_or_corruption_begins_during_the_plan(
+    tmp_path: Path, event: str
+) -> None:
+    async with one_node(_config(tmp_path)) as node:
+        replica = await _with_history(node)
+        base, oldest = replica.wal.base, replica.wal.segments()[0]
+        run, plans = replica.io_threads.io.run, []
+
+        async def run_with_event(job):
+            patch.undo()  # The plan is the first job.
+            plans.append(await run(job))
+            if event == "pause":
+                await node.pause_writes()
+            else:
+                replica.repair.unrepaired.add(oldest.path)
+            return plans[0]
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(replica.io_threads.io, "run", run_with_event)
+            await _reclaim(replica)
+        assert plans[0].log_through >= oldest.last_index
+        assert replica.wal.base == base
+
+
 async def test_a_transfer_keeps_its_snapshot_and_the_log_after_it(tmp_path: Path) -> None:
     async with one_node(_config(tmp_path)) as node:
         replica = await _with_history(node)

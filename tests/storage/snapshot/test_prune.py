@@ -158,6 +158,17 @@ def test_all_are_spare_but_the_newest_the_requested_and_those_in_use(policy: Pol
     assert [one.is_recent for one in listed] == [False] * (5 - recent) + [True] * recent
 
 
+@pytest.mark.parametrize(("incomplete", "expected"), [(["3-1"], ["1-1", "3-1"]), (["1-1", "2-1", "3-1"], [])])
+def test_the_newest_complete_one_is_never_spare(incomplete: list[str], expected: list[str]) -> None:
+    """If none is complete, each may have the only copy of some rows."""
+    disk, paths = SimDisk(), Paths("/n1")
+    _hourly(disk, paths, range(1, 4))
+    for snapshot_id in incomplete:
+        directory = f"{paths.snapshots}/{snapshot_id}"
+        disk.unlink(f"{directory}/{min(filter(parse_table, disk.list(directory)))}")
+    assert sorted(one.id for one in spare(disk, paths, DEFAULT, Ages(NOW, 5), 5, ())) == expected
+
+
 def test_a_file_is_freed_with_its_last_link() -> None:
     disk, paths = SimDisk(), Paths("/n1")
     _hourly(disk, paths, range(1, 7))
