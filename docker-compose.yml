@@ -15,6 +15,8 @@ x-settings: &settings
 
 x-node: &node
   image: neumann
+  # Otherwise Compose looks for this name in a registry before it builds the image.
+  pull_policy: never
   # --bootstrap may stay for ever: a node that is already a member ignores it.
   command: ["neumann", "--bootstrap"]
   restart: unless-stopped
@@ -32,7 +34,6 @@ services:
     volumes: ["n1:/var/lib/neumann", "archive:/archive"]
   n2:
     <<: *node
-    pull_policy: never
     depends_on: [n1]
     environment:
       <<: *settings
@@ -41,7 +42,6 @@ services:
     volumes: ["n2:/var/lib/neumann", "archive:/archive:nocopy"]
   n3:
     <<: *node
-    pull_policy: never
     depends_on: [n1]
     environment:
       <<: *settings

@@ -1,10 +1,11 @@
-"""The scripts that need a real Docker engine: the compose cluster, and an install without a compiler."""
+"""docker-compose.yml, and the scripts that need a Docker engine: its cluster, and a bare installation."""
 
 from __future__ import annotations
 
 import subprocess
 
 import pytest
+import yaml
 
 from tests.procedures.readme import ROOT
 
@@ -20,3 +21,10 @@ def test_script_passes(script: str) -> None:
     if done.returncode == NOT_HERE:
         pytest.skip(done.stderr.strip())
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_image_is_built_and_never_pulled() -> None:
+    """By default, Compose prefers a registry's image of the same name to a build."""
+    services = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]
+    assert {service.get("pull_policy") for service in services.values()} == {"never"}
+    assert services["n1"]["build"] == "."
