@@ -8,7 +8,7 @@ import pytest
 import neumann
 import neumann.sync
 from tests.contract.driver import Driver
-from tests.support.cluster import Cluster
+from tests.support.cluster import ONE_LEADER, Cluster
 
 
 class Variant(NamedTuple):
@@ -37,7 +37,7 @@ def location(variant, tmp_path_factory):
     if variant.kind != "remote":
         yield root
         return
-    with Cluster(root, ids=["n1"]) as cluster:
+    with Cluster(root, ids=["n1"], sections=ONE_LEADER) as cluster:
         cluster.start("--bootstrap")
         yield cluster
 

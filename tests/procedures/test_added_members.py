@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import Cluster
+from tests.support.cluster import ONE_LEADER, Cluster
 from tests.support.nodes import until
 
 pytestmark = pytest.mark.integration
@@ -14,10 +14,10 @@ pytestmark = pytest.mark.integration
 
 async def test_a_leader_that_a_restored_member_refuses_does_not_serve(tmp_path: Path) -> None:
     """The member closes the connection at each Raft message, which the simulation does not reproduce."""
-    one_leader = {"raft": {"election_timeout_ms": 3000}}  # A successor would serve until its first probe.
-    with Cluster(tmp_path, sections=one_leader, is_closed=True) as cluster:
+    # A successor would serve until its first probe.
+    with Cluster(tmp_path, sections=ONE_LEADER, is_closed=True) as cluster:
         n1, *added = cluster.members
-        n1.write_config({}, one_leader)
+        n1.write_config({}, ONE_LEADER)
         n1.start("--bootstrap")
         cluster.wait_serving()
         for member in added:
@@ -43,7 +43,7 @@ async def test_a_leader_that_a_restored_member_refuses_does_not_serve(tmp_path: 
         await until(names_the_missing_peer, "the old leader has found the restored member", 30)
         assert [one.request("PUT", "/kv/t/k", 1).status for one in cluster.members] == [200, 503, 503]
 
-        n1.write_config({one.id: one.address for one in cluster.members}, one_leader)
+        n1.write_config({one.id: one.address for one in cluster.members}, ONE_LEADER)
         n1.must_request("POST", "/admin/reload")
         await until(lambda: not any(one.serves() for one in added), "the old timeline is fenced", 30)
         await until(n1.serves, "the new timeline continues", 30)

@@ -12,7 +12,7 @@ import pytest
 
 from tests.campaigns.proxied import guide
 from tests.support import programs
-from tests.support.cluster import BIN, Cluster, must, run
+from tests.support.cluster import BIN, ONE_LEADER, Cluster, must, run
 
 pytestmark = pytest.mark.integration
 each_balancer = pytest.mark.parametrize("balancer", guide.BALANCERS)
@@ -21,8 +21,8 @@ each_balancer = pytest.mark.parametrize("balancer", guide.BALANCERS)
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     programs.require("curl", *guide.BALANCERS)
-    one_leader = {"raft": {"election_timeout_ms": 3000}}  # Every node fails its check during an election.
-    with Cluster(tmp_path_factory.mktemp("cluster"), sections=one_leader, is_closed=True) as cluster:
+    # Every node fails its check during an election.
+    with Cluster(tmp_path_factory.mktemp("cluster"), sections=ONE_LEADER, is_closed=True) as cluster:
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
         yield cluster

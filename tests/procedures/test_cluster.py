@@ -10,7 +10,7 @@ import pytest
 
 from tests.procedures.disks import compare_disks
 from tests.procedures.writer import Writer, scan
-from tests.support.cluster import Cluster
+from tests.support.cluster import ONE_LEADER, Cluster
 
 WRITERS = 6
 LOAD_BEFORE_KILL_S, LOAD_AFTER_S = 1.5, 3.0
@@ -19,7 +19,7 @@ LOAD_BEFORE_KILL_S, LOAD_AFTER_S = 1.5, 3.0
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """Three voters with small snapshot intervals, so that tables and sealed segments appear soon."""
-    with Cluster(tmp_path, sections={"snapshot": {"interval_entries": 200}}) as running:
+    with Cluster(tmp_path, sections={"snapshot": {"interval_entries": 200}, **ONE_LEADER}) as running:
         running.start("--bootstrap")
         running.wait_voters(3)
         yield running

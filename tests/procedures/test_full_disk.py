@@ -12,7 +12,7 @@ import neumann.sync
 from neumann.config import StoreConfig
 from neumann.errors import DiskFull
 from tests.support.cli import until
-from tests.support.cluster import Cluster, must
+from tests.support.cluster import ONE_LEADER, Cluster, must
 from tests.support.open_files import deleted_table_files
 from tests.support.pages import DOCS, blocks
 from tests.support.site import Site, dialogue
@@ -23,14 +23,12 @@ RESERVE = StoreConfig().disk_free_bytes_min
 USABLE_BYTES = 96 << 20
 """Less than the rows take, so that nothing but their deletion ends the refusal. More than the log that
 watches keep, which is `watch_bytes_max` rounded up to whole segments."""
-ONE_LEADER = {"raft": {"election_timeout_ms": 3000}}
-"""An election would end `compact` with an unknown outcome."""
 
 
 @pytest.fixture
 def site(tmp_path):
     site = Site(tmp_path, DOCS / "runbook.md", {})
-    site.cluster = Cluster(tmp_path, sections=ONE_LEADER)
+    site.cluster = Cluster(tmp_path, sections=ONE_LEADER)  # An election would interrupt `compact`.
     with ExitStack() as cleanup:
         for node in site.cluster.members:
             mount = ["mount", "-t", "tmpfs", "-o", "size=1g,mode=700", "neumann-test", node.data]

@@ -14,7 +14,7 @@ import neumann
 from neumann.format.naming import program_of
 from neumann.node.named_writes import NAMES_MAX
 from tests.procedures.releases import check_out, version_of
-from tests.support.cluster import Cluster, must
+from tests.support.cluster import ONE_LEADER, Cluster, must
 from tests.support.programs import require
 
 pytestmark = pytest.mark.integration
@@ -26,7 +26,7 @@ CURL = "http/curl@127.0.0.1"
 def cluster(tmp_path):
     """Three protected nodes that have not started. A busy machine does not make them change their leader."""
     (tmp_path / "repo").mkdir()
-    sections = {"backup": {"protect": str(tmp_path / "repo")}, "raft": {"election_timeout_ms": 3000}}
+    sections = {"backup": {"protect": str(tmp_path / "repo")}, **ONE_LEADER}
     with Cluster(tmp_path, sections=sections, is_closed=False) as cluster:
         yield cluster
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.support.cluster import Cluster, Member, copy, must
+from tests.support.cluster import ONE_LEADER, Cluster, Member, copy, must
 
 HOSTS = {f"n{number}": f"127.78.1.{number}:27878" for number in (1, 2, 3)}
 POINT = "half-way"
@@ -30,6 +30,7 @@ def cluster(root: Path) -> Iterator[Cluster]:
     sections = {
         "wal": archiving | {"segment_bytes_max": "1 MiB"},  # a new segment has its whole size at once
         "snapshot": {"interval_entries": 500, "publish_interval_s": 0},
+        **ONE_LEADER,
     }
     with fixed_addresses(), Cluster(root, sections=sections, hosts=HOSTS) as made:
         yield made

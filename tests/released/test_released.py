@@ -11,7 +11,7 @@ import neumann.sync
 from neumann import Put
 from neumann.errors import RefusedByState
 from tests.released import data, surface
-from tests.support.cluster import BIN, Cluster, must
+from tests.support.cluster import BIN, ONE_LEADER, Cluster, must
 
 HERE = Path(__file__).parent
 STORED, SURFACES = sorted(HERE.glob("v*.tar.gz")), sorted(HERE.glob("v*-surface.json"))
@@ -104,6 +104,6 @@ def test_its_archive_gives_back_the_restore_point_and_the_end(tarball: Path, tmp
 
 @pytest.mark.parametrize("file", SURFACES, ids=lambda path: path.name)
 def test_the_public_surface_is_still_there(file: Path, tmp_path: Path) -> None:
-    with Cluster(tmp_path, ids=("n1",)) as cluster:
+    with Cluster(tmp_path, ids=("n1",), sections=ONE_LEADER) as cluster:
         cluster.start("--bootstrap")
         assert surface.broken(json.loads(file.read_text()), surface.facts(cluster["n1"])) == []

@@ -3,7 +3,7 @@
 import pytest
 
 from neumann.client.backup import back_up
-from tests.support.cluster import Cluster
+from tests.support.cluster import ONE_LEADER, Cluster
 
 ROWS, TIME = "total_entries", "rows_counted_timestamp_seconds"
 
@@ -41,8 +41,7 @@ def test_the_member_with_the_newest_count_has_the_rows_of_the_backup(tmp_path):
         return float(values[f"neumann_{TIME}"]), float(values[f"neumann_{ROWS}"])
 
     (tmp_path / "repository").mkdir()
-    one_leader = {"raft": {"election_timeout_ms": 3000}}  # An election would fail the request in flight.
-    with Cluster(tmp_path, sections=one_leader) as cluster:
+    with Cluster(tmp_path, sections=ONE_LEADER) as cluster:
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
         cluster["n1"].must_request("PUT", "/kv/t/a", 1)

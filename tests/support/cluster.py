@@ -53,6 +53,10 @@ class Ended(NamedTuple):
     err: str
 
 
+ONE_LEADER: Sections = {"raft": {"election_timeout_ms": 3000}}
+"""For a test that an election would fail. A server, even a sole voter, then keeps leading through a stall."""
+
+
 class CommandFailed(Exception):
     """A command of the procedure exited with another code than 0. The text is what it printed."""
 

@@ -22,7 +22,7 @@ from neumann.format.limits import SESSIONS_MAX
 from neumann.sync import Check, Put
 from tests.client.rpc.eviction import evict_sessions
 from tests.support.apps import App, until
-from tests.support.cluster import Cluster
+from tests.support.cluster import ONE_LEADER, Cluster
 
 
 class Proxy:
@@ -68,7 +68,9 @@ class Proxy:
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("node"), ids=("n1",), is_closed=False) as cluster:
+    with Cluster(
+        tmp_path_factory.mktemp("node"), ids=("n1",), sections=ONE_LEADER, is_closed=False
+    ) as cluster:
         cluster.start("--bootstrap")
         yield cluster.contact
 
