@@ -19,9 +19,9 @@ from hypothesis import HealthCheck, settings
 
 from tests.support import ports, programs, remotes
 from tests.support.environment import isolate
-from tests.support.stalls import leaders_outlast_stalls, real_stall_limit
+from tests.support.stalls import clock_without_stalls, leaders_outlast_stalls, real_stall_limit
 
-__all__ = ["leaders_outlast_stalls", "real_stall_limit"]
+__all__ = ["clock_without_stalls", "leaders_outlast_stalls", "real_stall_limit"]
 
 # A slow machine is no failure: bench/ measures times, and no test asserts them.
 settings.register_profile("random", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -12,6 +12,12 @@ from neumann.format.command import EXPIRY_TABLE, expiry_key
 from tests.contract import covers
 
 
+@pytest.fixture(autouse=True)
+def runs_outlast_stalls(monkeypatch):
+    """After a second, a run with a conflict is stopped early. These tests record what each run has seen."""
+    monkeypatch.setattr("neumann.client.transactions.attempt._CHECK_AFTER_S", 60.0)
+
+
 def values(rows):
     return {row.key: row.value for row in rows}
 

@@ -186,6 +186,7 @@ async def test_a_wrong_peer_is_dialled_again_and_its_calls_in_flight_end_first(n
 
 
 @pytest.mark.parametrize("is_complete", [True, False])
+@pytest.mark.usefixtures("clock_without_stalls")
 async def test_a_call_times_out_only_when_its_response_stops_arriving(
     net: RealNet, is_complete: bool
 ) -> None:

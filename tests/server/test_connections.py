@@ -74,6 +74,7 @@ async def test_a_connection_with_a_request_stays(node_config: Config, connect: C
                 assert b" 200 " in await reader.readline()
 
 
+@pytest.mark.usefixtures("clock_without_stalls")
 async def test_headers_and_bodies_have_a_time_limit(
     node_config: Config, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

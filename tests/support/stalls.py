@@ -1,4 +1,4 @@
-"""Lets real nodes in the test process outlast a stall of the machine.
+"""Lets real nodes and short timeouts in the test process outlast a stall of the machine.
 
 A leader steps down when its process has stalled for a second, and its requests in flight end with an unknown
 outcome. On a busy machine, that would fail any test that expects its leader to stay. Simulated nodes and
@@ -7,7 +7,11 @@ server processes keep the product's limit.
 
 from __future__ import annotations
 
+import asyncio
+import math
+import time
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -36,3 +40,24 @@ def leaders_outlast_stalls() -> Iterator[None]:
 def real_stall_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """The product's limit, for the tests of that rule."""
     monkeypatch.setattr(Replica, "_has_missed_ticks", _REAL_CHECK)
+
+
+@pytest.fixture
+async def clock_without_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loop's clock counts idle time, and 0.1 ms per iteration. If client and server share the loop,
+    a loaded machine then cannot use up a short timeout."""
+    loop = asyncio.get_running_loop()
+    select, now_s = loop._selector.select, loop.time()
+
+    def counting_select(timeout_s: float | None) -> Any:
+        nonlocal now_s
+        now_s += 0.0001
+        if (events := select(0)) or timeout_s == 0:
+            return events
+        started_s = time.monotonic()
+        events = select(timeout_s)
+        now_s += min(time.monotonic() - started_s, timeout_s or math.inf)
+        return events
+
+    monkeypatch.setattr(loop._selector, "select", counting_select)
+    monkeypatch.setattr(loop, "time", lambda: now_s)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import socket
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -49,26 +47,7 @@ HELLO = {
 _FIXED = {"hello": HELLO, "name": (6, Outcome.PAUSED)}
 """The outcome of a naming entry must not matter."""
 
-
-@pytest.fixture(autouse=True)
-async def clock_without_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loop's clock counts idle time, and 0.1 ms per iteration. Client and server share the loop, so a
-    loaded machine cannot use up the short timeouts of these tests."""
-    loop = asyncio.get_running_loop()
-    select, now_s = loop._selector.select, loop.time()
-
-    def counting_select(timeout_s: float | None) -> Any:
-        nonlocal now_s
-        now_s += 0.0001
-        if (events := select(0)) or timeout_s == 0:
-            return events
-        started_s = time.monotonic()
-        events = select(timeout_s)
-        now_s += min(time.monotonic() - started_s, timeout_s or math.inf)
-        return events
-
-    monkeypatch.setattr(loop._selector, "select", counting_select)
-    monkeypatch.setattr(loop, "time", lambda: now_s)
+pytestmark = pytest.mark.usefixtures("clock_without_stalls")
 
 
 class Peer(asyncio.Protocol):

@@ -127,15 +127,3 @@ async def test_continuous_writes_do_not_postpone_the_expiry(tmp_path):
         assert time.monotonic() - started_s >= 0.5
         while await db.tables():
             await asyncio.sleep(0.05)
-
-
-async def test_a_kept_expiry_counts_from_the_first_write_after_a_restart(tmp_path):
-    async with neumann.open(tmp_path) as db:
-        await db.increment("rates", "ann", expires_in=2)
-        ends_ns = (await db.get("rates", "ann")).time_ns + 2 * 10**9
-        while time.time_ns() < ends_ns - 10**9:
-            await asyncio.sleep(0.05)
-        await db.update("rates", "ann", lambda n: n + 1, keep_expiry=True)
-    await asyncio.sleep((ends_ns - time.time_ns()) / 1e9 + 0.01)
-    async with neumann.open(tmp_path) as db:
-        assert await db.get("rates", "ann") is None

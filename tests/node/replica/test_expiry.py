@@ -31,7 +31,7 @@ async def test_a_row_goes_by_an_ordinary_delete_when_its_time_is_over(tmp_path: 
         await db.put("t", "again", 1, expires_in=100)
         await db.put("t", "again", 2)  # so it stays
         await beat(db)
-        clock.passed_s = 99
+        clock.passed_s = 90  # Real time passes too.
         await beat(db)
         assert await db.get("t", "short") is not None
         clock.passed_s = 101
@@ -69,12 +69,22 @@ async def test_a_clock_that_jumps_expires_nothing(tmp_path: Path, clock: Clock) 
         await beat(db)
         assert await db.get("t", "k") is not None
         await db.put("t", "later", 1, expires_in=100)
-        clock.wall_s, clock.passed_s = -86_400, 99
+        clock.wall_s, clock.passed_s = -86_400, 90
         await beat(db)
         assert len([row async for row in db.scan("t")]) == 2
         clock.passed_s = 101
         await gone(db, "k")
         await gone(db, "later")
+
+
+async def test_a_kept_expiry_counts_from_the_first_write_after_a_restart(tmp_path, clock):
+    async with neumann.open(tmp_path) as db:
+        await db.increment("rates", "ann", expires_in=100)
+        clock.passed_s = 50
+        await db.update("rates", "ann", lambda n: n + 1, keep_expiry=True)
+    clock.passed_s = 100.01
+    async with neumann.open(tmp_path) as db:
+        assert await db.get("rates", "ann") is None
 
 
 async def test_a_restart_continues_with_the_time_that_was_left(tmp_path: Path, clock: Clock) -> None:
