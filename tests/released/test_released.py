@@ -102,8 +102,13 @@ def test_its_archive_gives_back_the_restore_point_and_the_end(tarball: Path, tmp
         assert restored["content_digest"] == expected[name]["content_digest"]
 
 
-@pytest.mark.parametrize("file", SURFACES, ids=lambda path: path.name)
-def test_the_public_surface_is_still_there(file: Path, tmp_path: Path) -> None:
-    with Cluster(tmp_path, ids=("n1",), sections=ONE_LEADER) as cluster:
+@pytest.fixture(scope="module")
+def current_surface(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("surface"), ids=("n1",), sections=ONE_LEADER) as cluster:
         cluster.start("--bootstrap")
-        assert surface.broken(json.loads(file.read_text()), surface.facts(cluster["n1"])) == []
+        return surface.facts(cluster["n1"])
+
+
+@pytest.mark.parametrize("file", SURFACES, ids=lambda path: path.name)
+def test_the_public_surface_is_still_there(file, current_surface):
+    assert surface.broken(json.loads(file.read_text()), current_surface) == []
