@@ -119,7 +119,10 @@ class Peers:
 
     def _send_cold(self, address: str, message: Append) -> None:
         """Read the frames from disk, for a follower far behind. Corruption is repaired first."""
-        self._reading.setdefault(address, []).append(message)
+        # If the core has moved back, the follower would refuse the later frames that are still being read,
+        # and every heartbeat that points at them. The core sends those frames again.
+        earlier = [one for one in self._reading.get(address, ()) if one.prev_index <= message.prev_index]
+        self._reading[address] = [*earlier, message]
         self._repair.submit(
             self._context.io_threads.send,
             partial(self._read_frames, message),
@@ -133,6 +136,8 @@ class Peers:
     def _send_read_frames(
         self, address: str, message: Append, frames: bytes | None, error: BaseException | None
     ) -> None:
+        if not any(one is message for one in self._reading[address]):
+            return  # The core has moved back since this read began.
         self._reading[address].remove(message)
         if error is not None or frames is None:
             log.warning("entries after %d can't be sent: %s", message.prev_index, error)

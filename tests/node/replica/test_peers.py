@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from neumann.format.frame import Frame
+from neumann.format.message import Append
 from tests.support.nodes import cluster, leads, start, until, write_rows
 
 pytestmark = pytest.mark.integration
@@ -18,9 +19,13 @@ _CACHE_BYTES = 64 * 1024
 _HEARTBEATS = 15
 
 
-async def test_frames_for_a_follower_far_behind_are_read_once(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_outdated_read", [False, True])
+async def test_frames_for_a_follower_far_behind_are_read_once(
+    tmp_path: Path, has_outdated_read: bool
+) -> None:
     """Bug: a heartbeat overtook frames that were still being read from the disk, and the follower refused it.
-    So with each heartbeat, everything under way was read and sent once more."""
+    So with each heartbeat, everything under way was read and sent once more. The same happened while the
+    leader was reading later frames, which it had sent before it learned how far behind the follower is."""
     async with cluster(tmp_path) as running:
         leader = next(one for one in running if leads(one.node))
         behind = next(one for one in running if one is not leader)
@@ -29,6 +34,7 @@ async def test_frames_for_a_follower_far_behind_are_read_once(tmp_path: Path) ->
         assert replica is not None
         replica.wal._cache.bytes_max = _CACHE_BYTES
         await write_rows(leader.node, range(200), "x" * 20_000)
+        await until(lambda: not any(replica.peers._reading.values()), "no earlier read is pending")
         read_frames, send, term = replica.wal.read_frames, replica.env.net.send, replica.raft.term
         read_bytes, sent, released = 0, 0, threading.Event()
 
@@ -48,7 +54,15 @@ async def test_frames_for_a_follower_far_behind_are_read_once(tmp_path: Path) ->
             patch.object(replica.wal, "read_frames", read_late),
             patch.object(replica.env.net, "send", count),
         ):
+            if has_outdated_read:
+                last = replica.raft.last.index
+                before = replica.raft.log.end_before(last - 10, term)
+                assert not replica.wal.is_cached(before.index)
+                late = Append(term, *before, commit_index=0, round=0, last_index=last)
+                replica.peers.send(behind.node.config.node.id, late)
             again = running[running.index(behind)] = await start(behind.node.config)
+            await until(lambda: again.node.replica and again.node.replica.raft.leader, "it is connected")
+            sent = 0
             await until(lambda: sent > _HEARTBEATS, "heartbeats while it is read")
             async with asyncio.timeout(5.0):
                 await replica.io_threads.read.run(lambda: "a client's read waits for none of it")
