@@ -33,6 +33,7 @@ def test_a_planted_bug_is_found(bug, tmp_path):
     path = tmp_path / "neumann" / bug.file
     path.write_text(path.read_text().replace(bug.old, bug.new))
     command = [sys.executable, "-m", "pytest", "-q", "-x", "--all", f"tests/{bug.test}"]
+    command.append(f"--basetemp={tmp_path}/temp")  # A failed test keeps its files.
     environ = {**os.environ, "PYTHONPATH": str(tmp_path)}
     ended = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
     assert ended.returncode == TESTS_FAILED and f"FAILED tests/{bug.test}" in ended.stdout, ended.stdout
