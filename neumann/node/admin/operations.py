@@ -58,8 +58,8 @@ _READ_TIMEOUT_S = 3.0
 _MARGIN_S = 2.0
 """How long after its timeout an operation is cancelled if it has not ended."""
 _PROPOSE_S = 0.05  # long enough to propose a snapshot, which then continues in the background
-_SNAPSHOT_REPEATS_MAX = 2
-"""Each repeat can add a snapshot, and so more load, to a cluster that keeps losing its leader."""
+_SNAPSHOT_RETRIES_MAX = 2
+"""Each retry can add a snapshot, and so more load, to a cluster that keeps losing its leader."""
 _TIMEOUT, _LONG_TIMEOUT = timeout(), timeout(60.0)
 _WAIT = Flag("wait", default=True)
 _ID = Text("id", needed=True)
@@ -166,10 +166,10 @@ class Admin:
             return await _lead(declared, given, self.host.running_replica())
         raise BadInput(f"unknown RPC method {method!r:.80}")
 
-    async def on_leader(self, name: str, inputs: Inputs, leader_wait_s: float = LEADER_WAIT_S) -> Result:
+    async def on_leader(self, name: str, inputs: Inputs, leader_wait_s: float | None = None) -> Result:
         """Run the leader's part of an operation, here or over the network."""
         timeout_s = inputs.get("timeout_s", _READ_TIMEOUT_S)
-        wait_s = min(leader_wait_s, timeout_s)
+        wait_s = min(LEADER_WAIT_S, timeout_s) if leader_wait_s is None else leader_wait_s
         here, forward_s = partial(_lead, OPERATIONS[name], inputs), wait_s + timeout_s + 2 * _MARGIN_S
         return dict(await self.leader_calls.run(here, LEADER_ONLY + name, [inputs], forward_s, wait_s))
 
@@ -296,31 +296,33 @@ async def _leader_snapshot(replica: Replica, inputs: Inputs) -> Result:
 )
 async def post_snapshot(admin: Admin, inputs: Inputs) -> Result:
     """Take a snapshot and wait until a quorum and this node have it; with ?wait=false only start it (202)."""
+    timeout_s = inputs["timeout_s"]
     if inputs["wait"]:
-        return await _take_snapshot(admin, inputs["timeout_s"])
+        return await _take_snapshot(admin, timeout_s, wait_s=timeout_s)
     try:
-        return await _take_snapshot(admin, _PROPOSE_S)
+        return await _take_snapshot(admin, timeout_s, wait_s=_PROPOSE_S)
     except OutcomeUnknown as started:
         if "id" not in started.detail:
             raise
         return {"id": started.detail["id"], "see": "/admin/snapshots"}
 
 
-async def _take_snapshot(admin: Admin, timeout_s: float) -> Result:
-    host, deadline_s = admin.host, asyncio.get_running_loop().time() + timeout_s
+async def _take_snapshot(admin: Admin, timeout_s: float, wait_s: float) -> Result:
+    """`wait_s` limits the wait for the snapshot itself, and `timeout_s` the retries after an election."""
+    host, began_s = admin.host, asyncio.get_running_loop().time()
     try:
-        taken = await admin.on_leader("snapshot", {"timeout_s": timeout_s})
+        taken = await admin.on_leader("snapshot", {"timeout_s": wait_s})
     except OutcomeUnknown as interruption:
-        taken = await _repeat_snapshot(admin, interruption, deadline_s)
+        taken = await _retry_snapshot(admin, interruption, wait_s, began_s + timeout_s)
     try:
-        async with asyncio.timeout_at(deadline_s):
+        async with asyncio.timeout_at(began_s + wait_s):
             await host.waiters.until(
                 lambda: host.replica and host.replica.snapshots.newest.last_index >= taken["index"]
             )
     except TimeoutError:
         raise OutcomeUnknown(
             f"snapshot {taken['id']} is on {', '.join(taken['durable_on'])} and not here after "
-            f"{timeout_s:g} s; it continues",
+            f"{wait_s:g} s; it continues",
             remedy=f"look for {taken['id']} in neumann-admin snapshot-list",
             detail={"id": taken["id"]},
         ) from None
@@ -331,27 +333,31 @@ async def _take_snapshot(admin: Admin, timeout_s: float) -> Result:
     return taken
 
 
-async def _repeat_snapshot(admin: Admin, interruption: OutcomeUnknown, deadline_s: float) -> Result:
+async def _retry_snapshot(
+    admin: Admin, interruption: OutcomeUnknown, wait_s: float, deadline_s: float
+) -> Result:
     """Request the snapshot from the next leader, because an extra snapshot does no harm.
 
-    The interrupted request may have taken one. So the outcome stays unknown even if a repeat is refused."""
-    for _ in range(_SNAPSHOT_REPEATS_MAX):
+    The interrupted request may have taken one. So the outcome stays unknown even if a retry is refused."""
+    for _ in range(_SNAPSHOT_RETRIES_MAX):
         left_s = deadline_s - asyncio.get_running_loop().time()
         if left_s <= 0 or "id" in interruption.detail:  # With an id, the leader is still taking it.
             break
+        if admin.host.replica is None or admin.host.replica.is_stopping:  # It would never get the snapshot.
+            break
         try:
             async with asyncio.timeout_at(deadline_s):  # The leader's own timeout begins after its election.
-                return await admin.on_leader("snapshot", {"timeout_s": left_s})
+                return await admin.on_leader("snapshot", {"timeout_s": min(wait_s, left_s)}, left_s)
         except OutcomeUnknown as error:
             interruption = error
         except TimeoutError:
             raise OutcomeUnknown(
-                f"{interruption.message}; the request was repeated, and has not ended within its timeout",
-                remedy="look for a new snapshot in neumann-admin snapshot-list, or try again",
+                f"{interruption.message}; no leader has completed a retry within the timeout",
+                remedy="check the quorum with neumann-admin status, then try again",
             ) from None
         except NeumannError as refusal:
             raise OutcomeUnknown(
-                f"{interruption.message}; the repeated request failed: {refusal.message}",
+                f"{interruption.message}; the retry failed: {refusal.message}",
                 remedy=refusal.remedy or interruption.remedy,
                 detail=interruption.detail,
             ) from refusal

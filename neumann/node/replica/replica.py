@@ -109,7 +109,8 @@ class Replica(Context):
         self._owner = owner
         self._files = (opened.vote_file, opened.mark_file)
         self._is_pumping = False  # While `pump` runs, a nested call leaves the work to it.
-        self._was_leader = self._is_stopping = False
+        self._was_leader = False
+        self.is_stopping = False  # True from the start of `hand_over`.
         self._noop_index = 0  # A new leader serves once this entry, the first of its term, is applied.
         self._last_leader = ""
         self._timer: asyncio.TimerHandle | None = None
@@ -271,8 +272,8 @@ class Replica(Context):
     async def hand_over(self) -> None:
         """If this replica leads, pass the leadership on. Wait at most one election timeout for that."""
         raft = self.raft
-        if not self._is_stopping:
-            self._is_stopping = True
+        if not self.is_stopping:
+            self.is_stopping = True
             await self._owner.guard.announce_stop(self)
         if self.has_ended or raft.role != "leader":
             return

@@ -7,6 +7,7 @@ from random import Random
 from neumann.format.command import encode_put, pack_value
 from tests.campaigns.sim.interfaces import Pace
 from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.loop import Process
 from tests.campaigns.sim.machine import Machine
 from tests.campaigns.sim.world import World
 
@@ -35,3 +36,14 @@ async def formed(world: World) -> Machine:
     for machine in world.machines:
         machine.pace = _QuickHelper()
     return await form(world)
+
+
+async def freeze_leader(world: World) -> tuple[Process, list[Machine]]:
+    """Return the frozen process and the followers, which have open connections to it."""
+    leading = await formed(world)
+    followers = [machine for machine in world.machines if machine is not leading]
+    for follower in followers:
+        await write(follower, range(1))
+    frozen, _ = leading.running
+    frozen.stall()
+    return frozen, followers

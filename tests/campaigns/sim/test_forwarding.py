@@ -6,19 +6,8 @@ import pytest
 
 from neumann.errors import OutcomeUnknown
 from neumann.storage.machine.outcome import Outcome
-from tests.campaigns.sim.formed import LIMIT_S, formed, put_command, write
+from tests.campaigns.sim.formed import LIMIT_S, freeze_leader, put_command, write
 from tests.campaigns.sim.world import World
-
-
-async def freeze_leader(world):
-    """Return the frozen process and the followers, which have open connections to it."""
-    leading = await formed(world)
-    followers = [machine for machine in world.machines if machine is not leading]
-    for follower in followers:
-        await write(follower, range(1))
-    frozen, _ = leading.running
-    frozen.stall()
-    return frozen, followers
 
 
 def test_the_wait_ends_a_second_after_another_leader_is_known():

@@ -6,7 +6,7 @@ import pytest
 
 from neumann.errors import OutcomeUnknown
 from neumann.node import leader_operations
-from tests.campaigns.sim.formed import LIMIT_S, formed, write
+from tests.campaigns.sim.formed import LIMIT_S, formed, freeze_leader, write
 from tests.campaigns.sim.world import World
 
 
@@ -44,12 +44,18 @@ async def next_attempt(world, attempts):
     return next(one for one in world.machines if world.replica(one) is replica)
 
 
-async def stall(world):
-    """Suspend all nodes for longer than a leader tolerates."""
+def crash_others(world, survivor):
     for machine in world.machines:
+        if machine is not survivor:
+            world.crash(machine)
+
+
+async def stall(machines, seconds=1.5):
+    """Suspend these nodes for longer than a leader tolerates."""
+    for machine in machines:
         machine.process.stall()
-    await asyncio.sleep(1.5)
-    for machine in world.machines:
+    await asyncio.sleep(seconds)
+    for machine in machines:
         machine.process.resume()
 
 
@@ -60,7 +66,7 @@ def test_the_next_leader_takes_the_snapshot(world, attempts, role, stalls):
         asked, request = await request_at(world, role)
         for _ in range(stalls):
             old_term = world.replica(await next_attempt(world, attempts)).raft.term
-            await stall(world)
+            await stall(world.machines)
         taken = await request
         assert taken["term"] > old_term and asked.name in taken["durable_on"]
         assert attempts.qsize() == 1
@@ -90,7 +96,7 @@ def test_the_third_election_ends_the_request(world, attempts, role):
         _, request = await request_at(world, role)
         for _ in range(3):
             await next_attempt(world, attempts)
-            await stall(world)
+            await stall(world.machines)
         with pytest.raises(OutcomeUnknown):
             await request
         assert attempts.empty()
@@ -104,7 +110,7 @@ def test_the_election_counts_towards_the_timeout(world, attempts, role):
         _, request = await request_at(world, role, timeout_s=4.0)
         began_s = world.loop.time()
         await next_attempt(world, attempts)
-        await stall(world)
+        await stall(world.machines)
         await next_attempt(world, attempts)
         for machine in world.machines:
             machine.pace.slowness = 1000
@@ -119,12 +125,49 @@ def test_the_outcome_stays_unknown_without_a_next_leader(world, attempts):
     """A refusal would promise that no snapshot was taken."""
 
     async def script():
-        asked, request = await request_at(world, "leader")
+        asked, request = await request_at(world, "leader", timeout_s=10.0)
         await next_attempt(world, attempts)
-        for machine in world.machines:
-            if machine is not asked:
-                world.crash(machine)
+        crash_others(world, asked)
         with pytest.raises(OutcomeUnknown):
             await asyncio.wait_for(request, LIMIT_S)
+
+    world.loop.run(script())
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_the_request_ends_with_an_unknown_outcome_when_its_node_stops(world, attempts, has_quorum):
+    async def script():
+        asked, request = await request_at(world, "leader")
+        await next_attempt(world, attempts)
+        if not has_quorum:
+            crash_others(world, asked)
+            await asyncio.sleep(3.0)  # The retry now waits for a leader.
+        process, node = asked.running
+        await process.call(node.stop())
+        with pytest.raises(OutcomeUnknown):
+            await asyncio.wait_for(request, 1.0)
+
+    world.loop.run(script())
+
+
+def test_the_next_leader_may_take_most_of_the_timeout_to_appear(world, attempts):
+    async def script():
+        asked, request = await request_at(world, "leader")
+        await next_attempt(world, attempts)
+        await stall([one for one in world.machines if one is not asked], 50.0)
+        assert asked.name in (await request)["durable_on"]
+
+    world.loop.run(script())
+
+
+def test_a_request_that_only_starts_the_snapshot_is_retried_too(world, attempts):
+    async def script():
+        frozen, (follower, _) = await freeze_leader(world)
+        process, node = follower.running
+        started = await process.call(node.admin.run("snapshot", wait=False))
+        index = int(started["id"].partition("-")[0])
+        await world.until(lambda: node.replica.snapshots.find(index), LIMIT_S, "the snapshot is taken")
+        assert attempts.qsize() == 1
+        frozen.resume()
 
     world.loop.run(script())
