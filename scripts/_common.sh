@@ -4,6 +4,7 @@
 # checkout. So each script works from any directory. A script that needs less than the extra `dev` sets `setup_extra` first.
 # shellcheck shell=bash
 set -euo pipefail
+unset CDPATH # or cd may choose another directory, and prints its name
 
 root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)"
 unset PYTHONDONTWRITEBYTECODE # or each process would compile the package again

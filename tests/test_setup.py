@@ -75,3 +75,11 @@ exec {shlex.quote(sys.executable)} -c "{pretend}; $2"
 """)
         (checkout / name).chmod(0o755)
     assert run([setup], {"PATH": f"{checkout}:{os.environ['PATH']}", "PYTHON": ""}).out == f"{chosen}\n"
+
+
+@pytest.mark.integration
+def test_cdpath_and_user_installations_do_not_disturb_it(checkout):
+    (checkout / "pyproject.toml").write_text('[project.optional-dependencies]\npeers = ["pip>=1"]')
+    environ = {"CDPATH": ".", "PIP_USER": "1", "PIP_NO_INDEX": "1", "PYTHON": sys.executable}
+    ended = run(["env", "-C", checkout, "scripts/setup", "peers"], environ)
+    assert ended.code == 0 and "pip>=1" not in ended.err
