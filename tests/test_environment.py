@@ -74,7 +74,7 @@ for port in 7878, 9090:
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("script", "code"),
-    [("true", 0), ("exit 7", 7), ("mktemp", 1), ("cat </dev/tcp/127.0.0.1/9090; true", 1)],
+    [("true", 0), ("exit 7", 7), ("kill $$", 143), ("mktemp", 1), ("cat </dev/tcp/127.0.0.1/9090; true", 1)],
 )
 def test_the_awkward_environment_fails_on_leftovers_and_calls_to_a_default_port(script, code):
     assert run_awkwardly("bash", "-c", script).code == code

@@ -15,6 +15,8 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import os
+import shutil
+import signal
 import socket
 import struct
 import subprocess
@@ -34,6 +36,7 @@ _VARIABLES = {
     "NEUMANN_BACKUP__PROTECT": "/nonexistent/repository",
     "AWS_PROFILE": "nonexistent",
     "COLUMNS": "40",
+    "CDPATH": ".",
 }
 
 # From the headers of Linux. Direct calls work for an ordinary user, whose capabilities would end at an exec.
@@ -113,6 +116,15 @@ def _private_machine(temporary: Path, problems: list[str]) -> Iterator[None]:
         _libc("umount2", bytes(temporary), _MNT_DETACH)
 
 
+def _run(command: list[str], temporary: Path) -> int:
+    """Wait for the command even after a signal, so that it can stop its servers and print its summary."""
+    environ = os.environ | _VARIABLES | {"TMPDIR": str(temporary)}
+    with subprocess.Popen(command, env=environ, umask=0o077) as process:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # The terminal sends it to the command too.
+        signal.signal(signal.SIGTERM, lambda *_: process.terminate())
+    return process.returncode if process.returncode >= 0 else 128 - process.returncode
+
+
 def _leftovers(temporary: Path) -> list[Path]:
     """pytest keeps one empty directory for each user."""
     others = [path for path in temporary.iterdir() if not path.match("pytest-of-*")]
@@ -123,6 +135,9 @@ def main(command: list[str]) -> int:
     if not command or command[0].startswith("-"):
         print(__doc__, file=sys.stderr)
         return 2
+    if shutil.which(command[0]) is None:
+        print(f"awkward: {command[0]}: command not found", file=sys.stderr)
+        return 127
     problems: list[str] = []
     with ExitStack() as stack:
         temporary = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -130,7 +145,7 @@ def main(command: list[str]) -> int:
             stack.enter_context(_private_machine(temporary, problems))
         else:
             print("SKIPPED noexec, occupied ports and a loopback without IPv6: no new namespaces", flush=True)
-        code = subprocess.call(command, env=os.environ | _VARIABLES | {"TMPDIR": str(temporary)}, umask=0o077)
+        code = _run(command, temporary)
         if code == 0:
             problems += [f"{path} was left in the temporary directory" for path in _leftovers(temporary)]
     for problem in problems:
