@@ -92,6 +92,7 @@ fetch_wheels() {
 start_engine() {
     local waited
     trap 'exit 130' INT TERM # this shell has process id 1, for which the kernel has no default actions
+    unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY # the downloads are done, and this network has no proxy
     ip link set lo up
     mount -t tmpfs neumann-engine /run # hides the socket of the host's engine
     mkdir "$world"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 
 import pytest
 import yaml
 
 from tests.procedures.readme import ROOT
+from tests.support.environment import user_proxies
 
 NOT_HERE = 2
 """The scripts' exit code if root, a package or the right to make namespaces is missing."""
@@ -17,7 +19,10 @@ NOT_HERE = 2
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("script", ["scripts/compose-test", "scripts/bare-install-test"])
 def test_script_passes(script: str) -> None:
-    done = subprocess.run([ROOT / script], stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    environ = os.environ | user_proxies()  # The script downloads its base image and its wheels first.
+    done = subprocess.run(
+        [ROOT / script], env=environ, stdin=subprocess.DEVNULL, capture_output=True, text=True
+    )
     if done.returncode == NOT_HERE:
         pytest.skip(done.stderr.strip())
     assert done.returncode == 0, done.stdout + done.stderr
