@@ -55,8 +55,8 @@ async def test_frames_for_a_follower_far_behind_are_read_once(
             patch.object(replica.env.net, "send", count),
         ):
             if has_outdated_read:
-                last = replica.raft.last.index
-                before = replica.raft.log.end_before(last - 10, term)
+                last = replica.wal._cache.after
+                before = replica.raft.log.end_before(last - 1, term)
                 assert not replica.wal.is_cached(before.index)
                 late = Append(term, *before, commit_index=0, round=0, last_index=last)
                 replica.peers.send(behind.node.config.node.id, late)
