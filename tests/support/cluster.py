@@ -54,7 +54,7 @@ class Ended(NamedTuple):
 
 
 ONE_LEADER: Sections = {"raft": {"election_timeout_ms": 3000}}
-"""For a test that an election would fail. A server, even a sole voter, then keeps leading through a stall."""
+"""For a test that an election would fail. A server then keeps leading through a stall of under 3 s."""
 
 
 class CommandFailed(Exception):

@@ -268,7 +268,7 @@ BUGS = (
         "storage/snapshot/test_prune.py::test_the_newest_complete_one_is_never_spare",
     ),
     Bug(
-        "log is dropped although a pause or corruption began during the plan",
+        "log is dropped although corruption was found during the plan",
         "node/replica/reclaimer.py",
         "if not self._keeps_everything() and (",
         "if (",
