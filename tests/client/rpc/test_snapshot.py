@@ -1,0 +1,33 @@
+"""A connected client's request for a snapshot survives an election."""
+
+import pytest
+
+import neumann
+from neumann.node import leader_operations
+from tests.procedures.releases import check_out
+from tests.support.cluster import ONE_LEADER, Cluster
+from tests.support.nodes import cluster, leads
+
+
+async def test_the_node_retries_although_it_was_the_leader(tmp_path, monkeypatch):
+    wait, terms = leader_operations.wait_for_snapshot, []
+
+    def depose_the_first_leader(replica, index, term, timeout_s):
+        if not terms:
+            replica.raft.step_down("its process stalled")
+        terms.append(term)
+        return wait(replica, index, term, timeout_s)
+
+    monkeypatch.setattr(leader_operations, "wait_for_snapshot", depose_the_first_leader)
+    async with cluster(tmp_path) as running:
+        leader = next(one.node for one in running if leads(one.node))
+        async with neumann.connect(leader.config.node.listen, timeout_s=60) as db:
+            assert (await db.snapshot())["term"] > terms[0]
+
+
+@pytest.mark.integration
+async def test_a_leader_of_the_first_release_still_takes_it(tmp_path):
+    with Cluster(tmp_path, ids=["n1"], sections=ONE_LEADER, is_closed=False) as old:
+        old.start("--bootstrap", launcher=check_out(tmp_path, "0.1.0").launcher)
+        async with neumann.connect(old.contact, timeout_s=60) as db:
+            assert (await db.snapshot())["durable_on"] == ["n1"]
