@@ -136,9 +136,10 @@ class Peers:
     def _send_read_frames(
         self, address: str, message: Append, frames: bytes | None, error: BaseException | None
     ) -> None:
-        if not any(one is message for one in self._reading[address]):
+        pending = self._reading[address]
+        if not any(one is message for one in pending):  # Two reads can have equal messages.
             return  # The core has moved back since this read began.
-        self._reading[address].remove(message)
+        self._reading[address] = [one for one in pending if one is not message]
         if error is not None or frames is None:
             log.warning("entries after %d can't be sent: %s", message.prev_index, error)
             return

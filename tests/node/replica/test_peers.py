@@ -75,3 +75,17 @@ async def test_frames_for_a_follower_far_behind_are_read_once(
         assert leads(leader.node) and replica.raft.term == term
         log_bytes = sum(segment.bytes for segment in replica.wal.segments())
         assert log_bytes / 2 < read_bytes < 1.5 * log_bytes
+
+
+async def test_equal_reads_may_end_in_either_order(tmp_path: Path) -> None:
+    """A repair delays a read. One that stayed pending would hold back every later heartbeat."""
+    async with cluster(tmp_path) as running:
+        replica = next(one.node.replica for one in running if leads(one.node))
+        last, callbacks = replica.raft.last, []
+        with patch.object(replica.repair, "submit", lambda thread, work, done: callbacks.append(done)):
+            for _ in range(2):
+                append = Append(last.term, *last, commit_index=0, round=0, last_index=last.index + 1)
+                replica.peers._send_cold("follower", append)
+        for done in reversed(callbacks):
+            done(None, OSError("the read has failed"))
+        assert replica.peers._reading["follower"] == []
