@@ -15,7 +15,7 @@ from neumann.storage.snapshot.publish import list_published
 
 
 @subcommand("snapshot")
-@click.option("--no-wait", is_flag=True, help="Start the snapshot and return immediately.")
+@click.option("--no-wait", is_flag=True, help="Return as soon as the snapshot has started.")
 def snapshot(call: Call, no_wait: bool) -> None:
     """Take and publish a snapshot. Returns when a quorum and the queried node have it."""
     reply = call.node.post("/admin/snapshot", params={"wait": not no_wait}).body

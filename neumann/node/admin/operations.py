@@ -352,8 +352,8 @@ async def _retry_snapshot(
             interruption = error
         except TimeoutError:
             raise OutcomeUnknown(
-                f"{interruption.message}; no leader has completed a retry within the timeout",
-                remedy="check the quorum with neumann-admin status, then try again",
+                f"{interruption.message}; the retry has not ended within the timeout, and may continue",
+                remedy="check neumann-admin status, and look for it in neumann-admin snapshot-list",
             ) from None
         except NeumannError as refusal:
             raise OutcomeUnknown(
