@@ -30,4 +30,4 @@ async def test_a_leader_of_the_first_release_still_takes_it(tmp_path):
     with Cluster(tmp_path, ids=["n1"], sections=ONE_LEADER, is_closed=False) as old:
         old.start("--bootstrap", launcher=check_out(tmp_path, "0.1.0").launcher)
         async with neumann.connect(old.contact, timeout_s=60) as db:
-            assert (await db.snapshot())["durable_on"] == ["n1"]
+            assert (await db.snapshot())["durable_on"] == ("n1",)
