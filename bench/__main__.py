@@ -20,7 +20,7 @@ import bench
 from bench.harness.load import LoadFailed, Missing
 from bench.harness.machine import describe
 from bench.harness.stage import OURS, THEIRS, Stage
-from tests.procedures.releases import RELEASED
+from tests.released.releases import RELEASED
 from tests.support.environment import isolate
 from tests.support.process import StartFailed
 

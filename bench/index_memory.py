@@ -5,7 +5,7 @@ from __future__ import annotations
 from bench.harness.baseline import install, run_module
 from bench.harness.measured import Measured, rate_ratio, tell
 from bench.harness.stage import OURS, THEIRS, Stage
-from tests.procedures.releases import ROOT
+from tests.released.releases import ROOT
 
 _BASELINE = "0.7.0"
 _ROWS, _ROWS_QUICK = 500_000, 100_000

@@ -23,7 +23,7 @@ from neumann.backup.files.access import opened
 from neumann.backup.retention.policy import Keep
 from neumann.config import BackupConfig
 from neumann.node.protection import expiry_schedule
-from tests.procedures.releases import ROOT
+from tests.released.releases import ROOT
 from tests.support import bucket as buckets
 from tests.support.many_starts import write_starts
 

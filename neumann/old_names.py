@@ -1,7 +1,7 @@
 """Forwards the old names of modules, so that pickles of public values stay readable.
 
 A pickle names the module in which a release defined each class. The table also lists those modules that still
-exist, so that they can move. tests/procedures/test_old_pickles.py loads the pickles of every release.
+exist, so that they can move. tests/released/test_old_pickles.py loads the pickles of every release.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ import neumann
 from bench.harness import usage
 from bench.harness.grown_store import TIMEOUT_S, copy_repository
 from bench.harness.shop_costs import WRITES_PER_S
-from tests.procedures.releases import ROOT
+from tests.released.releases import ROOT
 from tests.support import shop
 from tests.support.cluster import BIN
 

@@ -17,7 +17,7 @@ import neumann
 from tests.campaigns.history.linear import Illegal, check_key
 from tests.campaigns.history.record import NEVER_NS, Operation, Outcome
 from tests.embedded.cache_load import KEYS
-from tests.procedures.releases import ROOT, check_out, create_at_level_3
+from tests.released.releases import ROOT, check_out, create_at_level_3
 from tests.support.apps import App, cluster_settings, is_running, node_pid, until
 from tests.support.cluster import BIN, must, run
 

@@ -14,7 +14,7 @@ import neumann.sync
 from neumann.client.row_cache import MISS
 from neumann.errors import BadInput, ConditionFailed, ConfigError, Unavailable
 from tests.embedded.driving import is_cached, suspended
-from tests.procedures.releases import check_out
+from tests.released.releases import check_out
 from tests.support.apps import App, node_pid, until
 
 pytestmark = pytest.mark.integration

@@ -19,7 +19,7 @@ import trustme
 import neumann
 import neumann.sync
 from neumann.errors import ConfigError, InUse, NeumannError, RefusedByState, Unavailable, WrongHistory
-from tests.procedures.releases import check_out, create_at_level_3
+from tests.released.releases import check_out, create_at_level_3
 from tests.support.apps import App, cluster_settings, is_running, node_pid, until
 from tests.support.cluster import BIN, must
 from tests.support.ports import free_ports

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.procedures.releases import ROOT, copy_this
+from tests.released.releases import ROOT, copy_this
 from tests.support.cluster import Cluster, must
 from tests.support.pages import DOCS, blocks
 

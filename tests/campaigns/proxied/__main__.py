@@ -19,7 +19,7 @@ from random import Random
 
 from tests.campaigns.proxied.guide import BALANCERS
 from tests.campaigns.proxied.scenario import FREEZE, KILL, PAUSE, STOP, SUSPEND, THIS_RELEASE, run
-from tests.procedures.releases import RELEASED, check_out
+from tests.released.releases import RELEASED, check_out
 from tests.support.environment import isolate
 
 

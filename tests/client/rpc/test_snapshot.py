@@ -4,7 +4,7 @@ import pytest
 
 import neumann
 from neumann.node import leader_operations
-from tests.procedures.releases import check_out
+from tests.released.releases import check_out
 from tests.support.cluster import ONE_LEADER, Cluster
 from tests.support.nodes import cluster, leads
 

@@ -8,7 +8,7 @@ import neumann.sync
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.storage.store.manifests import load_newest
-from tests.procedures.releases import check_out, run_in
+from tests.released.releases import check_out, run_in
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.integration

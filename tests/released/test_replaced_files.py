@@ -15,7 +15,7 @@ import pytest
 
 import neumann
 import neumann.sync
-from tests.procedures.releases import (
+from tests.released.releases import (
     RELEASED,
     Release,
     check_out,

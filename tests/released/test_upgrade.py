@@ -22,7 +22,8 @@ import neumann.sync
 from neumann.errors import RefusedByState
 from neumann.format.limits import AUTOMATIC_LEVEL_MAX, FEATURE_LEVEL
 from tests.procedures.disks import compare_disks
-from tests.procedures.releases import (
+from tests.procedures.writer import Writer, scan
+from tests.released.releases import (
     RELEASED,
     ROOT,
     VERSION_PATTERN,
@@ -32,7 +33,6 @@ from tests.procedures.releases import (
     metric,
     version_of,
 )
-from tests.procedures.writer import Writer, scan
 from tests.support.cluster import Cluster, Member, must
 from tests.support.environment import user_proxies
 

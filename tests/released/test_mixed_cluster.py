@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from tests.procedures.disks import compare_disks
-from tests.procedures.releases import check_out, copy_this, version_of
+from tests.released.releases import check_out, copy_this, version_of
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.integration

@@ -9,7 +9,7 @@ import neumann
 import neumann.sync
 from neumann.errors import BadInput, RefusedByState
 from tests.contract.driver import Driver
-from tests.procedures.releases import check_out
+from tests.released.releases import check_out
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.integration
