@@ -1,6 +1,7 @@
 """Data losses and near misses that users of other systems reported about backups, and our tests against them.
 
-tests/test_indexes.py checks that every row has an existing test or a reason. Rows keep their numbers.
+tests/test_cross_references.py checks that every row has an existing test or a reason.
+Rows keep their numbers.
 """
 
 from __future__ import annotations

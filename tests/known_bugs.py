@@ -1,6 +1,7 @@
 """Bugs of other Raft systems, and our tests against each: the index of `Bug N`.
 
-tests/test_indexes.py checks that every row has an existing test or a reason. Rows keep their numbers.
+tests/test_cross_references.py checks that every row has an existing test or a reason.
+Rows keep their numbers.
 tests/campaigns/mutations/table.py plants some of these bugs.
 """
 
@@ -260,7 +261,7 @@ BUGS = {
         "Jepsen, Redis-Raft 1b3fbf6",
         (
             "campaigns/sim/test_sim.py::test_each_kind_of_fault_alone",
-            "campaigns/faults/test_soak.py::test_a_short_run",
+            "campaigns/soak/test_soak.py::test_a_short_run",
         ),
     ),
     38: Bug(

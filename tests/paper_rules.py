@@ -1,7 +1,7 @@
 """Every rule in the Raft paper's figures 2, 3 and 13, and in the thesis's chapters on membership (4),
 transfer (3.10), reads (6.4) and pre-vote (9.6), with our tests for it.
 
-tests/test_indexes.py checks that every rule has an existing test or a reason.
+tests/test_cross_references.py checks that every rule has an existing test or a reason.
 """
 
 from __future__ import annotations

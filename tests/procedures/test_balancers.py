@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.proxied import guide
+from tests.campaigns.http import guide
 from tests.support import programs
 from tests.support.cluster import BIN, ONE_LEADER, Cluster, must, run
 

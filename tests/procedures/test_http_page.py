@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.proxied import guide
+from tests.campaigns.http import guide
 from tests.procedures import readme
 from tests.server.browser import Browser
 from tests.support import programs

@@ -18,8 +18,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import neumann.sync
-from tests.campaigns.faults import world
 from tests.campaigns.kubernetes.emulator import Kubernetes
+from tests.campaigns.soak import world
 from tests.support.cluster import BIN
 from tests.support.environment import isolate
 from tests.support.pages import DOCS, blocks

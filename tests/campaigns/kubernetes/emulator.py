@@ -1,7 +1,7 @@
 """The part of Kubernetes that the guide uses: `kubectl`, a StatefulSet, a Job, and pods as real processes.
 
 A pod has its own network, mount and process namespaces, a read-only root, and a new address at each start.
-Its name resolves a while later. Use it inside a world (faults/world.py), from one thread.
+Its name resolves a while later. Use it inside a world (soak/world.py), from one thread.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from pathlib import Path
 import yaml
 
 import neumann
-from tests.campaigns.faults.world import Network, must
+from tests.campaigns.soak.world import Network, must
 from tests.support.cluster import BIN
 
 DNS_DELAY_S = 2.0

@@ -12,7 +12,7 @@ import time
 
 import pytest
 
-from tests.campaigns.faults.world import why_impossible
+from tests.campaigns.soak.world import why_impossible
 from tests.support import programs
 from tests.support.pages import DOCS
 from tests.support.ports import free_ports

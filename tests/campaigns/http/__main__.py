@@ -17,8 +17,8 @@ import tempfile
 from pathlib import Path
 from random import Random
 
-from tests.campaigns.proxied.guide import BALANCERS
-from tests.campaigns.proxied.scenario import FREEZE, KILL, PAUSE, STOP, SUSPEND, THIS_RELEASE, run
+from tests.campaigns.http.guide import BALANCERS
+from tests.campaigns.http.scenario import FREEZE, KILL, PAUSE, STOP, SUSPEND, THIS_RELEASE, run
 from tests.released.releases import RELEASED, check_out
 from tests.support.environment import isolate
 

@@ -17,9 +17,9 @@ from typing import Any
 
 import uvloop
 
-from tests.campaigns.faults.nemesis import KINDS
-from tests.campaigns.faults.soak import Goal, Report, soak
-from tests.campaigns.faults.world import enter, why_impossible
+from tests.campaigns.soak.nemesis import KINDS
+from tests.campaigns.soak.soak import Goal, Report, soak
+from tests.campaigns.soak.world import enter, why_impossible
 from tests.support.environment import isolate
 
 _FAILURES_SHOWN = 20
@@ -59,7 +59,7 @@ def main() -> int:
     if why := why_impossible():
         print(f"scripts/campaign soak: {why}", file=sys.stderr)
         return 2
-    enter("tests.campaigns.faults")
+    enter("tests.campaigns.soak")
     seed = options.seed if options.seed is not None else random.randrange(1 << 32)
     print(f"seed {seed}", flush=True)
     root = Path(tempfile.mkdtemp(prefix="neumann-soak-"))

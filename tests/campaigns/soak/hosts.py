@@ -17,7 +17,7 @@ import shutil
 import signal
 from pathlib import Path
 
-from tests.campaigns.faults.world import Network, must
+from tests.campaigns.soak.world import Network, must
 from tests.support.cluster import BIN, Cluster, Member, Sections
 
 NODES = ("n1", "n2", "n3")

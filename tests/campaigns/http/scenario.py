@@ -14,7 +14,7 @@ from random import Random
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from tests.campaigns.proxied import guide
+from tests.campaigns.http import guide
 from tests.support.cluster import BIN, Cluster, Command, Member
 from tests.support.process import Process
 

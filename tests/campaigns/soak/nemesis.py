@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from itertools import permutations
 from random import Random
 
-from tests.campaigns.faults.hosts import NODES, SMALL_DISK, Hosts
-from tests.campaigns.faults.world import CLIENTS
 from tests.campaigns.history.record import Recorder
+from tests.campaigns.soak.hosts import NODES, SMALL_DISK, Hosts
+from tests.campaigns.soak.world import CLIENTS
 
 KILL, PARTITION, PAUSE = "kill", "partition", "pause"
 FULL_DISK, FROZEN_DISK, WIPE = "full-disk", "frozen-disk", "wipe"

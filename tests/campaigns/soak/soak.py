@@ -19,9 +19,11 @@ from typing import Any
 from neumann.env.net import RealNet
 from neumann.errors import NeumannError, OutcomeUnknown
 from neumann.format import command
-from tests.campaigns.faults.clients import TABLES, Tally, make_clients
-from tests.campaigns.faults.hosts import NODES, Hosts
-from tests.campaigns.faults.nemesis import (
+from tests.campaigns.history.judge import judge
+from tests.campaigns.history.record import GET, Recorder, read
+from tests.campaigns.soak.clients import TABLES, Tally, make_clients
+from tests.campaigns.soak.hosts import NODES, Hosts
+from tests.campaigns.soak.nemesis import (
     FROZEN_DISK,
     FULL_DISK,
     KILL,
@@ -31,9 +33,7 @@ from tests.campaigns.faults.nemesis import (
     WIPE,
     Nemesis,
 )
-from tests.campaigns.faults.world import Network
-from tests.campaigns.history.judge import judge
-from tests.campaigns.history.record import GET, Recorder, read
+from tests.campaigns.soak.world import Network
 from tests.support.cluster import Cluster
 from tests.support.open_files import deleted_table_files
 

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.campaigns.proxied.scenario import FREEZE, KILL, PAUSE, STOP, SUSPEND, run
+from tests.campaigns.http.scenario import FREEZE, KILL, PAUSE, STOP, SUSPEND, run
 from tests.released.releases import check_out
 from tests.support.programs import require
 

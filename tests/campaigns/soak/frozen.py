@@ -1,4 +1,4 @@
-"""`python -m tests.campaigns.faults.frozen`: the leader's disk hangs until another node leads.
+"""`python -m tests.campaigns.soak.frozen`: the leader's disk hangs until another node leads.
 
 It prints a JSON object: who led, who leads then, the seconds until then, how many writes were acknowledged
 before, in between and afterwards, and how many of all those are missing at the end.
@@ -18,8 +18,8 @@ import uvloop
 
 import neumann
 from neumann.errors import NeumannError
-from tests.campaigns.faults.hosts import NODES, SMALL_DISK, Hosts
-from tests.campaigns.faults.world import Network, enter
+from tests.campaigns.soak.hosts import NODES, SMALL_DISK, Hosts
+from tests.campaigns.soak.world import Network, enter
 from tests.support.environment import isolate
 
 _LIMIT_S = 30.0
@@ -88,7 +88,7 @@ async def _watch(hosts: Hosts, leader: str, db: neumann.Client) -> dict[str, Any
 
 
 def main() -> None:
-    enter("tests.campaigns.faults.frozen")
+    enter("tests.campaigns.soak.frozen")
     with tempfile.TemporaryDirectory(prefix="neumann-frozen-") as root:
         json.dump(uvloop.run(freeze_the_leader(Path(root))), sys.stdout)
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.campaigns.faults.world import why_impossible
+from tests.campaigns.soak.world import why_impossible
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.skipif(why_impossible() != ""
 def soak(tmp_path: Path, *words: str, timeout_s: float) -> dict[str, Any]:
     """The report of a run of scripts/campaign soak, which must have passed."""
     found = tmp_path / "report.json"
-    command = [sys.executable, "-m", "tests.campaigns.faults", *words, "--seed", "1", "--json", str(found)]
+    command = [sys.executable, "-m", "tests.campaigns.soak", *words, "--seed", "1", "--json", str(found)]
     try:
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=timeout_s)
     except subprocess.TimeoutExpired as error:
@@ -42,7 +42,7 @@ def test_a_short_run(tmp_path: Path) -> None:
 @pytest.mark.release
 def test_a_leader_whose_disk_hangs() -> None:
     """It continues with the others' disks for ten election timeouts, and then abdicates; nothing is lost."""
-    command = [sys.executable, "-m", "tests.campaigns.faults.frozen"]
+    command = [sys.executable, "-m", "tests.campaigns.soak.frozen"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=270)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
