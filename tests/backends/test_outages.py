@@ -19,8 +19,9 @@ from tests.backends.scripted_s3 import NEW, OLD, Request, Store, error, tag
 from tests.backup.months import Months, in_memory
 from tests.campaigns.losses.scenario import environment
 from tests.support import remotes
-from tests.support.cli import run_admin, until
+from tests.support.cli import run_admin
 from tests.support.credentials import Credentials
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -157,7 +158,7 @@ def test_an_interrupted_restore_does_not_wait_for_its_downloads(store, caplog):
     store.reset(lambda number, request: DOWN)
     prefetcher = Prefetcher(files, 2)
     prefetcher.announce([(f"{ROOT}/wal/a", len(OLD))])
-    until(lambda: caplog.records)
+    wait_until(lambda: caplog.records)
     before = len(store.requests)
     prefetcher.close()
     assert len(store.requests) <= before + 2 * TRIES

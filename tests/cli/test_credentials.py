@@ -10,8 +10,9 @@ from neumann.config import Config, NodeConfig, SecurityConfig
 from neumann.env import tls
 from neumann.env.disk import RealDisk
 from neumann.server.access import load
-from tests.support.cli import NEUMANN, until
+from tests.support.cli import NEUMANN
 from tests.support.cluster import BIN, must, run
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.process import Process
 
@@ -99,7 +100,7 @@ def test_a_live_peer_that_requires_certificates_blocks_a_restore(admin, archive,
     server = Process("n1", [NEUMANN, "--config", own], tmp_path / "log")
     restore = ("restore", "--wal-dir", archive, "--until", "latest")
     try:
-        until(lambda: admin("get", "t", "k1", "--config", own).code == 0)
+        wait_until(lambda: admin("get", "t", "k1", "--config", own).code == 0)
         for node_id in ("n2", "n9"):  # n1 denies access to n9, which it does not know
             other = config(node_id, tmp_path / node_id, "n1")
             for words in (restore, ("init-cluster", "--bootstrap")):

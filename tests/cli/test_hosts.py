@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from neumann.cli.options import local
-from tests.support.cli import NEUMANN, Server, run_admin, until
+from tests.support.cli import NEUMANN, Server, run_admin
+from tests.support.polling import wait_until
 from tests.support.process import StartFailed
 
 pytestmark = pytest.mark.integration
@@ -39,7 +40,7 @@ def test_closed_streams_are_no_files_of_the_data(tmp_path: Path) -> None:
     words = f"exec '{NEUMANN}' --config '{server.config}' --bootstrap >&- 2>&-"
     with subprocess.Popen(["/bin/sh", "-c", words]) as process:
         try:
-            until(lambda: process.poll() is not None or server.serves())
+            wait_until(lambda: process.poll() is not None or server.serves())
             assert process.poll() is None
             streams = [str(Path(f"/proc/{process.pid}/fd/{number}").readlink()) for number in (1, 2)]
         finally:

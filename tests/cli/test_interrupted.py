@@ -14,7 +14,8 @@ import pytest
 from neumann.backup.restore import execute, swap
 from neumann.storage.snapshot import renames
 from tests.cli.replaying import make_one_of_two, replay
-from tests.support.cli import Admin, files, until
+from tests.support.cli import Admin, files
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -46,7 +47,7 @@ def test_a_request_that_the_node_has(online: Admin, monkeypatch: pytest.MonkeyPa
         with urlopen(shown, timeout=20) as response:
             return b"before-upgrade" in response.read()
 
-    until(is_listed)
+    wait_until(is_listed)
 
 
 def test_a_restore_that_was_done(

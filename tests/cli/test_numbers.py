@@ -9,7 +9,8 @@ import pytest
 
 from neumann.node import status
 from neumann.node.replica.metrics import Metrics
-from tests.support.cli import Server, run_admin, until
+from tests.support.cli import Server, run_admin
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -42,7 +43,7 @@ def test_sizes_match_the_disk_and_the_snapshot_survives_a_restart(
         wal, store = server.data_dir / "raft/wal", server.data_dir / "store"
         for _ in range(2):
             assert metric(server, "store_bytes") == size(store, "*.table") < 100_000
-            until(
+            wait_until(
                 lambda: metric(server, "wal_bytes") == size(wal, "*.wal")
             )  # its first entry is being written
             assert size(wal, "*.wal") > 300_000

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import cli
-from tests.support.cli import Admin, Server, until
+from tests.support.cli import Admin, Server
+from tests.support.polling import wait_until
 
 
 @pytest.fixture
@@ -22,7 +23,7 @@ def online(online: Admin, server: Server) -> Iterator[Admin]:
     yield online
     server.config.write_text(before)
     os.kill(server.pid, signal.SIGHUP)
-    until(lambda: online("reload").out == "nothing has changed\n")
+    wait_until(lambda: online("reload").out == "nothing has changed\n")
 
 
 def edit(server: Server, old: str, new: str) -> None:
@@ -47,7 +48,7 @@ def test_archiving_continues_at_another_location(online: Admin, server: Server, 
     assert (reply["changed"][1]["running"], reply["changed"][1]["given"]) == (600.0, 0.2)
     assert reply["needs_restart"] == []
     assert online("put", "t", "k", "1").code == 0
-    until(lambda: bool(list(tmp_path.glob("*.wal"))))
+    wait_until(lambda: bool(list(tmp_path.glob("*.wal"))))
     status = online("cluster-status", "--format", "json").json
     assert status["archive"]["command"] == "<hidden>"
 
@@ -96,7 +97,7 @@ def test_what_a_start_would_refuse_changes_nothing(
     assert expected in refused.err and refused.err.count("\n") == 1
     refusals = server.log.read_text().count("stays as it was")
     os.kill(server.pid, signal.SIGHUP)
-    until(lambda: server.log.read_text().count("stays as it was") > refusals)
+    wait_until(lambda: server.log.read_text().count("stays as it was") > refusals)
     server.config.write_text(before)
     assert online("reload").out == "nothing has changed\n"
     server.config.rename(server.config.with_suffix(".away"))
@@ -132,7 +133,7 @@ def test_a_signal_does_the_same(online: Admin, server: Server) -> None:
     with server.config.open("a") as file:
         file.write("\n[log]\nformat = 'json'\n[snapshot]\nkeep_newest = 5\n")
     os.kill(server.pid, signal.SIGHUP)
-    until(lambda: "keep_newest" in server.log.read_text())
+    wait_until(lambda: "keep_newest" in server.log.read_text())
     line = next(line for line in server.log.read_text().splitlines() if "keep_newest" in line)
     assert json.loads(line)["message"] == "[snapshot] keep_newest is 5 now, and was 3"
     assert online("put", "t", "k", "3").code == 0
@@ -168,7 +169,7 @@ server.main()
     monkeypatch.setenv("CHANGES", str(starting.config))
     starting.start("--bootstrap")
     try:
-        until(lambda: "keep_newest is 5 now" in starting.log.read_text())
+        wait_until(lambda: "keep_newest is 5 now" in starting.log.read_text())
     finally:
         assert starting.stop() == 0
 

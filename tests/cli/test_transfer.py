@@ -15,7 +15,7 @@ import subprocess
 import threading
 import time
 import zipfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +33,7 @@ from neumann.offline.tools.export_rows import export_rows
 from tests.cli.breakpoints import admin_held_at
 from tests.support.cli import Admin, Ended, Server
 from tests.support.cluster import BIN, Cluster, must
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -206,22 +207,15 @@ def test_a_broken_import_does_no_harm(tmp_path: Path) -> None:
         words = [BIN / "neumann-admin", "--admin", follower.admin_url, "import", file, "--batch", "50"]
         with neumann.sync.connect(follower.address) as db:
             importing = admin_held_at(NodeRows.write, words[1:], call=100, stderr=subprocess.PIPE, text=True)
-            _wait_until(lambda: len(db.tables()) == 1)
+            wait_until(lambda: len(db.tables()) == 1)
             leader.kill()
-            _wait_until(lambda: db.get("t", "k01000") is not None)
+            wait_until(lambda: db.get("t", "k01000") is not None)
             importing.send_signal(signal.SIGINT)
             _, stderr = importing.communicate(timeout=30)
             assert importing.returncode and "rows written; run it again for the rest" in stderr
             assert 1000 < len(packed(db, "t")) < count
             must(words[:-2])
             assert {row.key: row.value for row in db.scan("t")} == rows
-
-
-def _wait_until(holds: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 30
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 # --- CSV -----------------------------------------------------------------------------------------
@@ -551,7 +545,7 @@ def test_rows_keep_their_remaining_time(online, db, tmp_path, name):
 
 def test_an_imported_row_expires(online, db):
     assert load(online, '{"key": "brief", "value": 1, "expires_in": 0.1}').code == 0
-    _wait_until(lambda: db.get("csv", "brief") is None)
+    wait_until(lambda: db.get("csv", "brief") is None)
     for seconds in ("0", '"soon"', "true"):
         assert load(online, f'{{"key": "brief", "value": 1, "expires_in": {seconds}}}').code == 1
 
@@ -559,7 +553,7 @@ def test_an_imported_row_expires(online, db):
 def test_with_until_the_time_counts_from_the_target(online, db, server):
     db.put("past", "k", 1, expires_in=3600)
     written = db.get("past", "k").time_ns
-    _wait_until(lambda: time.time_ns() > written + 300_000_000)
+    wait_until(lambda: time.time_ns() > written + 300_000_000)
     db.put("past", "later", 1)
     assert online("archive-flush").code == 0
     target = time_text(written + 250_000_000)
@@ -612,7 +606,7 @@ def test_rows_do_not_age_between_a_recovery_target_and_its_restore(online, db, s
     db.put("restored", "k", 1, expires_in=3600)
     written = db.get("restored", "k").time_ns
     assert online("archive-flush").code == 0
-    _wait_until(lambda: time.time_ns() > written + 2_000_000_000)
+    wait_until(lambda: time.time_ns() > written + 2_000_000_000)
     restored = Server(tmp_path)
     words = ("--wal-dir", server.archive, "--until", time_text(written), "--config", restored.config, "--yes")
     began = time.monotonic()

@@ -7,7 +7,7 @@ import pytest
 from neumann.errors import LockLost, Unavailable
 from tests.contract import covers
 from tests.contract.background import WAIT_S, in_background
-from tests.support.apps import until
+from tests.support.polling import wait_until
 
 
 def enter(block):
@@ -46,7 +46,7 @@ def test_close_ends_a_watch(open_handle, name):
     outcome = in_background(lambda: seen.extend(waiting))
     handle.put(name, "k", 1)
     next(suspended)
-    until(lambda: seen, "the watch runs")
+    wait_until(lambda: seen, "the watch runs")
     handle.close()
     assert isinstance(outcome.exception(WAIT_S), Unavailable)
     assert isinstance(in_background(lambda: next(suspended)).exception(WAIT_S), Unavailable)
@@ -71,7 +71,7 @@ def test_close_ends_the_wait_for_a_lock(open_handle, name, method):
     since = handle.put("locks", name, "another holder")
     calls = {"lock": lambda: enter(handle.lock(name)), "lead": lambda: handle.lead(name, id)}
     outcome = in_background(calls[method])
-    until(lambda: any(row.revision > since for row in handle.scan("neumann_lock_queue")), "it waits")
+    wait_until(lambda: any(row.revision > since for row in handle.scan("neumann_lock_queue")), "it waits")
     handle.close()
     assert isinstance(outcome.exception(WAIT_S), Unavailable)
 
@@ -97,10 +97,10 @@ def test_close_ends_a_leader(open_handle, name):
 
     def work(held):
         turns.append(held)
-        until(lambda: held.is_lost, "the lock is lost")
+        wait_until(lambda: held.is_lost, "the lock is lost")
 
     outcome = in_background(lambda: handle.lead(name, work, ttl=600))
-    until(lambda: turns, "it leads")
+    wait_until(lambda: turns, "it leads")
     handle.close()
     assert turns[0].is_lost
     assert isinstance(outcome.exception(WAIT_S), Unavailable)

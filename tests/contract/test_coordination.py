@@ -10,7 +10,7 @@ import neumann
 from neumann import Delete, Put
 from neumann.errors import BadInput, ConditionFailed, LockLost, LockTimeout, QueueTimeout
 from tests.contract import covers
-from tests.support.apps import until
+from tests.support.polling import wait_until
 
 
 @covers("Store.watch")
@@ -113,7 +113,7 @@ def test_other_errors_end_lead(db):
         db.lead("failing", lambda held: db.batch([held.check, Put("t", "k", 1, if_revision=1)]))
     with pytest.raises(BadInput):
         db.lead("failing", id, ttl=0)
-    until(lambda: db.get("locks", "failing") is None, "the lock is released")
+    wait_until(lambda: db.get("locks", "failing") is None, "the lock is released")
 
 
 def test_held_is_still_a_pair(db):

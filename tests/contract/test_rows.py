@@ -9,7 +9,7 @@ import pytest
 from neumann import Check, Delete, Put
 from neumann.errors import BadInput, ConditionFailed, TooLarge
 from tests.contract import covers
-from tests.support.apps import until
+from tests.support.polling import wait_until
 
 
 @covers("Store.get", "Store.put", "Store.delete")
@@ -218,7 +218,7 @@ def test_every_store_accepts_the_same_arguments(db):
 def test_a_row_expires(db, name):
     db.put(name, "long", 1, expires_in=3600)
     db.put(name, "short", 1, expires_in=0.01)
-    until(lambda: db.get(name, "short") is None, "the row has expired")
+    wait_until(lambda: db.get(name, "short") is None, "the row has expired")
     assert db.get(name, "long").value == 1
 
 

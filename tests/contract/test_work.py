@@ -13,7 +13,7 @@ import pytest
 from neumann.errors import BadInput, ModelMismatch, QueueTimeout, TooLarge, Unavailable
 from tests.contract import covers
 from tests.contract.background import WAIT_S, in_background
-from tests.support.apps import until
+from tests.support.polling import wait_until
 
 
 @dataclass
@@ -200,7 +200,7 @@ def test_a_thread_keeps_its_job_after_the_grace_period(db, name):
     assert not jobs[0].is_lost
     assert_nothing_is_due(queue)
     may_return.set()
-    until(lambda: queue.counts().running == 0, "the job is done")
+    wait_until(lambda: queue.counts().running == 0, "the job is done")
     assert queue.counts().waiting == queue.counts().delayed == 0
 
 
@@ -211,7 +211,7 @@ def test_a_thread_that_exceeds_its_time_limit_is_logged_and_completes_its_job(db
 
     def linger(job):
         stop.set()
-        until(lambda: logged(caplog, logging.WARNING, job_id), "the worker warns")
+        wait_until(lambda: logged(caplog, logging.WARNING, job_id), "the worker warns")
 
     queue.work(linger, grace_s=math.inf, stop=stop, time_limit_s=0.01)
     assert len(logged(caplog, logging.WARNING, job_id)) == 1
@@ -229,7 +229,7 @@ def test_close_ends_work_without_a_grace_period(open_handle, name):
         may_return.wait()
 
     outcome = in_background(lambda: handle.queue(name).work(linger, concurrency=2, grace_s=600))
-    until(lambda: jobs, "the handler runs")
+    wait_until(lambda: jobs, "the handler runs")
     handle.close()
     assert isinstance(outcome.exception(WAIT_S), Unavailable)
     assert jobs[0].is_lost

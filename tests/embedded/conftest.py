@@ -2,11 +2,12 @@
 
 import pytest
 
-from tests.support.apps import is_running, until
+from tests.support.apps import is_running
+from tests.support.polling import wait_until
 
 
 @pytest.fixture(autouse=True)
 def no_node_process_is_left(tmp_path):
     yield
     directories = [run.parent for run in tmp_path.rglob(".run")]
-    until(lambda: not any(map(is_running, directories)), "all node processes have stopped")
+    wait_until(lambda: not any(map(is_running, directories)), "all node processes have stopped")

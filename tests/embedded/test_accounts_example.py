@@ -9,7 +9,8 @@ from urllib.parse import quote
 import pytest
 
 from tests.embedded.web_instance import Instance
-from tests.support.apps import is_running, until
+from tests.support.apps import is_running
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
@@ -45,21 +46,21 @@ def test_the_service(tmp_path):
     (tmp_path / "faulty.py").write_text(WITH_AN_ERROR)
     with Instance(tmp_path / "data", "uvicorn faulty:app --port {port}", {"CENSUS_S": "0.1"}) as app:
         app.start()
-        until(lambda: status(app, "GET", "/ready") == 200, "it is ready", 120)
+        wait_until(lambda: status(app, "GET", "/ready") == 200, "it is ready", 120)
         assert [status(app, "POST", f"/users/{name}") for name in "abca"] == [200, 200, 200, 409]
         first = app.request("GET", "/users?limit=2")
         rest = app.request("GET", f"/users?after={quote(first['after'])}")
         assert [[user["email"] for user in page["users"]] for page in (first, rest)] == [["c", "b"], ["a"]]
         assert status(app, "GET", "/users?after=nonsense") == 400
-        until(
+        wait_until(
             lambda: [u["credit"] for u in app.request("GET", "/users")["users"]] == [5] * 3, "jobs are done"
         )
-        until(lambda: app.request("GET", "/census") == 3, "the leader has counted")
+        wait_until(lambda: app.request("GET", "/census") == 3, "the leader has counted")
         assert [status(app, "POST", "/users/a") for _ in range(7)] == [409] * 6 + [429]
         assert is_running(app.data)
         app.stop()
         app.wait()
-        until(lambda: not is_running(app.data), "the node has stopped")
+        wait_until(lambda: not is_running(app.data), "the node has stopped")
 
 
 def test_it_is_not_ready_without_a_quorum(tmp_path):
@@ -67,4 +68,4 @@ def test_it_is_not_ready_without_a_quorum(tmp_path):
     peers = " ".join(f"127.0.0.1:{port}" for port in free_ports(3))
     with Instance(tmp_path / "data", "uvicorn alone:app --port {port}", {"PEERS": peers}) as app:
         app.start()
-        assert until(lambda: status(app, "GET", "/ready"), "it responds", 120) == 503
+        assert wait_until(lambda: status(app, "GET", "/ready"), "it responds", 120) == 503

@@ -11,9 +11,9 @@ import yaml
 import neumann.sync
 from tests.embedded.web_instance import Instance
 from tests.procedures.readme import dialogue
-from tests.support.apps import until
 from tests.support.cluster import BIN, must, run
 from tests.support.pages import DOCS, blocks
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -50,7 +50,7 @@ def test_a_web_application(section, tmp_path):
     command = f"{install(section, tmp_path)} {SERVERS[section]}"
     with Instance(tmp_path / "data", command, {"HOME": str(tmp_path)}) as app:
         app.start()
-        first = until(lambda: app.request(method, "/visits"), "it responds", 120)
+        first = wait_until(lambda: app.request(method, "/visits"), "it responds", 120)
         assert [app.request(method, "/visits") for _ in range(5)] == [first + n for n in range(1, 6)]
         app.stop()
         app.wait()

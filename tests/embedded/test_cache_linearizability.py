@@ -18,8 +18,9 @@ from tests.campaigns.history.linear import Illegal, check_key
 from tests.campaigns.history.record import NEVER_NS, Operation, Outcome
 from tests.embedded.cache_load import KEYS
 from tests.released.releases import ROOT, check_out, create_at_level_3
-from tests.support.apps import App, cluster_settings, is_running, node_pid, until
+from tests.support.apps import App, cluster_settings, is_running, node_pid
 from tests.support.cluster import BIN, must, run
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -80,7 +81,7 @@ class Workers(ExitStack):
         before = {name: self.counts(name) for name in names}
         for name in names:
             goal = before[name] + Counter(least)
-            until(lambda name=name, goal=goal: self.counts(name) >= goal, f"{name} has {goal}", 120)
+            wait_until(lambda name=name, goal=goal: self.counts(name) >= goal, f"{name} has {goal}", 120)
         return sum((self.counts(name) - before[name] for name in names), Counter())
 
     def write(self, names):
@@ -104,7 +105,7 @@ class Workers(ExitStack):
         self.advance(self.running, reads=READS)
 
     def kill_node(self):
-        os.kill(until(lambda: node_pid(self.data), "the lock has a process id"), signal.SIGKILL)
+        os.kill(wait_until(lambda: node_pid(self.data), "the lock has a process id"), signal.SIGKILL)
 
     def admin(self, *words):
         return [BIN / "neumann-admin", *words, "--data-dir", self.data]
@@ -182,7 +183,7 @@ def growth(workers, members):
     for name in "bc":
         workers.join(name)
     workers.work(is_cached=False)
-    until(lambda: not run(workers.admin("leader-transfer", "--to", "b")).code, "b leads", 120)
+    wait_until(lambda: not run(workers.admin("leader-transfer", "--to", "b")).code, "b leads", 120)
     workers.work(is_cached=False)
     workers.rest()
     with suspended(node_pid(workers.data)):
@@ -198,7 +199,7 @@ def restore(workers):
         for app in workers.running.values():  # or one of its threads might still start a node process
             os.waitid(os.P_PID, app.process.pid, os.WSTOPPED)
         workers.kill_node()
-        until(lambda: not is_running(workers.data), "the node process has ended")
+        wait_until(lambda: not is_running(workers.data), "the node process has ended")
         neumann.Repository(workers.settings["protect"]).restore(workers.data, until="latest")
         workers.open("new")
         workers.join("new")

@@ -11,7 +11,8 @@ import neumann.sync
 from tests.campaigns.history.serial import Call, NotSerializable, check
 from tests.embedded.driving import suspended
 from tests.embedded.transaction_load import COMMITS, KEYS, ROWS
-from tests.support.apps import App, node_pid, until
+from tests.support.apps import App, node_pid
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -32,7 +33,9 @@ PageConnection.is_connected = lambda self: True
 def advance(apps, kind, count):
     """Wait until each process has finished this many more transactions of a kind."""
     goals = {app: app("load.counts")[kind] + count for app in apps}
-    until(lambda: all(app("load.counts")[kind] >= goal for app, goal in goals.items()), f"more {kind} ran")
+    wait_until(
+        lambda: all(app("load.counts")[kind] >= goal for app, goal in goals.items()), f"more {kind} ran"
+    )
 
 
 def set_write_share(apps, share):
@@ -41,7 +44,7 @@ def set_write_share(apps, share):
 
 
 def kill_node(directory):
-    os.kill(until(lambda: node_pid(directory), "the lock has a process id"), signal.SIGKILL)
+    os.kill(wait_until(lambda: node_pid(directory), "the lock has a process id"), signal.SIGKILL)
 
 
 def run_and_check(directory, planted=""):

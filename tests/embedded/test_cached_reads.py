@@ -15,7 +15,8 @@ from neumann.client.row_cache import MISS
 from neumann.errors import BadInput, ConditionFailed, ConfigError, Unavailable
 from tests.embedded.driving import is_cached, suspended
 from tests.released.releases import check_out
-from tests.support.apps import App, node_pid, until
+from tests.support.apps import App, node_pid
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.integration
 def test_a_cached_row_needs_no_node_and_is_the_callers_own(tmp_path):
     with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
         db.put("t", "a", [1])
-        until(lambda: is_cached(db, "a") and is_cached(db, "absent"), "the rows are cached")
+        wait_until(lambda: is_cached(db, "a") and is_cached(db, "absent"), "the rows are cached")
         with suspended(tmp_path):
             db.get("t", "a").value.append(2)
             assert (db.get("t", "a").value, db.get("t", "absent")) == ([1], None)
@@ -37,7 +38,7 @@ def test_the_write_of_another_process_is_seen_by_the_next_read(tmp_path):
     with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db, App(tmp_path, shared=True) as other:
         other.opened()
         for write, value in [("put('t', 'a', 1)", 1), ("increment('t', 'a')", 2), ("delete('t', 'a')", None)]:
-            until(lambda: is_cached(db, "a"), "the row is cached")
+            wait_until(lambda: is_cached(db, "a"), "the row is cached")
             other(f"db.{write}")
             assert getattr(db.get("t", "a"), "value", None) == value
         other("db.close()")
@@ -49,7 +50,7 @@ def change_after_a_scan(tx):
 
 def test_a_writer_keeps_its_own_rows(tmp_path):
     with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
-        until(lambda: is_cached(db, "a"), "the row is cached")
+        wait_until(lambda: is_cached(db, "a"), "the row is cached")
         for write in (
             lambda: db.put("t", "a", 5, expires_in=3600),
             lambda: db.increment("t", "a"),
@@ -89,7 +90,7 @@ def test_a_writer_works_beside_release_0_5_0_in_both_roles(tmp_path):
         old.opened()
         for settings, has_stamps in ({}, False), ({"shared": True}, True):  # A script never takes over.
             with neumann.sync.open(data, timeout_s=60, **settings) as db:
-                until(lambda db=db: is_cached(db, "a"), "the row is cached")
+                wait_until(lambda db=db: is_cached(db, "a"), "the row is cached")
                 count = old("db.increment('t', 'a')")
                 assert db.increment("t", "a") == count + 1
                 assert (db.transport.peek("t", "a", False) is not MISS) == has_stamps
@@ -100,7 +101,7 @@ def test_a_writer_works_beside_release_0_5_0_in_both_roles(tmp_path):
 def test_a_stale_read_does_not_keep_the_rows_of_a_dead_node(tmp_path):
     with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
         db.put("t", "a", 1)
-        until(lambda: is_cached(db, "a"), "the row is cached")
+        wait_until(lambda: is_cached(db, "a"), "the row is cached")
         os.kill(node_pid(tmp_path), signal.SIGKILL)
         db.put("t", "a", 2)
         assert db.get("t", "a", stale=True).value == 2
@@ -141,7 +142,7 @@ def daemonize():
 """
     with App(tmp_path, before=before, shared=True, timeout_s=60) as app:
         app.opened()("db.put('t', 'a', 1)")
-        until(lambda: app("is_cached(db, 'a')"), "the row is cached")
+        wait_until(lambda: app("is_cached(db, 'a')"), "the row is cached")
         assert app("daemonize()") == 0
         assert app("db.get('t', 'a').value") == 2
         app("db.close()")

@@ -11,7 +11,7 @@ import neumann.sync
 from neumann.client.lifetime import store_closed
 from neumann.client.turn import Turn
 from neumann.errors import Unavailable
-from tests.support.apps import until
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -46,7 +46,7 @@ def test_an_increment_survives_the_close_of_a_handle_that_waits_before_it(tmp_pa
     def close_the_first_waiter(_):
         for handle in (closed, db):
             calls.append(pool.submit(handle.increment, "t", "k"))
-            until(lambda: count_waiting() == len(calls), "it waits for its turn")
+            wait_until(lambda: count_waiting() == len(calls), "it waits for its turn")
         closed.close()
         return 1
 

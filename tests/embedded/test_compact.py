@@ -9,7 +9,7 @@ import neumann.sync
 from neumann.env.disk import RealDisk
 from neumann.storage.store import compaction
 from neumann.storage.store.manifests import load_newest
-from tests.support.apps import until
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -70,7 +70,7 @@ def test_a_few_deleted_large_rows_among_many_small_ones_are_freed(tmp_path):
         [largest] = tmp_path.glob("store/*.table")
         db.batch([neumann.Delete("t", key) for key in large])
         db.snapshot()
-        until(lambda: not largest.exists(), "the merge is installed, and its inputs are released")
+        wait_until(lambda: not largest.exists(), "the merge is installed, and its inputs are released")
         assert db.count("t") == 5000 - len(large)
     assert raw_bytes(tmp_path) < MB
 

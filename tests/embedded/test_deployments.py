@@ -20,8 +20,9 @@ import neumann
 import neumann.sync
 from neumann.errors import ConfigError, InUse, NeumannError, RefusedByState, Unavailable, WrongHistory
 from tests.released.releases import check_out, create_at_level_3
-from tests.support.apps import App, cluster_settings, is_running, node_pid, until
+from tests.support.apps import App, cluster_settings, is_running, node_pid
 from tests.support.cluster import BIN, must
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
@@ -68,7 +69,7 @@ def test_a_job_without_credentials_leaves_the_restart_to_the_worker(tmp_path):
     ):
         worker.freeze()
         os.kill(node_pid(data), signal.SIGKILL)
-        until(lambda: not is_running(data), "the node process has ended")
+        wait_until(lambda: not is_running(data), "the node process has ended")
         time.sleep(0.2)  # a head start for the job
         worker.process.send_signal(signal.SIGCONT)
         job("db.put('t', 'k', 1)")
@@ -81,7 +82,7 @@ def test_a_script_does_not_take_the_directory_while_the_node_restarts(tmp_path):
     with App(tmp_path, shared=True).opened() as worker:
         worker.freeze()
         os.kill(node_pid(tmp_path), signal.SIGKILL)
-        until(lambda: not is_running(tmp_path), "the node process has ended")
+        wait_until(lambda: not is_running(tmp_path), "the node process has ended")
         threading.Timer(0.5, worker.process.send_signal, [signal.SIGCONT]).start()
         with neumann.sync.open(tmp_path) as script:
             script.put("t", "k", 1)
@@ -99,7 +100,7 @@ def test_a_rotated_credentials_file_takes_effect_after_the_old_worker_is_killed(
         credentials.write_text("new")
         with neumann.sync.open(data, protect=tmp_path / "repo") as new:
             old.process.kill()
-            until(lambda: node_pid(data) not in (0, first), "the node is restarted")
+            wait_until(lambda: node_pid(data) not in (0, first), "the node is restarted")
             new.put("t", "k", 1)
 
 
@@ -112,7 +113,7 @@ def test_the_old_release_can_be_deleted_although_a_script_kept_its_node_running(
         assert node_has(data, release, "cmdline")
         first = node_pid(data)
         with neumann.sync.open(data, shared=True) as new:
-            until(lambda: node_pid(data) not in (0, first), "the node is restarted")
+            wait_until(lambda: node_pid(data) not in (0, first), "the node is restarted")
             shutil.rmtree(release)
             new.put("t", "k", 1)
             assert new.snapshot()["index"] > 0
@@ -211,7 +212,7 @@ def test_the_node_uploads_at_once(tmp_path, ending):
                 os.kill(pid, signal.SIGTERM)
             else:
                 app.process.terminate()
-            until(is_uploaded, "the last write is uploaded")
+            wait_until(is_uploaded, "the last write is uploaded")
         finally:
             app.process.kill()
             if is_running(data):
@@ -226,13 +227,13 @@ def test_deleted_sockets_are_created_again_by_the_same_node(tmp_path):
         for number in range(2):  # before and after the HTTP server is loaded
             for path in sockets:
                 path.unlink()
-            until(lambda: all(path.exists() for path in sockets), "the sockets are back")
+            wait_until(lambda: all(path.exists() for path in sockets), "the sockets are back")
             with neumann.sync.open(data, shared=True) as second:
                 second.put("t", "k", number)
             must([BIN / "neumann-admin", "--data-dir", data, "cluster-status"])
             assert db.get("t", "k").value == number and node_pid(data) == first
         shutil.rmtree(data / ".run")
-        until(lambda: node_pid(data) not in (0, first), "the node is restarted")
+        wait_until(lambda: node_pid(data) not in (0, first), "the node is restarted")
         assert db.get("t", "k").value == 1
 
 
@@ -293,7 +294,7 @@ def foreign():
     with tempfile.TemporaryDirectory() as directory:
         os.chown(directory, NOBODY, NOBODY)
         yield Path(directory)
-        until(lambda: not is_running(directory), "the node process has stopped")
+        wait_until(lambda: not is_running(directory), "the node process has stopped")
 
 
 @pytest.mark.parametrize("settings", [{}, {"shared": False}, {"shared": True}, {"retain_entries": 50_000}])

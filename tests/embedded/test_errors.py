@@ -10,7 +10,8 @@ import neumann
 import neumann.sync
 from neumann.errors import BadInput, Unavailable
 from tests.embedded.driving import run
-from tests.support.apps import cluster_settings, until
+from tests.support.apps import cluster_settings
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -94,8 +95,8 @@ def test_the_status_without_a_quorum_is_down(tmp_path):
         for status in (db.status(), asyncio.run(remote_status())):
             assert status.verdict == "DOWN" and status.remedy
         with neumann.sync.open(tmp_path / "b", **settings["b"]):
-            until(lambda: db.status().verdict != "DOWN", "the cluster has formed")
-        until(lambda: db.status().verdict == "DOWN", "the quorum is lost")
+            wait_until(lambda: db.status().verdict != "DOWN", "the cluster has formed")
+        wait_until(lambda: db.status().verdict == "DOWN", "the quorum is lost")
         assert asyncio.run(remote_status()).verdict == "DOWN"
 
 

@@ -10,7 +10,8 @@ import neumann
 import neumann.sync
 from neumann.errors import InUse, NeumannError, StorageFailed, TooLarge, Unavailable
 from tests.embedded.driving import run
-from tests.support.apps import is_running, until
+from tests.support.apps import is_running
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -105,7 +106,7 @@ def test_the_store_of_a_replaced_directory_is_not_shared(tmp_path, shared):
     shutil.move(tmp_path / "data", tmp_path / "moved")
     with neumann.sync.open(tmp_path / "data", shared=shared) as new:
         new.put("t", "new", 1)
-        until(lambda: not is_running(tmp_path / "moved"), "the old node has stopped")
+        wait_until(lambda: not is_running(tmp_path / "moved"), "the old node has stopped")
         with pytest.raises(StorageFailed):
             old.close()
         assert [row.key for row in new.scan("t")] == ["new"]
@@ -149,7 +150,7 @@ async def test_the_async_open_names_this_program(tmp_path):
 def test_a_shared_store_that_has_lost_its_directory_does_not_wait_to_lead(tmp_path):
     db = neumann.sync.open(tmp_path / "data", shared=True)
     shutil.move(tmp_path / "data", tmp_path / "moved")
-    until(lambda: db.transport.inner._attachment.has_ended, "the loss is noticed")
+    wait_until(lambda: db.transport.inner._attachment.has_ended, "the loss is noticed")
     with pytest.raises(Unavailable) as raised:
         db.lead("boss", id)
     assert raised.value.detail["unusable"]
@@ -161,7 +162,7 @@ def test_closing_a_handle_ends_its_wait_for_a_lock(tmp_path):
     with ThreadPoolExecutor() as pool, neumann.sync.open(tmp_path) as holder, holder.lock("job"):
         waiter, before = neumann.sync.open(tmp_path), holder.index()
         waiting = pool.submit(waiter.lead, "job", id)
-        until(lambda: holder.index() > before, "it waits")
+        wait_until(lambda: holder.index() > before, "it waits")
         waiter.close()
         assert isinstance(waiting.exception(60), Unavailable)
 

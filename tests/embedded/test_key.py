@@ -15,9 +15,9 @@ from neumann.backup.archive.writer import ensure_history
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable, WrongKey
 from tests.campaigns.sim.disk import SimDisk
-from tests.support.apps import until
 from tests.support.cli import run_admin
 from tests.support.histories import Cluster
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
@@ -40,7 +40,7 @@ def test_no_client_writes_clear_text_unless_that_is_requested(tmp_path, monkeypa
     settings = {"protect": repo, "encryption_key_file": key, "backup_every": 0, "admin_listen": address}
     with neumann.sync.open(data, **settings) as db:
         db.put("t", "k", 1)
-        until(lambda: db.status().verdict == "SAFE", "the store is protected")
+        wait_until(lambda: db.status().verdict == "SAFE", "the store is protected")
         local, remote = ("--data-dir", data), ("--admin", f"http://{address}")
 
         assert admin("backup-create", "--repo", other, *remote) == WrongKey.exit_code

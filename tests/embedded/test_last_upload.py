@@ -8,13 +8,13 @@ import neumann
 import neumann.sync
 from neumann.errors import Unavailable
 from tests.embedded.outage import Outage, is_uploaded
-from tests.support.apps import until
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
 
 def write_in_outage(db, repository):
-    until(lambda: db.status().protection.last_verification, "the first backup is verified")
+    wait_until(lambda: db.status().protection.last_verification, "the first backup is verified")
     Outage(repository)
     db.put("t", "k", 1)
 

@@ -23,7 +23,8 @@ from neumann.errors import RefusedByState, Unavailable, WrongHistory, WrongKey
 from neumann.format.names import Paths
 from neumann.runtime import file_env
 from tests.embedded.driving import DAY_S, SHIFTED_CLOCK, keys
-from tests.support.apps import cluster_settings, node_pid, until
+from tests.support.apps import cluster_settings, node_pid
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -103,7 +104,7 @@ def test_an_outdated_directory_is_set_aside_and_restored():
     with start("A") as db:
         db.put("t", "again", 1)
         assert keys(db) == ["a", "again", "b"]
-        until(lambda: db.status().protection.last_verification, "the first backup is verified")
+        wait_until(lambda: db.status().protection.last_verification, "the first backup is verified")
         copy("A", "crashed")
     assert len(os.listdir("A/aside")) == 1
     assert run("B", "last") == ["a", "again", "b", "last"]
@@ -158,7 +159,7 @@ def test_a_stray_writer_beside_an_idle_store_replaces_nothing():
         run("stray", "stray")
         pid = node_pid("B")
         os.kill(pid, signal.SIGKILL)
-        until(lambda: node_pid("B") not in (0, pid), "the node process is restarted")
+        wait_until(lambda: node_pid("B") not in (0, pid), "the node process is restarted")
         assert keys(db) == ["a", "b"]
     assert decision("B") is Leftover.KEPT
     copy("repo", "undecided")
@@ -277,7 +278,7 @@ def test_a_learner_that_is_only_in_the_log_is_another_member():
         neumann.sync.open("b", **settings["b"], auto_promote=False, wait_s=0),
         neumann.sync.open("a", **settings["a"], auto_promote=False, wait_s=0) as db,
     ):
-        until(lambda: os.path.exists("b/raft/vote"), "the learner has joined")
+        wait_until(lambda: os.path.exists("b/raft/vote"), "the learner has joined")
         db.index()
     assert decision("a", "a") is Leftover.KEPT
 

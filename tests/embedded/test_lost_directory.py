@@ -14,7 +14,8 @@ from neumann.env.files import write_durable
 from neumann.errors import StorageFailed, Unavailable
 from neumann.format import journal, names
 from tests.node.lifecycle.losses import LOSSES, files_in
-from tests.support.apps import App, node_pid, until
+from tests.support.apps import App, node_pid
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -48,7 +49,7 @@ def test_the_store_is_not_started_again(tmp_path, loss, number):
     LOSSES[loss](data)
     left = files_in(data).keys()
     os.kill(pid, number)
-    until(lambda: refuses(db), "calls fail")
+    wait_until(lambda: refuses(db), "calls fail")
     with pytest.raises(StorageFailed) as raised:
         db.close()
     assert raised.value.detail == {"lost_directory": str(data)}

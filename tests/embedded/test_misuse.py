@@ -17,7 +17,8 @@ from neumann.env import local
 from neumann.env.io_thread import RealIoThread
 from neumann.errors import BadInput, InUse
 from tests.embedded.driving import run
-from tests.support.apps import node_pid, until
+from tests.support.apps import node_pid
+from tests.support.polling import wait_until
 from tests.support.process import command_line, open_files
 
 pytestmark = pytest.mark.integration
@@ -155,7 +156,7 @@ def test_the_node_process_of_a_deleted_directory_leaves_its_successor_alone(tmp_
     finally:
         os.kill(old, signal.SIGCONT)
     with db:
-        until(lambda: not command_line(old), "the old node process has ended")
+        wait_until(lambda: not command_line(old), "the old node process has ended")
         assert local.socket_address(data)
     with neumann.sync.open(data) as db:
         assert db.get("t", "k").value == 1

@@ -15,7 +15,8 @@ import neumann
 import neumann.sync
 from neumann.errors import NeumannError, RefusedByState, Unavailable, WrongHistory
 from tests.embedded.driving import admin, keys, run
-from tests.support.apps import cluster_settings, node_pid, until
+from tests.support.apps import cluster_settings, node_pid
+from tests.support.polling import wait_until
 from tests.support.process import open_files
 
 
@@ -35,7 +36,7 @@ def test_an_empty_directory_beside_backups_is_refused(tmp_path):
     backups.mkdir()
     with neumann.sync.open(tmp_path / "first", protect=backups) as db:
         db.put("t", "k", 1)
-        until(lambda: db.status().protection.last_verification, "the first backup is verified")
+        wait_until(lambda: db.status().protection.last_verification, "the first backup is verified")
         sockets = open_files(node_pid(tmp_path / "first"))
         with open("/proc/net/tcp") as ports:
             assert not sockets & {f"socket:[{line.split()[9]}]" for line in ports}
@@ -57,7 +58,7 @@ def test_an_empty_directory_beside_backups_is_refused(tmp_path):
                 db.ready(0.1)
             return waiting.value.remedy
 
-        until(lambda: "neumann.Repository" in remedy(), "the cluster names the restore")
+        wait_until(lambda: "neumann.Repository" in remedy(), "the cluster names the restore")
 
 
 def test_an_unreadable_repository_is_never_taken_for_an_empty_one(tmp_path):

@@ -20,8 +20,9 @@ import neumann.sync
 from neumann.client.rpc.transport import RpcTransport
 from neumann.errors import BadInput, ConfigError, InUse, NeumannError, TooLarge, Unavailable
 from tests.embedded.driving import admin, run
-from tests.support.apps import App, cluster_settings, is_running, node_pid, until
+from tests.support.apps import App, cluster_settings, is_running, node_pid
 from tests.support.cluster import Cluster
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
@@ -89,7 +90,7 @@ def test_workers_share_a_store_while_any_of_them_dies(tmp_path):
         for app in apps:
             app.send(COUNT.format(60))
         with neumann.sync.open(tmp_path) as script:  # attaches, although it names no setting
-            until(lambda: (row := script.get("t", "n")) and row.value > 20, "the workers count")
+            wait_until(lambda: (row := script.get("t", "n")) and row.value > 20, "the workers count")
             os.kill(node_pid(tmp_path), signal.SIGKILL)
             assert sorted(n for app in apps for n in app.reply()["result"]) == list(range(1, 181))
             assert script.get("t", "n").value == 180
@@ -98,8 +99,10 @@ def test_workers_share_a_store_while_any_of_them_dies(tmp_path):
             app.process.kill()
         assert apps[2](COUNT.format(1)) == [181] and node_pid(tmp_path) == second
         os.kill(second, signal.SIGKILL)
-        until(lambda: node_pid(tmp_path) not in (0, second), "an idle application has restarted the node")
-    until(lambda: not is_running(tmp_path), "the node process has stopped", timeout_s=20)
+        wait_until(
+            lambda: node_pid(tmp_path) not in (0, second), "an idle application has restarted the node"
+        )
+    wait_until(lambda: not is_running(tmp_path), "the node process has stopped", timeout_s=20)
 
 
 FORKS = """
@@ -148,7 +151,7 @@ def test_the_newest_settings_win_while_their_application_runs(tmp_path):
         with neumann.sync.open(tmp_path, shared=True, value_bytes_max=5000):
             assert accepts_large()
             os.kill(node_pid(tmp_path), signal.SIGKILL)  # both race to restart it
-            until(accepts_large, "the new settings apply again")
+            wait_until(accepts_large, "the new settings apply again")
             settled = node_pid(tmp_path)
             assert all(accepts_large() for _ in range(20)) and node_pid(tmp_path) == settled
         assert not accepts_large()
@@ -261,7 +264,7 @@ def test_a_cluster_of_applications_and_a_server(tmp_path):
 
 
 def server_status(server):
-    return until(lambda: server.serves() and server.status(), "the server has joined")
+    return wait_until(lambda: server.serves() and server.status(), "the server has joined")
 
 
 @pytest.mark.release

@@ -17,8 +17,8 @@ from neumann.env.disk import RealDisk
 from neumann.format.manifest import Manifest
 from neumann.storage.store.compaction import FAN
 from neumann.storage.store.manifests import load_newest
-from tests.support.apps import until
 from tests.support.pages import DOCS, blocks
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -52,7 +52,7 @@ def test_a_kept_directory_is_replaced_after_its_log_has_expired(tmp_path):
         with neumann.sync.open(tmp_path / directory, protect=repo, restore_if_missing=True) as db:
             db.put("t", directory, 1)
             db.wait_protected()
-            until(lambda: db.status().protection.window, "the timeline has its own base")
+            wait_until(lambda: db.status().protection.window, "the timeline has its own base")
     with opened(str(repo), "") as (_, repository):
         assert verify(repository, ONE_BACKUP).ok
         expire(repository, Keep(0, 0, 0), lambda: 0, confirm=True)

@@ -15,8 +15,9 @@ import pytest
 import neumann
 from tests.embedded.web_instance import Instance
 from tests.support import remotes
-from tests.support.apps import cluster_settings, is_running, node_pid, until
+from tests.support.apps import cluster_settings, is_running, node_pid
 from tests.support.cluster import BIN, must
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -64,7 +65,7 @@ class Load:
         for instance in instances or self.acknowledged:
             done = self.acknowledged[instance]
             goal = len(done) + 10
-            until(lambda: len(done) >= goal, "writes are acknowledged", 120)  # noqa: B023 - called at once
+            wait_until(lambda: len(done) >= goal, "writes are acknowledged", 120)  # noqa: B023 - called at once
 
     def check(self, carts):
         stored = Counter(item for items in carts.values() for item in items)
@@ -102,7 +103,7 @@ def test_three_fastapi_instances_with_tls_and_s3(tmp_path, monkeypatch):
                 instance.wait_safe()
 
         def status():
-            return until(
+            return wait_until(
                 lambda: (found := a.request("GET", "/status")) and found.get("leader") and found, "one leads"
             )
 
@@ -142,7 +143,7 @@ def test_three_fastapi_instances_with_tls_and_s3(tmp_path, monkeypatch):
             instance.stop()
         for instance in instances.values():
             instance.wait()
-            until(lambda: not is_running(instance.data), "the node process has stopped")  # noqa: B023
+            wait_until(lambda: not is_running(instance.data), "the node process has stopped")  # noqa: B023
             shutil.rmtree(instance.data)
         neumann.Repository(backups).restore(a.data, until="latest", node_id="a")
         start_all()
@@ -161,19 +162,19 @@ def test_flask_under_gunicorn_without_a_volume(tmp_path, preload):
                 with contextlib.suppress(ProcessLookupError):  # --max-requests has ended it
                     os.kill(pid, signal.SIGKILL)
             load.progresses()
-            os.kill(until(lambda: node_pid(app.data), "a node runs"), signal.SIGKILL)
+            os.kill(wait_until(lambda: node_pid(app.data), "a node runs"), signal.SIGKILL)
             load.progresses()
             app.kill()
-            until(lambda: not is_running(app.data), "the node process has stopped")
+            wait_until(lambda: not is_running(app.data), "the node process has stopped")
             shutil.rmtree(app.data)
             app.start()
             load.progresses()
-        carts = until(lambda: app.request("GET", "/carts"), "it responds")
+        carts = wait_until(lambda: app.request("GET", "/carts"), "it responds")
         load.check(carts)
 
         app.stop()
         app.wait()
-        until(lambda: not is_running(app.data), "the node process has stopped", timeout_s=5)
+        wait_until(lambda: not is_running(app.data), "the node process has stopped", timeout_s=5)
         shutil.rmtree(app.data)
         app.start()
-        assert until(lambda: app.request("GET", "/carts"), "it responds") == carts
+        assert wait_until(lambda: app.request("GET", "/carts"), "it responds") == carts

@@ -11,8 +11,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.apps import until
 from tests.support.pages import DOCS
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.process import command_line
 
@@ -68,4 +68,4 @@ class Instance:
                 return None
 
     def wait_safe(self):
-        until(lambda: (self.request("GET", "/ready") or {}).get("verdict") == "SAFE", "it is SAFE", 120)
+        wait_until(lambda: (self.request("GET", "/ready") or {}).get("verdict") == "SAFE", "it is SAFE", 120)

@@ -14,17 +14,8 @@ from neumann.errors import OutcomeUnknown, StorageFailed, Unavailable
 from neumann.format.command import row_key
 from neumann.node.replica.responses import FutureSink
 from tests.node.counting import CountingSink
-from tests.support.nodes import (
-    cluster,
-    config_of,
-    configs_of,
-    leads,
-    one_node,
-    put,
-    start,
-    unhandled_errors,
-    until,
-)
+from tests.support.nodes import cluster, config_of, configs_of, leads, one_node, put, start, unhandled_errors
+from tests.support.polling import until
 
 ROW = row_key("t", "a")
 

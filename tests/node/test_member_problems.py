@@ -6,7 +6,8 @@ import pytest
 
 from neumann.node import status
 from tests.node.replica.corrupting import flip, scrubbed, tables
-from tests.support.nodes import cluster, leads, until, write_rows
+from tests.support.nodes import cluster, leads, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

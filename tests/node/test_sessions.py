@@ -24,9 +24,9 @@ from tests.support.nodes import (
     put,
     start,
     suspend_election_timeouts,
-    until,
     write_rows,
 )
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

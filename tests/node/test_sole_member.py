@@ -15,7 +15,8 @@ from neumann.node.replica.responses import FutureSink
 from neumann.runtime import real_env
 from neumann.storage.store.store import COLD
 from tests.node.counting import CountingSink
-from tests.support.nodes import config_of, configs_of, leads, one_node, put, start, until
+from tests.support.nodes import config_of, configs_of, leads, one_node, put, start
+from tests.support.polling import until
 
 ROW = row_key("t", "a")
 

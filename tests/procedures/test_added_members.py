@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import ONE_LEADER, Cluster
-from tests.support.nodes import until
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

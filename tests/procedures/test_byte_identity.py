@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import shutil
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import neumann
 from neumann.errors import ConditionFailed
 from tests.procedures.disks import assert_same_disks, compare_disks, read_disk
 from tests.support.cluster import Cluster, Member
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -60,13 +60,6 @@ def load(contact: str, seed: int, rows: int = ROWS) -> None:
             await asyncio.gather(*(write(store, slots) for _ in range(rows)))
 
     asyncio.run(run())
-
-
-def wait_until(holds: Callable[[], bool], what: str, timeout_s: float = 60) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not holds():
-        assert time.monotonic() < deadline, f"{what}: not within {timeout_s:g} s"
-        time.sleep(0.05)
 
 
 def first_index(member: Member) -> int:

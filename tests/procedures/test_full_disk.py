@@ -11,10 +11,10 @@ import pytest
 import neumann.sync
 from neumann.config import StoreConfig
 from neumann.errors import DiskFull
-from tests.support.cli import until
 from tests.support.cluster import ONE_LEADER, Cluster, must
 from tests.support.open_files import deleted_table_files
 from tests.support.pages import DOCS, blocks
+from tests.support.polling import wait_until
 from tests.support.site import Site, dialogue
 
 pytestmark = pytest.mark.integration
@@ -72,6 +72,6 @@ def test_the_procedure_frees_the_space_of_deleted_rows(site):
         assert [row.value for row in db.scan("events")] == ["kept", "new"]
     for node in cluster.members:
         # A node counts dropped log as free before its I/O thread has unlinked it.
-        until(lambda node=node: shutil.disk_usage(node.data).free > RESERVE)
+        wait_until(lambda node=node: shutil.disk_usage(node.data).free > RESERVE)
         assert not deleted_table_files(node.process.pid, node.data)
     assert not site.problems, "\n\n".join(site.problems)

@@ -9,9 +9,9 @@ import pytest
 
 import neumann.sync
 from tests.backup.months import Months
-from tests.support.cli import until
 from tests.support.cluster import BIN, must, run
 from tests.support.pages import DOCS
+from tests.support.polling import wait_until
 from tests.support.site import Site
 
 pytestmark = pytest.mark.integration
@@ -39,11 +39,11 @@ def test_the_procedure_leads_back_to_safe(site):
 
     with neumann.sync.open(site.root / "data", protect=site.repository, restore_if_missing=True) as db:
         must([*status, "--wait", "120"])
-        until((site.repository / "records/log/expiry.json").exists)
+        wait_until((site.repository / "records/log/expiry.json").exists)
         with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
             (site.repository / "other data").write_bytes(bytes(32 << 20))
         db.put("t", "while full", os.urandom(20_000))
-        until(lambda: all(command in run(status).out for command in ("expire --repo", "backup-delete")))
+        wait_until(lambda: all(command in run(status).out for command in ("expire --repo", "backup-delete")))
         site.section("The repository is full")
         must([*status, "--wait", "120"])
     assert not site.problems, "\n\n".join(site.problems)

@@ -4,14 +4,14 @@ promotion, removal, transfer. No acknowledged write is lost during any of it."""
 from __future__ import annotations
 
 import shutil
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.support.cluster import Cluster, Member
+from tests.support.polling import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 ROWS = 30
@@ -37,13 +37,6 @@ def rows(member: Member) -> dict[str, Any]:
     return {row["key"]: row["value"] for row in member.request("GET", "/kv/t").body["rows"]}
 
 
-def until(holds: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.1)
-
-
 def storage(member: Member, node_id: str) -> str:
     lines = member.request("GET", "/admin/members").body["members"]
     return next(str(line["storage_id"]) for line in lines if line["node_id"] == node_id)
@@ -56,7 +49,7 @@ def test_a_wiped_node_is_replaced_by_itself_and_the_cluster_is_safe_again(cluste
     wiped.kill()
     shutil.rmtree(wiped.data)
     wiped.data.mkdir()
-    until(lambda: leader.admin("cluster-status").code == 1, "the leader misses it")
+    wait_until(lambda: leader.admin("cluster-status").code == 1, "the leader misses it")
     put(leader, "meanwhile", 1)
     wiped.start("--bootstrap")
     output = leader.must_admin("cluster-status", "--wait", "60", "--for", "healthy")
@@ -76,7 +69,7 @@ def test_rejoin_beside_the_running_server(cluster: Cluster) -> None:
     output = one.must_admin("rejoin", "--yes")
     assert "set aside as" in output and "joins as new" in output
     assert [path.name for path in (one.data / "aside").glob("*/raft")] == ["raft"]
-    until(lambda: storage(leader, one.id) != old, "it is another storage")
+    wait_until(lambda: storage(leader, one.id) != old, "it is another storage")
     leader.must_admin("cluster-status", "--wait", "60", "--for", "healthy")
     assert rows(one) == {f"k{n:02}": n for n in range(ROWS)}
 
@@ -100,7 +93,7 @@ def test_two_empty_disks_of_three_begin_no_other_cluster_and_join_the_one_that_i
     """Bug: `init-cluster` on one of the empty disks made a second cluster. Every interface recommended that,
     or nothing."""
     left, *emptied = cluster.members
-    until(lambda: len(left.request("GET", "/kv/t?stale=true").body["rows"]) == ROWS, "it has all rows")
+    wait_until(lambda: len(left.request("GET", "/kv/t?stale=true").body["rows"]) == ROWS, "it has all rows")
     for member in emptied:
         member.kill()
         shutil.rmtree(member.data)
@@ -115,12 +108,14 @@ def test_two_empty_disks_of_three_begin_no_other_cluster_and_join_the_one_that_i
         except OSError:
             return ""
 
-    until(
+    wait_until(
         lambda: headline() == "no quorum: n1 has a vote, but there is no leader yet",
         "an empty node names who has a vote",
     )
     # Each node probes on its own schedule, and gives no advice before it has probed the others.
-    until(lambda: "--new-timeline" in left.request("GET", "/health").body.get("remedy", ""), "n1 has probed")
+    wait_until(
+        lambda: "--new-timeline" in left.request("GET", "/health").body.get("remedy", ""), "n1 has probed"
+    )
     down = left.admin("cluster-status")
     assert down.code == 8 and "init-cluster --bootstrap --new-timeline" in down.out, down
     remedy = one.request("GET", "/health").body["remedy"]
@@ -132,9 +127,9 @@ def test_two_empty_disks_of_three_begin_no_other_cluster_and_join_the_one_that_i
     left.stop()
     left.must_admin("init-cluster", "--bootstrap", "--new-timeline", "--yes")
     left.start("--bootstrap")
-    until(left.serves, "the one that is left serves")
+    wait_until(left.serves, "the one that is left serves")
     left.must_admin("cluster-status", "--wait", "60", "--for", "voters=3")
-    until(one.serves, "an emptied one serves")
+    wait_until(one.serves, "an emptied one serves")
     assert rows(one) == {f"k{n:02}": n for n in range(ROWS)}
 
 
@@ -147,10 +142,10 @@ def test_a_fourth_node_and_leadership_follow_the_operators_commands(cluster: Clu
         assert "has not joined yet" in added and added.splitlines()[-1].startswith("next  start n4")
         assert first.admin("member-add", f"n4={fourth.address}").code == 9
         fourth.start("--bootstrap")
-        until(lambda: second.admin("member-promote", "n4").code == 0, "it catches up, and is promoted")
+        wait_until(lambda: second.admin("member-promote", "n4").code == 0, "it catches up, and is promoted")
         assert third.must_admin("leader-transfer", "--to", "n4").startswith("n4 is the leader")
         second.must_request("DELETE", "/admin/members/n4")
-        until(lambda: "n4 was removed" in str(fourth.request("GET", "/health").body), "it says why")
+        wait_until(lambda: "n4 was removed" in str(fourth.request("GET", "/health").body), "it says why")
         cluster.leader()
         put(first, "after", 1)
         put(second, "after", 2)

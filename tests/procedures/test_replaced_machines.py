@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cli import until
 from tests.support.cluster import Cluster, Member
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.timeout(300)
 PEERS_LINE = re.compile(r"peers = \[.*?\]")
@@ -120,9 +120,9 @@ def test_a_restore_fences_the_members_that_return_without_a_rejoin(cluster: Clus
         member.start("--bootstrap")
     for member in (n4, n5):
         member.wait_live()
-        until(lambda member=member: "rejoin" in json.dumps(member.request("GET", "/health").body))
+        wait_until(lambda member=member: "rejoin" in json.dumps(member.request("GET", "/health").body))
         assert member.request("PUT", "/kv/t/k", "second side").status == 503
-    until(n1.serves)
+    wait_until(n1.serves)
     for member in (n4, n5):
         member.must_admin("rejoin", "--yes")
     assert line_of(cluster) in wait_safe(cluster, "before")
@@ -148,7 +148,7 @@ def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) ->
     n1.start("--bootstrap")
     n1.wait_live()
     cluster.wait_for(lambda status: status["verdict"] == "DEGRADED", "a leader misses n1")
-    until(lambda: "`peers`" in n1.request("GET", "/health").body["remedy"])
+    wait_until(lambda: "`peers`" in n1.request("GET", "/health").body["remedy"])
     # Only a leader reports the line, and this goal also waits for the end of an election.
     copy_peers(n4.must_admin("cluster-status", "--wait", "100", "--for", "voters=3"), n1)
     n1.must_admin("reload")

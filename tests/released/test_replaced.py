@@ -14,8 +14,8 @@ import neumann.sync
 from neumann.errors import InUse
 from tests.released.data import fixed_addresses
 from tests.released.stores import rows
-from tests.support.apps import until
 from tests.support.cluster import BIN, Cluster, must
+from tests.support.polling import wait_until
 from tests.support.ports import RESERVED_PORTS
 
 HOSTS = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(RESERVED_PORTS, 1)}
@@ -67,7 +67,7 @@ def wait_for_rows(member, expected):
         response = member.request("GET", "/kv/settings?stale=true")
         return {row["key"]: row["value"] for row in response.body["rows"]} if response.status == 200 else {}
 
-    until(lambda: as_json(local_rows()) == as_json(expected), f"{member.id} has all rows")
+    wait_until(lambda: as_json(local_rows()) == as_json(expected), f"{member.id} has all rows")
 
 
 def has_current_voters(status):
@@ -117,7 +117,7 @@ def test_the_cluster_continues_with_the_new_member_and_without_the_old_one(clust
         start(member, OLD_MEMBERS, stored)
     wait_for_rows(n1, AFTER | {"later": 1})
     n4.must_admin("archive-flush")
-    until(lambda: has_current_voters(n1.status()), f"the members are the voters {MEMBERS}")
+    wait_until(lambda: has_current_voters(n1.status()), f"the members are the voters {MEMBERS}")
 
     for member in cluster.members:
         member.process.send_stop()

@@ -26,8 +26,9 @@ from tests.released.releases import (
     run_in,
     version_of,
 )
-from tests.support.apps import App, node_pid, until
+from tests.support.apps import App, node_pid
 from tests.support.cluster import BIN, Cluster, must, run
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -82,7 +83,7 @@ def restored_rows(repository, data, **options):
 def wait_for_backup(upgrade, log):
     """Until a backup was taken, verified and expired, or was refused with the remedy."""
     expected = RESTART if upgrade.old.version in LEGACY else EXPIRED
-    until(lambda: expected in log.read_text(), f"the log has {expected!r}")
+    wait_until(lambda: expected in log.read_text(), f"the log has {expected!r}")
 
 
 def test_a_server_takes_snapshots_and_uploads_its_encrypted_log(tmp_path, upgrade):
@@ -99,7 +100,7 @@ def test_a_server_takes_snapshots_and_uploads_its_encrypted_log(tmp_path, upgrad
         for number in range(9):  # enough table files for a merge
             node.must_request("PUT", f"/kv/t/{number}", number)
             node.must_request("POST", "/admin/snapshot")
-        until(lambda: float(metric(node, r"neumann_compaction_seconds_count (.*)")), "a merge")
+        wait_until(lambda: float(metric(node, r"neumann_compaction_seconds_count (.*)")), "a merge")
         backup = {"protect": str(repository), "encryption_key_file": str(key_file)}
         node.write_config({node.id: node.address}, {"backup": backup})
         node.must_request("POST", "/admin/reload")
@@ -132,7 +133,7 @@ logging.basicConfig(filename={str(log)!r}, level=logging.INFO)
 """
     with App(data, before=before, protect=repository, backup_every=0).opened() as app:
         app("db.put('t', 'before', 0)")
-        until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
+        wait_until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
         old_pid = node_pid(data)
         assert EXPIRED not in log.read_text()
         upgrade.replace_files()
@@ -149,7 +150,7 @@ logging.basicConfig(filename={str(log)!r}, level=logging.INFO)
         os.kill(old_pid, signal.SIGKILL)
         app("db.put('t', 'restarted', 2)")
         assert node_pid(data) != old_pid and app("neumann.__version__") == upgrade.old.version
-        until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
+        wait_until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
         must([BIN / "neumann-admin", "status", "--data-dir", data])
         app("db.close()")
     assert restored_rows(repository, tmp_path / "restored") == {"before": 0, "replaced": 1, "restarted": 2}

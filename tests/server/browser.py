@@ -7,10 +7,10 @@ import http.client
 import json
 import os
 import subprocess
-import time
 from pathlib import Path
 from typing import Any, Self
 
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.programs import require
 
@@ -70,15 +70,14 @@ class Browser:
     @staticmethod
     def until(holds: Any) -> Any:
         """The first true result of this function."""
-        deadline = time.monotonic() + _WAIT_S
-        while True:
+
+        def result() -> Any:
             try:
-                if result := holds():
-                    return result
+                return holds()
             except OSError:  # not listening yet
-                pass
-            assert time.monotonic() < deadline, "it did not become so"
-            time.sleep(0.05)
+                return None
+
+        return wait_until(result, timeout_s=_WAIT_S, every_s=0.05)
 
     def open(self, url: str) -> None:
         """Show this page."""

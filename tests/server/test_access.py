@@ -30,6 +30,7 @@ from neumann.server.connections import Connections
 from neumann.server.routes import routes_of
 from neumann.server.tokens import create_token, parse_tokens
 from tests.server.secured import Closed, make_credentials, run, serving, with_tls
+from tests.support.polling import until
 
 
 @pytest.fixture
@@ -480,12 +481,6 @@ async def test_the_log_of_denials_is_bounded_for_many_hosts(caplog, monkeypatch)
     await until(lambda: caplog.messages[-1].startswith("970 more"))
     denials.add("http", "missing", "", "host0", "GET /kv")
     assert caplog.messages[-1].startswith("host0")
-
-
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 async def test_a_caller_without_a_credential_cannot_send_a_large_message(closed):

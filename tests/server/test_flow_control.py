@@ -15,7 +15,8 @@ from neumann.node.replica.responses import FutureSink
 from neumann.server import flow_control
 from neumann.storage.store.store import COLD
 from tests.server.wire import Wire
-from tests.support.nodes import cluster, config_of, leads, put, start, unhandled_errors, until
+from tests.support.nodes import cluster, config_of, leads, put, start, unhandled_errors
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -12,7 +12,8 @@ from neumann.server.admin import HANDLERS
 from neumann.server.routes import routes_of
 from neumann.server.running import running
 from tests.server.conftest import Web
-from tests.support.nodes import configs_of, is_formed, leads, until
+from tests.support.nodes import configs_of, is_formed, leads
+from tests.support.polling import until
 
 READ_ROUTES = [route for route in routes_of(*HANDLERS) if route.role == "read"]
 REQUIRED_INPUTS = {"sql": "SELECT count(*) FROM t"}

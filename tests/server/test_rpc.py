@@ -20,7 +20,8 @@ from neumann.node.node import Node
 from neumann.server import rpc as rpc_server
 from neumann.storage.machine.outcome import Outcome
 from tests.server.wire import RESPONSE_TIMEOUT_S, Wire
-from tests.support.nodes import config_of, one_node, put, unhandled_errors, until
+from tests.support.nodes import config_of, one_node, put, unhandled_errors
+from tests.support.polling import until
 
 
 @pytest.fixture

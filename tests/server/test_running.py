@@ -10,7 +10,8 @@ import pytest
 from neumann.errors import NeumannError
 from neumann.format.message import Envelope, VoteRequest, encode
 from neumann.server.running import watch_callbacks
-from tests.support.nodes import config_of, one_node, put, until
+from tests.support.nodes import config_of, one_node, put
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

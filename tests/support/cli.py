@@ -8,7 +8,6 @@ import json
 import os
 import shutil
 import sys
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -191,14 +190,6 @@ def data(stopped: Server, tmp_path: Path) -> Path:
 def archive(stopped: Server, tmp_path: Path) -> Path:
     """A copy of the stopped server's archive."""
     return Path(shutil.copytree(stopped.archive, tmp_path / "archive"))
-
-
-def until(is_so: Callable[[], bool]) -> None:
-    """Wait for a condition."""
-    deadline = time.monotonic() + WAIT_S
-    while not is_so():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def files(directory: Path) -> dict[str, bytes]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -26,6 +26,7 @@ from neumann.node.node import Node
 from neumann.node.replica.replica import Replica
 from neumann.runtime import real_env
 from neumann.server import rpc
+from tests.support.polling import until
 from tests.support.ports import free_ports
 
 TIMEOUT_S = 20.0
@@ -122,16 +123,6 @@ def is_formed(running: list[Running]) -> bool:
     """Whether one node leads and all of them vote."""
     leading = [one.node.replica for one in running if leads(one.node)]
     return any(m is not None and len(m.raft.configuration.voters) == len(running) for m in leading)
-
-
-async def until(holds: Callable[[], bool], what: str, timeout_s: float = TIMEOUT_S) -> None:
-    """Wait until the condition holds."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            while not holds():
-                await asyncio.sleep(0.005)
-    except TimeoutError:
-        raise AssertionError(f"not within {timeout_s:g} s: {what}") from None
 
 
 async def rounds(replica: Replica, count: int = 3) -> None:

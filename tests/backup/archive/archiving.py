@@ -163,8 +163,3 @@ class World:
             self.archiver.wake()
             while self.log.looks < wanted:
                 await asyncio.sleep(0.005)
-
-    async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(20):
-            while not condition():
-                await asyncio.sleep(0.005)

@@ -15,6 +15,7 @@ from neumann.format.names import Paths
 from neumann.format.node_files import encode_note
 from neumann.format.special import Break
 from tests.backup.archive.archiving import HISTORY, HISTORY_NAME, Log, World
+from tests.support.polling import until
 from tests.support.process import command_line
 
 pytestmark = pytest.mark.integration
@@ -336,13 +337,13 @@ async def test_the_next_leader_archives_the_history_that_the_first_one_could_not
     place = real.root / "mount"
     real.settings = Settings(command.format(place=place), 20.0)
     async with real.leading():
-        await real.until(lambda: real.archiver.status.failures.total() >= 1)
+        await until(lambda: real.archiver.status.failures.total() >= 1)
     assert real.log.state == Archiving(True, 0)
     place.mkdir()
     (real.root / "n2" / "raft").mkdir(parents=True)
     real.archiver = Archiver(env, Paths(str(real.root / "n2")), real.log)
     async with real.leading():
-        await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
+        await until(lambda: real.log.state.through == real.log.segments[-1].last_index)
     assert sorted(path.name for path in place.iterdir()) == sorted(real.names())
     assert real.log.breaks == [Break(1, dropped, "no voter has them any more")]
 

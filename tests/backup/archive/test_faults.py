@@ -22,6 +22,7 @@ from neumann.backup.archive.log_check import check_log
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap
 from tests.backup.archive.archiving import RealLog, World
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 
@@ -49,7 +50,7 @@ async def test_a_complete_log_by_wal_push(real: World) -> None:
     real.settings = wal_push(real)
     real.log.add(3)
     async with real.leading():
-        await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
+        await until(lambda: real.log.state.through == real.log.segments[-1].last_index)
     assert not real.archiver.status.failures and is_intact(real)
 
 
@@ -60,11 +61,11 @@ async def test_a_destination_that_hangs(real: World) -> None:
     real.settings = Settings(f"cat {pipe} > /dev/null; {wal_push(real).command}", 0.3)
     real.log.add()
     async with real.leading():
-        await real.until(lambda: real.archiver.status.failures["timeout"] >= 2)
+        await until(lambda: real.archiver.status.failures["timeout"] >= 2)
         assert real.archived() == [] and real.log.proposed == [0]
         real.settings = wal_push(real)
         real.archiver.wake()
-        await real.until(lambda: real.log.state.through > 0)
+        await until(lambda: real.log.state.through > 0)
     assert is_intact(real)
 
 
@@ -73,20 +74,20 @@ async def test_a_destination_that_is_not_mounted(real, caplog):
     real.settings = wal_push(real)
     real.log.add()
     async with real.leading():
-        await real.until(lambda: real.log.state.through > 0)
+        await until(lambda: real.log.state.through > 0)
         mounted = real.archive.rename(real.root / "mounted")
         real.archive.mkdir()
         through = real.log.state.through
         real.log.add()
         real.archiver.wake()
-        await real.until(lambda: real.archiver.status.failures["exit"] >= 1)
+        await until(lambda: real.archiver.status.failures["exit"] >= 1)
         assert "is it mounted?" in caplog.text
         assert real.archived() == [] and real.log.state.through == through
         real.archive.rmdir()
-        await real.until(lambda: real.archiver.status.failures["exit"] >= 2)
+        await until(lambda: real.archiver.status.failures["exit"] >= 2)
         assert real.log.state.through == through
         mounted.rename(real.archive)
-        await real.until(lambda: real.log.state.through > through)
+        await until(lambda: real.log.state.through > through)
     assert is_intact(real)
 
 
@@ -96,12 +97,12 @@ async def test_a_file_size_limit_is_a_full_destination(real, caplog):
     assert isinstance(real.log, RealLog)
     real.log.add(1, value_bytes=100_000)
     async with real.leading():
-        await real.until(lambda: real.archiver.status.failures["exit"] >= 1)
+        await until(lambda: real.archiver.status.failures["exit"] >= 1)
         assert "free some space" in caplog.text
         assert real.archived() == real.names()[:1]
         real.settings = wal_push(real)
         real.archiver.wake()
-        await real.until(lambda: real.log.state.through > 0)
+        await until(lambda: real.log.state.through > 0)
     assert is_intact(real)
 
 
@@ -125,11 +126,11 @@ async def test_a_full_file_system(real, small, command, caplog):
     assert isinstance(real.log, RealLog)
     real.log.add(1, value_bytes=100_000)
     async with real.leading():
-        await real.until(lambda: real.archiver.status.failures["exit"] >= 2)
+        await until(lambda: real.archiver.status.failures["exit"] >= 2)
         assert real.log.state.through == 0
         assert "No space left on device" in caplog.text
         ballast.unlink()
-        await real.until(lambda: real.log.state.through > 0)
+        await until(lambda: real.log.state.through > 0)
     assert is_intact(real)
 
 
@@ -153,8 +154,8 @@ async def test_a_cp_that_was_killed_is_a_failure_and_its_short_file_is_written_a
     first = f"test -e {done} || {{ touch {done}; head -c {kept} %p > {real.archive}/%f; kill -9 $$; }}; "
     real.settings = Settings(f"case %f in *.wal) {first} ;; esac; cp %p {real.archive}/%f", 20.0)
     async with real.leading():
-        await real.until(lambda: real.archiver.status.failures["signal"] == 1)
-        await real.until(lambda: real.log.state.through > 0)
+        await until(lambda: real.archiver.status.failures["signal"] == 1)
+        await until(lambda: real.log.state.through > 0)
     assert is_intact(real)
 
 
@@ -163,7 +164,7 @@ async def test_a_short_file_of_a_killed_leader_is_written_again_by_the_next(real
     real.log.add()
     short_copy(real, 100)
     async with real.leading():
-        await real.until(lambda: real.log.state.through > 0)
+        await until(lambda: real.log.state.through > 0)
     assert is_intact(real)
 
 
@@ -173,11 +174,11 @@ async def test_test_and_cp_never_gets_past_its_own_short_file_and_wal_push_repla
     real.settings = Settings(f"test ! -f {real.archive}/%f && cp %p {real.archive}/%f", 20.0)
     path = short_copy(real, 100)
     async with real.leading():
-        await real.until(lambda: real.archiver.status.failures["exit"] >= 3)
+        await until(lambda: real.archiver.status.failures["exit"] >= 3)
         assert path.stat().st_size == 100 and real.log.state.through == 0
         real.settings = wal_push(real)
         real.archiver.wake()
-        await real.until(lambda: real.log.state.through > 0)
+        await until(lambda: real.log.state.through > 0)
     assert is_intact(real)
 
 
@@ -187,11 +188,11 @@ async def test_cp_overwrites_other_bytes_and_wal_push_does_not(real: World) -> N
     path.write_bytes(b"another cluster's, or another log's")
     real.settings = wal_push(real)
     async with real.leading():
-        await real.until(lambda: real.archiver.status.failures["exit"] >= 2)
+        await until(lambda: real.archiver.status.failures["exit"] >= 2)
         assert path.read_bytes() == b"another cluster's, or another log's" and real.log.state.through == 0
         real.settings = Settings(f"cp %p {real.archive}/%f", 20.0)
         real.archiver.wake()
-        await real.until(lambda: real.log.state.through > 0)
+        await until(lambda: real.log.state.through > 0)
     assert path.read_bytes() == Path(real.log.segments[0].path).read_bytes()
 
 
@@ -199,17 +200,17 @@ async def test_cp_into_an_unmounted_directory_is_a_gap_that_wal_verify_names(rea
     """cp exits with 0, so the log says archived. Only reading the archive shows the gap. wal-push refuses."""
     real.log.add()
     async with real.leading():
-        await real.until(lambda: real.log.state.through > 0)
+        await until(lambda: real.log.state.through > 0)
         mounted = real.archive.rename(real.root / "mounted")
         real.archive.mkdir()
         real.log.add()
         real.archiver.wake()
-        await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
+        await until(lambda: real.log.state.through == real.log.segments[-1].last_index)
         real.archive.rename(real.root / "under the mount point")
         mounted.rename(real.archive)
         real.log.add()
         real.archiver.wake()
-        await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
+        await until(lambda: real.log.state.through == real.log.segments[-1].last_index)
     (gap,) = check_log(Catalog(RealDisk(), str(real.archive)), bodies=True).problems
     assert isinstance(gap, ArchiveGap)
 
@@ -218,12 +219,12 @@ async def test_only_wal_verify_finds_what_cp_lost_in_a_power_failure_of_the_arch
     """cp does not sync, so after a power failure a finished copy may be empty. wal-push syncs first."""
     real.log.add(2)
     async with real.leading():
-        await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
+        await until(lambda: real.log.state.through == real.log.segments[-1].last_index)
         path = real.archive / real.log.segments[0].name
         path.write_bytes(b"")
         real.log.add()
         real.archiver.wake()
-        await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
+        await until(lambda: real.log.state.through == real.log.segments[-1].last_index)
         assert path.stat().st_size == 0
     problems = check_log(Catalog(RealDisk(), str(real.archive)), bodies=True).problems
     assert any(path.name in str(error) for error in problems)
@@ -232,9 +233,9 @@ async def test_only_wal_verify_finds_what_cp_lost_in_a_power_failure_of_the_arch
 async def test_wal_push_continues_an_archive_that_cp_began(real: World) -> None:
     real.log.add(2)
     async with real.leading():
-        await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
+        await until(lambda: real.log.state.through == real.log.segments[-1].last_index)
         real.settings = wal_push(real)
         real.log.add()
         real.archiver.wake()
-        await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
+        await until(lambda: real.log.state.through == real.log.segments[-1].last_index)
     assert not real.archiver.status.failures and is_intact(real)

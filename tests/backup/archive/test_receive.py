@@ -37,7 +37,8 @@ from tests.backup.archive.archiving import HISTORY
 from tests.backup.archive.receiving import DISK, Receiving
 from tests.campaigns.sim.disk import SimDisk
 from tests.support import remotes
-from tests.support.nodes import config_of, one_node, put, start, until, write_rows
+from tests.support.nodes import config_of, one_node, put, start, write_rows
+from tests.support.polling import until
 from tests.support.pushing import contents, write_history
 
 

@@ -25,6 +25,7 @@ import yaml
 import neumann
 from tests.campaigns.soak.world import Network, must
 from tests.support.cluster import BIN
+from tests.support.polling import wait_until
 
 DNS_DELAY_S = 2.0
 LIMIT_S = 240.0
@@ -189,10 +190,7 @@ class Kubernetes:
         return len(self._resolved) == len(wanted)
 
     def until(self, condition, what):
-        deadline = time.monotonic() + LIMIT_S
-        while not condition():
-            assert time.monotonic() < deadline, f"timed out: {what}"
-            time.sleep(0.2)
+        wait_until(condition, what, LIMIT_S, every_s=0.2)
 
     def _apply(self):
         kustomization = yaml.safe_load((self.work / "kustomization.yaml").read_text())

@@ -21,8 +21,9 @@ from neumann.errors import ConditionFailed, OutcomeUnknown, Unavailable
 from neumann.format.limits import SESSIONS_MAX
 from neumann.sync import Check, Put
 from tests.client.rpc.eviction import evict_sessions
-from tests.support.apps import App, until
+from tests.support.apps import App
 from tests.support.cluster import ONE_LEADER, Cluster
+from tests.support.polling import wait_until
 
 
 class Proxy:
@@ -148,7 +149,7 @@ def test_a_write_without_any_response_has_an_unknown_outcome(proxy, node):
         db.transport.context.timeout_s, proxy.is_silent = 1.0, True
         with pytest.raises(OutcomeUnknown):
             db.put("t", "silent", 1)
-        until(lambda: other.get("t", "silent"), "the write is applied")
+        wait_until(lambda: other.get("t", "silent"), "the write is applied")
         with pytest.raises(Unavailable):
             db.get("t", "silent")
 

@@ -15,7 +15,7 @@ from neumann.format import command
 from neumann.format.naming import Writer, encode_naming, name_like, read_naming
 from tests.cli.breakpoints import admin_held_at
 from tests.client.rpc.eviction import evict_sessions
-from tests.support.apps import until
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
@@ -122,7 +122,7 @@ def test_an_import_is_one_run_even_if_its_session_expires(tmp_path):
         neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", listen=address, timeout_s=60) as db,
         admin_held_at(NodeRows.write, words, call=2) as importing,
     ):
-        until(lambda: db.get("t", "0"), "the import has begun")
+        wait_until(lambda: db.get("t", "0"), "the import has begun")
         asyncio.run(evict_sessions(address))
         importing.stdin.close()
         assert importing.wait() == 0

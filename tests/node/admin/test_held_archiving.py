@@ -14,7 +14,8 @@ from neumann.errors import RefusedByState
 from neumann.format.manifest import Archiving
 from neumann.runtime import real_env
 from tests.node.replica.archiving import archive_in, archiving, settings
-from tests.support.nodes import config_of, one_node, until, write_rows
+from tests.support.nodes import config_of, one_node, write_rows
+from tests.support.polling import until
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
 pytestmark = pytest.mark.integration

@@ -24,9 +24,9 @@ from tests.support.nodes import (
     refused_for,
     start,
     suspend_election_timeouts,
-    until,
     write_rows,
 )
+from tests.support.polling import until
 from tests.support.ports import free_ports
 
 

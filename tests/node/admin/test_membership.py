@@ -36,9 +36,9 @@ from tests.support.nodes import (
     rounds,
     start,
     suspend_election_timeouts,
-    until,
     write_rows,
 )
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,8 @@ from neumann.errors import Paused
 from neumann.format import names
 from neumann.format.frame import Frame
 from neumann.storage.wal import Log
-from tests.support.nodes import config_of, one_node, put, start, until
+from tests.support.nodes import config_of, one_node, put, start
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

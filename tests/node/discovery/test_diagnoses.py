@@ -15,7 +15,8 @@ from neumann.node.discovery.decision import PeerReport
 from neumann.node.discovery.quorum_loss import NodeState, recovery_steps
 from neumann.server.running import running
 from tests.server.authority import Authority
-from tests.support.nodes import cluster, config_of, configs_of, leads, start, until
+from tests.support.nodes import cluster, config_of, configs_of, leads, start
+from tests.support.polling import until
 
 
 @pytest.fixture(autouse=True)

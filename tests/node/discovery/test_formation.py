@@ -18,7 +18,8 @@ from neumann.runtime import real_env
 from neumann.storage.snapshot.publish import list_published
 from tests.campaigns.sim.disk import SimDisk
 from tests.support.histories import Cluster, copy_tree
-from tests.support.nodes import config_of, configs_of, one_node, start, until
+from tests.support.nodes import config_of, configs_of, one_node, start
+from tests.support.polling import until
 
 
 async def test_a_truncated_report_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

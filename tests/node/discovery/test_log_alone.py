@@ -10,7 +10,8 @@ from neumann.format.names import Paths
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.server import rpc
-from tests.support.nodes import Running, config_of, configs_of, one_node, start, until, write_rows
+from tests.support.nodes import Running, config_of, configs_of, one_node, start, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,8 @@ from neumann.env import Env
 from neumann.errors import Unavailable
 from neumann.node.node import Node
 from neumann.runtime import real_env
-from tests.support.nodes import config_of, leads, until
+from tests.support.nodes import config_of, leads
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,8 @@ from neumann.node.discovery import fencing
 from neumann.node.discovery.decision import DiskState, PeerReport
 from neumann.node.discovery.split_brain import TimelineGuard
 from neumann.node.lifecycle import rejoin
-from tests.support.nodes import config_of, leads, one_node, until
+from tests.support.nodes import config_of, leads, one_node
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -6,16 +6,8 @@ import pytest
 
 from neumann.config import split_address
 from neumann.errors import Unavailable
-from tests.support.nodes import (
-    cluster,
-    config_of,
-    keys_of,
-    leads,
-    one_node,
-    put,
-    suspend_election_timeouts,
-    until,
-)
+from tests.support.nodes import cluster, config_of, keys_of, leads, one_node, put, suspend_election_timeouts
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -24,9 +24,9 @@ from tests.support.nodes import (
     leads,
     put,
     start,
-    until,
     write_rows,
 )
+from tests.support.polling import until
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration

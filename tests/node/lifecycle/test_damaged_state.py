@@ -12,7 +12,8 @@ import pytest
 from neumann.backup.restore.init_cluster import CHECK
 from neumann.env.helper_jobs import RealJobs
 from neumann.runtime import real_env
-from tests.support.nodes import cluster, leads, start, until, write_rows
+from tests.support.nodes import cluster, leads, start, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -17,8 +17,8 @@ from tests.support.nodes import (
     put,
     start,
     suspend_election_timeouts,
-    until,
 )
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

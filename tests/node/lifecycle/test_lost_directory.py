@@ -16,7 +16,8 @@ from neumann.errors import InUse, StorageFailed, Unavailable
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from tests.node.lifecycle.losses import LOSSES, files_in, replace_with_copy
-from tests.support.nodes import config_of, keys_of, leads, one_node, put, until
+from tests.support.nodes import config_of, keys_of, leads, one_node, put
+from tests.support.polling import until
 
 
 @pytest.fixture(autouse=True)

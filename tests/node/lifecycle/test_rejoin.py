@@ -24,9 +24,9 @@ from tests.support.nodes import (
     refused_for,
     rounds,
     start,
-    until,
     write_rows,
 )
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -10,7 +10,8 @@ import pytest
 from neumann.format.peer_list import peers_line
 from neumann.node.lifecycle.rejoin import request_consent_offline
 from neumann.runtime import real_env
-from tests.support.nodes import cluster, leads, suspend_election_timeouts, until
+from tests.support.nodes import cluster, leads, suspend_election_timeouts
+from tests.support.polling import until
 
 
 @pytest.mark.integration

@@ -11,9 +11,9 @@ from neumann.backup.files.repository import RepositoryFiles
 from tests.campaigns.protection.world import DAY_S
 from tests.node.protection import COPY_METRICS
 from tests.node.protection.simulated import BOTH, simulated
-from tests.support.apps import until
 from tests.support.cluster import Cluster
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -130,7 +130,7 @@ def test_no_procedure_waits_for_an_overdue_copy(tmp_path):
     with Cluster(tmp_path, ["n1"], {"backup": settings}) as cluster:
         cluster.start("--bootstrap")
         node = cluster["n1"]
-        until(lambda: "twice copy_every" in node.admin("status").out, "it is overdue")
+        wait_until(lambda: "twice copy_every" in node.admin("status").out, "it is overdue")
         node.must_admin("status", "--wait", "60")
         node.must_admin("cluster-status", "--wait", "60", "--for", "healthy")
         node.must_admin("archive-check")
@@ -140,7 +140,9 @@ def test_no_procedure_waits_for_an_overdue_copy(tmp_path):
 
 def test_wait_protected_and_close_ignore_an_overdue_copy(tmp_path):
     with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", copy_every=0.001) as db:
-        until(lambda: any("twice copy_every" in one.cause for one in db.status().problems), "it is overdue")
+        wait_until(
+            lambda: any("twice copy_every" in one.cause for one in db.status().problems), "it is overdue"
+        )
         db.put("t", "k", 1)
         db.wait_protected()
         assert "copy" in [problem.step for problem in db.status().problems]

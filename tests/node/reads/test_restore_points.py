@@ -16,7 +16,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable
 from neumann.node.node import Node
 from neumann.runtime import real_env
-from tests.support.nodes import config_of, one_node, put, until
+from tests.support.nodes import config_of, one_node, put
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

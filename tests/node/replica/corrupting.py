@@ -10,12 +10,8 @@ from neumann.format import frame, names, special
 from neumann.format.special import Marker
 from neumann.node.node import Node
 from neumann.storage.wal.verify import verify_segment
-from tests.support.nodes import (
-    Running,
-    leads,
-    until,
-    write_rows,
-)
+from tests.support.nodes import Running, leads, write_rows
+from tests.support.polling import until
 
 ROWS = 300
 

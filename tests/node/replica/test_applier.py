@@ -29,7 +29,8 @@ from neumann.node.replica.replica import make_core
 from neumann.runtime import real_env
 from neumann.storage.machine.state import MachineState
 from tests.node.replica.context import LoneContext
-from tests.support.nodes import config_of, one_node, put, unhandled_errors, until
+from tests.support.nodes import config_of, one_node, put, unhandled_errors
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

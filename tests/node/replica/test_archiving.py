@@ -28,17 +28,8 @@ from neumann.errors import (
 from neumann.node.node import Node
 from tests.node.replica.archiving import archive_in, archiving, settings
 from tests.node.replica.corrupting import flip, write_stale
-from tests.support.nodes import (
-    config_of,
-    configs_of,
-    is_formed,
-    leads,
-    one_node,
-    put,
-    start,
-    until,
-    write_rows,
-)
+from tests.support.nodes import config_of, configs_of, is_formed, leads, one_node, put, start, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

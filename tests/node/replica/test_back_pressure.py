@@ -17,7 +17,8 @@ from neumann.node.node import Node
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.responses import FutureSink
 from neumann.storage.store.store import COLD
-from tests.support.nodes import cluster, config_of, leads, one_node, put, until
+from tests.support.nodes import cluster, config_of, leads, one_node, put
+from tests.support.polling import until
 
 LIMIT = 20_000
 

@@ -34,9 +34,9 @@ from tests.support.nodes import (
     put,
     rounds,
     start,
-    until,
     write_rows,
 )
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -12,7 +12,8 @@ from neumann.errors import StorageFailed
 from neumann.format import node_files
 from neumann.node.replica.responses import end_all
 from neumann.storage.wal import TwoSlotFile
-from tests.support.nodes import config_of, leads, one_node, start, until, write_rows
+from tests.support.nodes import config_of, leads, one_node, start, write_rows
+from tests.support.polling import until
 
 
 def _failing(what: str, calls: list[str]) -> Any:

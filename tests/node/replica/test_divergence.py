@@ -20,7 +20,8 @@ from neumann.node.discovery.decision import Action, Decision
 from neumann.node.node import Node
 from neumann.node.replica.replica import Replica
 from neumann.storage.snapshot import install
-from tests.support.nodes import cluster, config_of, leads, one_node, start, until, write_rows
+from tests.support.nodes import cluster, config_of, leads, one_node, start, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

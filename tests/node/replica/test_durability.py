@@ -32,15 +32,8 @@ from neumann.node.replica.sync_mark import SyncMarkWriter
 from neumann.runtime import real_env
 from neumann.storage.wal import Log, LogFiles, Synced, TwoSlotFile
 from tests.node.replica.context import LoneContext
-from tests.support.nodes import (
-    configs_of,
-    is_formed,
-    leads,
-    start,
-    suspend_election_timeouts,
-    until,
-    write_rows,
-)
+from tests.support.nodes import configs_of, is_formed, leads, start, suspend_election_timeouts, write_rows
+from tests.support.polling import until
 
 BASE = LogPoint(0, 0, 1)
 

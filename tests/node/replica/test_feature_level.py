@@ -12,7 +12,8 @@ from neumann.format.limits import FEATURE_LEVEL
 from neumann.format.special import Marker
 from neumann.node.replica.replica import Replica
 from tests.format.examples import MANIFEST
-from tests.support.nodes import cluster, config_of, leads, one_node, until
+from tests.support.nodes import cluster, config_of, leads, one_node
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -15,17 +15,8 @@ from neumann.format.node_files import SyncMark, Vote
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.node.replica.opening import raise_floor
 from neumann.storage.wal.slots import TwoSlotFile
-from tests.support.nodes import (
-    Running,
-    cluster,
-    config_of,
-    keys_of,
-    leads,
-    one_node,
-    start,
-    until,
-    write_rows,
-)
+from tests.support.nodes import Running, cluster, config_of, keys_of, leads, one_node, start, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -19,7 +19,8 @@ from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.storage.snapshot import transfer
 from neumann.storage.snapshot.publish import list_published
-from tests.support.nodes import config_of, configs_of, keys_of, leads, one_node, start, until, write_rows
+from tests.support.nodes import config_of, configs_of, keys_of, leads, one_node, start, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

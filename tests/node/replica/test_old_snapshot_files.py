@@ -12,7 +12,8 @@ import pytest
 from neumann.env.disk import RealDisk
 from neumann.node.replica import scrub
 from tests.node.replica.corrupting import flip, scrubbed, tables
-from tests.support.nodes import config_of, one_node, until, write_rows
+from tests.support.nodes import config_of, one_node, write_rows
+from tests.support.polling import until
 
 DAY_S = 86_400
 

@@ -11,7 +11,8 @@ import pytest
 
 from neumann.format.frame import Frame
 from neumann.format.message import Append
-from tests.support.nodes import cluster, leads, start, until, write_rows
+from tests.support.nodes import cluster, leads, start, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

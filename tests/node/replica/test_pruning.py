@@ -19,7 +19,8 @@ from neumann.node.status import verdict
 from neumann.runtime import real_env
 from neumann.storage.snapshot.publish import publish
 from tests.storage.snapshot.published import snapshot
-from tests.support.nodes import cluster, config_of, leads, one_node, put, until, write_rows
+from tests.support.nodes import cluster, config_of, leads, one_node, put, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -27,7 +27,8 @@ from neumann.node.replica.replica import Replica
 from neumann.runtime import real_env
 from neumann.storage.snapshot import publish
 from neumann.storage.store.memtable import FrozenMemtable
-from tests.support.nodes import config_of, one_node, put, rounds, until
+from tests.support.nodes import config_of, one_node, put, rounds
+from tests.support.polling import until
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration

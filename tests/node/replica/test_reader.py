@@ -33,7 +33,8 @@ from neumann.storage.store.store import LsmTree
 from tests.node.replica.context import LoneContext
 from tests.raft.build import core_with, frames, make_durable, vote_reply
 from tests.raft.harness import ELECTION_TICKS
-from tests.support.nodes import Running, cluster, leads, put, until, write_rows
+from tests.support.nodes import Running, cluster, leads, put, write_rows
+from tests.support.polling import until
 from tests.support.rows import HISTORY, manifest_of
 
 ROW = row_key("t", "a")

@@ -20,7 +20,8 @@ from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.repair import Repair, _CorruptFile
 from neumann.runtime import real_env
 from tests.node.replica.corrupting import flip, tables, with_a_snapshot
-from tests.support.nodes import TIMEOUT_S, cluster, leads, until
+from tests.support.nodes import TIMEOUT_S, cluster, leads
+from tests.support.polling import until
 
 
 class _AtOnce:

@@ -14,7 +14,8 @@ from neumann.env import File
 from neumann.env.disk import RealDisk
 from neumann.node.replica import archiving
 from neumann.runtime import real_env
-from tests.support.nodes import config_of, one_node, put, unhandled_errors, until
+from tests.support.nodes import config_of, one_node, put, unhandled_errors
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -16,7 +16,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt
 from neumann.format import names
 from neumann.node.replica import archiving
-from tests.support.nodes import config_of, configs_of, is_formed, leads, one_node, start, until, write_rows
+from tests.support.nodes import config_of, configs_of, is_formed, leads, one_node, start, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -10,7 +10,8 @@ import pytest
 from neumann.errors import DiskFull
 from neumann.node.node import Node
 from neumann.node.status import verdict
-from tests.support.nodes import cluster, leads, put, until, write_rows
+from tests.support.nodes import cluster, leads, put, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

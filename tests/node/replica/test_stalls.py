@@ -25,7 +25,8 @@ from neumann.format.command import ABSENT, encode_put, pack_value, row_key
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.storage.store.store import COLD
-from tests.support.nodes import TIMEOUT_S, Running, configs_of, is_formed, leads, put, start, until
+from tests.support.nodes import TIMEOUT_S, Running, configs_of, is_formed, leads, put, start
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 

@@ -18,7 +18,8 @@ from neumann.node.node import Node
 from neumann.storage.store import manifests
 from neumann.storage.store.checkpoint import _Merge
 from tests.node.replica.corrupting import flip, scrubbed
-from tests.support.nodes import cluster, config_of, keys_of, leads, one_node, start, until, write_rows
+from tests.support.nodes import cluster, config_of, keys_of, leads, one_node, start, write_rows
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 
