@@ -1,6 +1,6 @@
-"""Benchmarks: one file for each question, measured beside etcd in alternating rounds.
+"""Benchmarks, measured beside a peer in alternating rounds. scripts/bench runs them.
 
-A question is a module of this package with a `measure(stage) -> Result`, and a first line that says what it
-measures. `harness/` has what they share. The load comes from `loadgen/`, a Go program that speaks to both
-sides. scripts/bench runs them.
+A benchmark is a row of `cluster_loads.py`, or a module with a `measure(stage)` and a docstring of one line.
+Its name must be in a group of `catalog.py`. `harness/` has what they share. The load on a cluster comes from
+`loadgen/`, a Go program that speaks to both sides.
 """

@@ -1,53 +1,47 @@
-"""`scripts/bench [NAME ...] [--quick] [--json FILE]`: runs questions, and prints the ratios first."""
+"""`scripts/bench [NAME ...] [--quick] [--json FILE]`: runs benchmarks, and prints the ratios first."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import importlib
 import json
 import os
-import pkgutil
 import shutil
 import signal
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Protocol
 
-import bench
+from bench.catalog import GROUPS, MAIN, WITH_AGAINST, Benchmark, benchmarks
+from bench.harness.compare import Result
 from bench.harness.load import LoadFailed, Missing
 from bench.harness.machine import describe
+from bench.harness.measured import Measured
 from bench.harness.stage import OURS, THEIRS, Stage
 from tests.released.releases import RELEASED
 from tests.support.environment import isolate
 from tests.support.process import StartFailed
 
 FAILURES = (LoadFailed, StartFailed, OSError)  # a TimeoutError is an OSError
-"""The errors of a question that may succeed on another machine."""
-CLUSTER_LOADS = ("put_single", "put_pipelined", "put_connections", "bulk_load", "http_kv", "get_linearizable")
-"""The benchmarks in which `--against` replaces etcd with an earlier release."""
-MAIN = (*CLUSTER_LOADS, "put_open_loop", "point_get", "restore", "idle")
-"""What `--quick` asks without a name. These take less than five minutes together."""
+"""The errors of a benchmark that may succeed on another machine."""
 
 
-def questions() -> dict[str, Any]:
-    """Modules of this package that measure something, by name."""
-    names = [found.name for found in pkgutil.iter_modules(bench.__path__) if not found.name.startswith("_")]
-    modules = {name: importlib.import_module(f"bench.{name}") for name in names}
-    return {name: module for name, module in modules.items() if hasattr(module, "measure")}
+def listing(known: dict[str, Benchmark]) -> str:
+    lines = []
+    for heading, names in GROUPS.items():
+        lines += ["", f"{heading}:", *(f"  {name:24} {known[name].description}" for name in names)]
+    return "\n".join(lines)
 
 
-def arguments(known: dict[str, Any]) -> argparse.Namespace:
-    meanings = "\n".join(f"  {name:24} {module.__doc__.splitlines()[0]}" for name, module in known.items())
+def arguments(known: dict[str, Benchmark]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
-        description=f"Measure neumann, beside others where there are such.\n\n{meanings}",
+        description=f"Measure neumann, beside a peer where there is one.\n{listing(known)}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "names", nargs="*", metavar="NAME", help="questions; without one all, or with --quick the main ones"
+        "names", nargs="*", metavar="NAME", help="default: all, or with --quick the main ones"
     )
     parser.add_argument(
         "--quick", action="store_true", help="two rounds of 2 s, not three of 5 s, and small stores"
@@ -59,7 +53,7 @@ def arguments(known: dict[str, Any]) -> argparse.Namespace:
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep and reuse busy_store's repositories")
     parser.add_argument("--prepare", action="store_true", help="with --keep: only create them")
     parser.add_argument(
-        "--against", choices=RELEASED, metavar="VERSION", help="compare with this release instead of etcd"
+        "--against", choices=RELEASED, metavar="VERSION", help="compare with this earlier release"
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results there as well")
     parser.add_argument("--only", choices=(OURS, THEIRS), help="measure one side, for finding things out")
@@ -67,11 +61,11 @@ def arguments(known: dict[str, Any]) -> argparse.Namespace:
     parser.add_argument("--directory", type=Path, help="for data (the system's temporary one)")
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in known]:
-        parser.error(f"no question is called {unknown[0]!r}; there are {', '.join(known)}")
+        parser.error(f"no benchmark is called {unknown[0]!r}; --help lists them")
     if options.prepare and not (options.keep and options.names == ["busy_store"]):
         parser.error("--prepare needs busy_store and --keep DIR")
-    if options.against and not (options.names and set(options.names) <= set(CLUSTER_LOADS)):
-        parser.error(f"--against works only with these benchmarks: {', '.join(CLUSTER_LOADS)}")
+    if options.against and not (options.names and set(options.names) <= set(WITH_AGAINST)):
+        parser.error(f"--against works only with these benchmarks: {', '.join(WITH_AGAINST)}")
     return options
 
 
@@ -88,7 +82,7 @@ def exit_on_signal(number: int, _frame: object) -> None:
 
 
 def main() -> int:
-    known = questions()
+    known = benchmarks()
     options = arguments(known)
     # An installed program has its bytecode. Without it, most of a short command's time is compilation.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -115,44 +109,28 @@ def main() -> int:
         machine = describe(root)
         if machine["file_system"] == "tmpfs":
             print(f"bench: {root} is in memory: fdatasync costs nothing; see --directory", file=sys.stderr)
-        answers = Answers(options.json)
-        every = [name for name, module in known.items() if not hasattr(module, "PART_OF")]
+        report = Report(options.json)
+        every = [name for name, one in known.items() if not one.is_part_of_another]
         for name in options.names or (MAIN if options.quick else every):
-            answers.ask(name, known[name].measure, stage)
+            report.run(name, known[name].measure, stage)
     finally:
         shutil.rmtree(root, ignore_errors=True)
-    print_results(answers.results, machine)
-    for line in answers.failures:
+    print_results(report.results, machine)
+    for line in report.failures:
         print(f"bench: {line}", file=sys.stderr)
-    return 1 if answers.failures or not answers.results else 0
+    return 1 if report.failures or not report.results else 0
 
 
-class Answer(Protocol):
-    """The result of a question: a compare.Result or a measured.Measured."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def ratio(self) -> float | None: ...
-
-    def to_json(self) -> dict[str, Any]: ...
-
-    def ratio_line(self) -> str: ...
-
-    def lines(self) -> list[str]: ...
-
-
-class Answers:
-    """The results so far; `file` always has all of them. A question that fails does not lose the others."""
+class Report:
+    """The results so far; `file` always has all of them. A benchmark that fails does not lose the others."""
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
-        self.results: list[Answer] = []
+        self.results: list[Result | Measured] = []
         self.failures: list[str] = []
 
-    def ask(self, name: str, measure: Callable[[Stage], Answer], stage: Stage) -> None:
-        """Measure a question. If its programs are not installed, skip it with one line."""
+    def run(self, name: str, measure: Callable[[Stage], Result | Measured], stage: Stage) -> None:
+        """Measure a benchmark. If its programs are not installed, skip it with one line."""
         try:
             self.results.append(measure(stage))
         except Missing as error:
@@ -164,7 +142,7 @@ class Answers:
             self._file.write_text(json.dumps([one.to_json() for one in self.results], indent=2) + "\n")
 
 
-def print_results(results: Sequence[Answer], machine: dict[str, object]) -> None:
+def print_results(results: Sequence[Result | Measured], machine: dict[str, object]) -> None:
     """Print the ratios, then each side's medians, then the machine."""
     for result in results:
         if result.ratio is not None:

@@ -1,1 +1,1 @@
-"""What the questions share: the peer, the load generator, the rounds, the report."""
+"""What the benchmarks share: the peer, the load generator, the rounds, the report."""

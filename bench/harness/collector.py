@@ -1,4 +1,4 @@
-"""Python's garbage collector as a node's process sets it, for questions that run the product in process."""
+"""Python's garbage collector as a node's process sets it, for benchmarks that run the product in process."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ def shuffled(rows: int, seed: int = 1) -> list[int]:
 
 
 def fill_peer(kind: peers.Kind, directory: Path, rows: int, cache_bytes: int) -> None:
-    """Fill another store, unless an earlier question did."""
+    """Fill another store, unless an earlier benchmark did."""
     if not directory.exists():
         store = kind(directory, cache_bytes)
         store.put_all(plain_rows(rows))
@@ -105,7 +105,7 @@ def overlapping_tables(directory: Path, count: int, rows: int) -> list[str]:
 
 
 def shared_store(root: Path, rows: int) -> tuple[Path, Manifest]:
-    """The same for questions that only read. It is made once for each size, below `root`."""
+    """The same for benchmarks that only read. It is made once for each size, below `root`."""
     directory = root / f"filled-{rows}"
     if not directory.exists():
         progress(f"filling a store with {rows:,} rows")

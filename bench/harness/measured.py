@@ -1,4 +1,4 @@
-"""A question with its own named figures: how they become a ratio, JSON, and lines for people.
+"""A benchmark with its own named figures: how they become a ratio, JSON, and lines for people.
 
 compare.py is for a load on two clusters. This is for everything else: one side alone at two sizes, or our
 library beside another one. A round is measured completely before the next one begins. The ratio is the median

@@ -1,4 +1,4 @@
-"""How a question is measured: how long, in which directory, and which sides take part."""
+"""How a benchmark is measured: how long, in which directory, and which sides take part."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ OURS, THEIRS = "ours", "theirs"
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """The options of a run. Each question makes its own directories under `root`."""
+    """The options of a run. Each benchmark makes its own directories under `root`."""
 
     root: Path
     rounds: int = 3
@@ -23,7 +23,7 @@ class Stage:
     profile: Path | None = None
     """The directory for a cProfile of each node's loop; the figures of such a run don't count."""
     quick: bool = False
-    """Also use smaller stores, where a question is about sizes."""
+    """Also use smaller stores, where a benchmark is about sizes."""
     large: bool = False
     """Also use the largest stores."""
     megabytes: int | None = None

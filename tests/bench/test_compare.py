@@ -1,4 +1,4 @@
-"""How rounds become a ratio, and which questions exist."""
+"""How rounds become a ratio, and which benchmarks exist."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from bench.__main__ import Answers, questions
+import bench
+from bench.__main__ import Report
+from bench.catalog import benchmarks
 from bench.harness.compare import Result
 from bench.harness.load import Figures, LoadFailed, Missing
 from bench.harness.stage import OURS, THEIRS, Stage
@@ -51,7 +53,7 @@ def test_the_json_of_a_result() -> None:
 @pytest.mark.parametrize(
     "failure", [LoadFailed("wrong answer"), StartFailed("n1 ended"), TimeoutError("slow")]
 )
-def test_a_question_that_fails_loses_no_other(tmp_path: Path, failure: Exception) -> None:
+def test_a_benchmark_that_fails_loses_no_other(tmp_path: Path, failure: Exception) -> None:
     def fails(_: Stage) -> Result:
         raise failure
 
@@ -59,14 +61,14 @@ def test_a_question_that_fails_loses_no_other(tmp_path: Path, failure: Exception
         raise Missing("golang-go")
 
     file = tmp_path / "out.json"
-    answers = Answers(file)
+    report = Report(file)
     stage = Stage(tmp_path)
-    answers.ask("a", lambda _: Result("a", "rate", "etcd", ({OURS: figures(1)},)), stage)
-    answers.ask("b", fails, stage)
-    answers.ask("c", lacks, stage)
-    answers.ask("d", lambda _: Result("d", "rate", "etcd", ({OURS: figures(1)},)), stage)
+    report.run("a", lambda _: Result("a", "rate", "etcd", ({OURS: figures(1)},)), stage)
+    report.run("b", fails, stage)
+    report.run("c", lacks, stage)
+    report.run("d", lambda _: Result("d", "rate", "etcd", ({OURS: figures(1)},)), stage)
     assert [one["name"] for one in json.loads(file.read_text())] == ["a", "d"]
-    assert answers.failures == [f"b failed: {failure}"]
+    assert report.failures == [f"b failed: {failure}"]
 
 
 def test_one_side_alone_has_no_ratio() -> None:
@@ -76,12 +78,13 @@ def test_one_side_alone_has_no_ratio() -> None:
     assert result.to_json()["ours"] is None
 
 
-@pytest.mark.parametrize("name", questions())
-def test_a_question_says_what_it_measures(name: str) -> None:
-    meaning = questions()[name].__doc__.splitlines()
+@pytest.mark.parametrize("name", benchmarks())
+def test_a_benchmark_says_what_it_measures(name: str) -> None:
+    meaning = benchmarks()[name].description.splitlines()
     assert len(meaning) == 1 and meaning[0].endswith(".")
 
 
-def test_the_questions() -> None:
-    asked = {"put_pipelined", "put_single", "put_connections", "get_linearizable", "bulk_load", "http_kv"}
-    assert asked <= questions().keys()
+def test_every_module_that_measures_is_in_the_catalog() -> None:
+    files = Path(bench.__file__).parent.glob("*.py")
+    measuring = {file.stem for file in files if "\ndef measure(" in file.read_text()}
+    assert measuring and measuring <= benchmarks().keys()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.__main__ import questions
+from bench.catalog import benchmarks
 from tests.support import programs
 from tests.support.pages import DOCS, blocks
 
@@ -20,7 +20,7 @@ PAGE = DOCS / "internals/performance.md"
 
 def test_every_benchmark_is_named() -> None:
     named = re.findall(r"^\| (\w+) \|", PAGE.read_text(), re.MULTILINE)
-    assert sorted(name for name in named if name != "name") == sorted(questions())
+    assert sorted(name for name in named if name != "name") == sorted(benchmarks())
 
 
 @pytest.mark.release

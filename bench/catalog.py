@@ -1,0 +1,82 @@
+"""Every benchmark by its name, in the groups that `scripts/bench --help` prints."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from bench.cluster_loads import CLUSTER_LOADS
+from bench.harness.compare import Result
+from bench.harness.measured import Measured
+from bench.harness.stage import Stage
+
+_MAIN_LOADS = ("put_single", "put_pipelined", "put_connections", "bulk_load", "http_kv", "get_linearizable")
+MAIN = (*_MAIN_LOADS, "put_open_loop", "point_get", "restore", "idle")
+"""What `--quick` runs without a name. These take less than five minutes together."""
+WITH_AGAINST = (*_MAIN_LOADS, "aged_store", "busy_store", "index_memory", "sql_filter")
+"""The benchmarks that can measure an earlier release too. In a load on a cluster, it replaces etcd."""
+
+GROUPS = {
+    "main benchmarks": MAIN,
+    "compared with etcd": ("put_python_client", "transact", "transact_16", "queue", "lock", "failover"),
+    "a shared store, compared with sqlite3 and others": (
+        "shared",
+        "shared_calls",
+        "ycsb",
+        "find",
+        "sql_filter",
+        "queue_shared",
+    ),
+    "memory and disk space": ("memory", "aged_store", "small_volume"),
+    "backup and recovery": ("backup", "store_size", "aged_repository", "undo", "busy_store", "litestream"),
+    "variants of the workloads above": (
+        "put_pipelined_python",
+        "put_pipelined_pysyncobj",
+        "put_pipelined_tls",
+        "get_linearizable_tls",
+        "put_calls",
+        "put_steps",
+        "queue_16",
+        "embedded",
+    ),
+    "costs that must not grow with size, age or clients": (
+        "snapshot_cost",
+        "start",
+        "queue_age",
+        "deleted_rows",
+        "log_size",
+        "long_reads",
+        "crowd",
+        "watchers",
+        "many_starts",
+    ),
+    "the storage engine": ("scan", "merge", "write_amplification", "index_memory"),
+    "repositories and repairs": (
+        "s3_requests",
+        "delete_markers",
+        "archive_lag",
+        "rpo",
+        "incremental",
+        "revert",
+        "field_history",
+        "old_row",
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Benchmark:
+    description: str
+    measure: Callable[[Stage], Result | Measured]
+    is_part_of_another: bool = False
+
+
+def benchmarks() -> dict[str, Benchmark]:
+    loads = {one.name: Benchmark(one.description, one.measure) for one in CLUSTER_LOADS}
+    return {name: loads.get(name) or _from_module(name) for names in GROUPS.values() for name in names}
+
+
+def _from_module(name: str) -> Benchmark:
+    module = importlib.import_module(f"bench.{name}")
+    return Benchmark(module.__doc__ or "", module.measure, hasattr(module, "PART_OF"))

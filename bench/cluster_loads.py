@@ -1,0 +1,98 @@
+"""The benchmarks that put one load on two clusters in turn."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from bench.harness.compare import Result, compare
+from bench.harness.etcd import Etcd
+from bench.harness.load import Load
+from bench.harness.neumann import Closed, Neumann, WithoutSnapshots, WithoutTls
+from bench.harness.pysyncobj import PySyncObj, require_pysyncobj
+from bench.harness.side import Kind
+from bench.harness.stage import Stage
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterLoad:
+    name: str
+    description: str
+    load: Load
+    figure: str = "rate"
+    peer: Kind = Etcd
+    ours: Kind = Neumann
+
+    def measure(self, stage: Stage) -> Result:
+        if self.peer is PySyncObj:
+            require_pysyncobj()  # Our side alone would only repeat put_pipelined.
+        return compare(stage, self.name, self.load, self.figure, self.peer, self.ours)
+
+
+_PUTS = Load("put", connections=8, outstanding=32)
+_GETS = Load("get", connections=8, outstanding=32)
+
+CLUSTER_LOADS = (
+    ClusterLoad(
+        "put_single",
+        "Latency of a put where one client waits for each: 1 connection x 1 outstanding.",
+        Load("put", connections=1, outstanding=1),
+        figure="p50_ms",
+    ),
+    ClusterLoad(
+        "put_pipelined",
+        "Rate of puts: 8 connections x 32 outstanding, 100-byte values, 10,000 keys, snapshots on.",
+        _PUTS,
+    ),
+    ClusterLoad(
+        "put_connections",
+        "Rate of puts without pipelining: 256 connections x 1 outstanding.",
+        Load("put", connections=256, outstanding=1),
+    ),
+    ClusterLoad(
+        "bulk_load",
+        "Rows a second in atomic batches of 100: 4 connections x 4 outstanding.",
+        Load("bulk", connections=4, outstanding=4),
+    ),
+    ClusterLoad(
+        "http_kv",
+        "Rate of HTTP requests, PUT or GET at random: 64 keep-alive connections over all three nodes.",
+        Load("mixed", connections=64, outstanding=1, http=True),
+    ),
+    ClusterLoad(
+        "get_linearizable",
+        "Rate of linearizable gets of present keys: 8 connections x 32 outstanding, warm.",
+        _GETS,
+    ),
+    ClusterLoad(
+        "put_open_loop",
+        "p99 of a put at a steady 10,000 a second while snapshots are made, beside neumann without them.",
+        Load("put", connections=8, outstanding=4096, rate=10_000),
+        figure="p99_ms",
+        peer=WithoutSnapshots,
+    ),
+    ClusterLoad(
+        "put_pipelined_python",
+        "put_pipelined with our load from a raw Python client instead of the Go one (etcd's stays Go).",
+        replace(_PUTS, python_client=True),
+    ),
+    ClusterLoad(
+        "put_pipelined_pysyncobj",
+        "put_pipelined beside PySyncObj, which syncs nothing and has its clients in the leader's process.",
+        _PUTS,
+        peer=PySyncObj,
+    ),
+    ClusterLoad(
+        "put_pipelined_tls",
+        "put_pipelined with TLS on every connection, beside the same without it.",
+        _PUTS,
+        peer=WithoutTls,
+        ours=Closed,
+    ),
+    ClusterLoad(
+        "get_linearizable_tls",
+        "get_linearizable with TLS on every connection, beside the same without it.",
+        _GETS,
+        peer=WithoutTls,
+        ours=Closed,
+    ),
+)
