@@ -1,4 +1,4 @@
-"""Disk space of a store of 44 MB after 15 updates of each row and mass deletes, beside 0.7.0 and RocksDB."""
+"""Disk space of a store of 44 MB after 15 updates of each row and mass deletes, beside RocksDB."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from bench.harness.stage import OURS, THEIRS, Stage
 from bench.harness.ycsb_workloads import RECORD_BYTES
 from tests.released.releases import ROOT
 
-_BASELINE = "0.7.0"
 _MEGABYTES, _QUICK_MEGABYTES, _LARGE_MEGABYTES = 44, 11, 220
 _DISTRIBUTIONS = ("uniform", "zipfian")
 _PHASES = {
@@ -43,17 +42,19 @@ def measure(stage: Stage) -> Measured:
     ours = age("neumann", "neumann", ROOT) if OURS in stage.sides else {}
     others = {}
     if THEIRS in stage.sides:
-        others[_BASELINE] = age(_BASELINE, "neumann", baseline.install(stage.root, _BASELINE).directory)
+        if stage.against:
+            release = baseline.install(stage.root, stage.against)
+            others[stage.against] = age(stage.against, "neumann", release.directory)
         if "rocksdict" in peers.installed():
             others["RocksDB"] = age("RocksDB", "rocksdb", ROOT)
-    return _result(ours, others)
+    return _result(ours, others, stage.against)
 
 
-def _result(ours: dict[str, float], others: dict[str, dict[str, float]]) -> Measured:
-    if ours and others:
+def _result(ours: dict[str, float], others: dict[str, dict[str, float]], against: str | None) -> Measured:
+    if ours and against in others:
         for keys in _DISTRIBUTIONS:
             written = f"{keys}_written_per_byte"
-            ours[f"{keys}_written_ratio"] = ours[written] / others[_BASELINE][written]
+            ours[f"{keys}_written_ratio"] = ours[written] / others[against][written]
     meanings = {
         f"{size}_{phase}": f"the {what} of a fresh load, {when}"
         for size, what in _SIZES.items()
@@ -62,7 +63,7 @@ def _result(ours: dict[str, float], others: dict[str, dict[str, float]]) -> Meas
         "directory_worst": "the data directory of a fresh load, worst age",
         "unpinned_worst": "the same without the snapshots of the backups",
         "written_per_byte": "the bytes of the updates are written to disk",
-        "written_ratio": f"the bytes that {_BASELINE} writes during the updates",
+        "written_ratio": f"the bytes that {against} writes during the updates",
     }
     for name in meanings:
         for figures in (ours, *others.values()):

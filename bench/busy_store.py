@@ -1,4 +1,4 @@
-"""Recovery of a busy shop of 300,000 orders, beside 0.8.0 and Litestream; with --large, of 3,000,000."""
+"""Recovery of a busy shop of 300,000 orders, beside Litestream; with --large, of 3,000,000."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.support import bucket as buckets
 from tests.support.cluster import BIN
 from tests.support.shop import ORDERS, WRITES_PER_VISIT
 
-_BASELINE = "0.8.0"
 _ROWS, _LARGE_ROWS = 300_000, 3_000_000
 _RECORDED_VISITS = 2000
 _QUICK_DIVISOR = 30
 """With --quick, the store and `backup_log_bytes` are this many times smaller."""
 _QUICK_VISITS = 300
 _MEANINGS = {
-    "planned_ratio": f"the worst recovery time of {_BASELINE}, downtime of a planned deployment",
+    "planned_ratio": "the worst recovery time, downtime of a planned deployment",
+    "against_ratio": "as fast as the earlier release, restore of the longest log",
     "limited_litestream_ratio": "as fast as Litestream, restore of the longest log with a limit of 32 MiB",
     "litestream_ratio": "as fast as Litestream, restore of the longest log with default settings",
     "writers_ratio": "the CPU time of `history TABLE` for each write, list of writers",
@@ -65,20 +65,21 @@ def measure(stage: Stage) -> Measured:
     sizes = shop.sizes | {"longest_log_writes": longest.writes}
     rounds: list[Round] = [{OURS: sizes | shop_costs.figures(shop)}]
     if stage.prepare:
-        return Measured.of_ratios("busy_store", _MEANINGS, rounds, _BASELINE)
+        return Measured.of_ratios("busy_store", _MEANINGS, rounds, stage.against or "")
 
     scratch = stage.root / "busy_store"
     releases = [(OURS, ROOT)]
-    if THEIRS in stage.sides:
-        releases.append((THEIRS, install(stage.root, _BASELINE).directory))
+    if stage.against and THEIRS in stage.sides:
+        releases.append((THEIRS, install(stage.root, stage.against).directory))
     deployment = shop_deployment.measure(root / GROWN, scratch, rows, visits)
     rounds.append({OURS: deployment})
     tell("busy_store", 1, 1, rounds[-1])
     for number in range(1, stage.rounds + 1):
         sides = _restores(shop, releases if number % 2 else releases[::-1], scratch)
         figures = sides[OURS]
+        figures["planned_ratio"] = deployment["planned_downtime_s"] / figures["longest_restore_s"]
         if THEIRS in sides:
-            figures["planned_ratio"] = deployment["planned_downtime_s"] / sides[THEIRS]["longest_restore_s"]
+            figures["against_ratio"] = sides[THEIRS]["longest_restore_s"] / figures["longest_restore_s"]
         if replica is not None:
             used = shop_sqlite.restore(replica, scratch, visits)
             figures |= {
@@ -93,7 +94,7 @@ def measure(stage: Stage) -> Measured:
         progress("busy_store: diffs, histories and a running node")
         rounds.append({OURS: _diff(shop, RECORDED, scratch) | _diff(shop, LONGEST, scratch)})
         rounds.append({OURS: _histories(shop) | shop_node.measure(root / NO_LOG, scratch, rows)})
-    return Measured.of_ratios("busy_store", _MEANINGS, rounds, _BASELINE)
+    return Measured.of_ratios("busy_store", _MEANINGS, rounds, stage.against or "")
 
 
 def _litestream_replica(root: Path, rows: int, visits: int) -> Path | None:

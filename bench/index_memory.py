@@ -1,4 +1,4 @@
-"""The memory of an index of `find` on a UUID, and the CPU time of its build and updates, beside 0.7.0."""
+"""The memory of an index of `find` on a UUID, and the CPU time of its build and updates."""
 
 from __future__ import annotations
 
@@ -7,17 +7,19 @@ from bench.harness.measured import Measured, rate_ratio, tell
 from bench.harness.stage import OURS, THEIRS, Stage
 from tests.released.releases import ROOT
 
-_BASELINE = "0.7.0"
 _ROWS, _ROWS_QUICK = 500_000, 100_000
 
 
 def measure(stage: Stage) -> Measured:
     rows = _ROWS_QUICK if stage.quick else _ROWS
-    releases = {OURS: ROOT, THEIRS: install(stage.root, _BASELINE).directory}
+    releases = {OURS: ROOT} if OURS in stage.sides else {}
+    if stage.against and THEIRS in stage.sides:
+        releases[THEIRS] = install(stage.root, stage.against).directory
     rounds = []
     for number in range(1, stage.rounds + 1):
-        one = {side: run_module(releases[side], "bench.harness.uuid_index", rows) for side in stage.sides}
+        one = {side: run_module(releases[side], "bench.harness.uuid_index", rows) for side in releases}
         rounds.append(one)
         tell("index_memory", number, stage.rounds, one)
-    meaning = f"resident memory of an index on a UUID over that of {_BASELINE}"
-    return Measured("index_memory", meaning, tuple(rounds), rate_ratio("resident_bytes_per_row"), _BASELINE)
+    peer = stage.against or ""
+    meaning = f"resident memory of an index on a UUID over that of {peer}"
+    return Measured("index_memory", meaning, tuple(rounds), rate_ratio("resident_bytes_per_row"), peer)

@@ -1,4 +1,4 @@
-"""Filters and a small join of `db.query`: scans beside sqlite3, and with indexes also beside 0.7.0."""
+"""Filters and a small join of `db.query`, with and without indexes, beside sqlite3."""
 
 from __future__ import annotations
 
@@ -28,13 +28,12 @@ _FILTERS = {
     "number": ("id", "= 77"),
 }
 """Named by what they select. A number cannot be found without decoding every row."""
-_BASELINE = "0.7.0"
 _RATIOS = (
-    ("indexed_filter_over_baseline", f"rate of a filter with an index over that of {_BASELINE}"),
-    ("small_join_over_baseline", f"rate of a small join with an index over that of {_BASELINE}"),
+    ("indexed_filter_over_baseline", "rate of a filter with an index over that of the earlier release"),
+    ("small_join_over_baseline", "rate of a small join with an index over that of the earlier release"),
     (
         "writes_beside_statement_over_baseline",
-        f"rate of writes during a long statement over that of {_BASELINE}",
+        "rate of writes during a long statement over that of the earlier release",
     ),
     ("indexed_filter_over_sqlite", "rate of that filter over that of sqlite3 with an index"),
     ("small_join_over_sqlite", "rate of that join over that of sqlite3 with an index"),
@@ -68,16 +67,20 @@ def measure(stage: Stage) -> Measured:
 
 
 def _with_indexes(stage: Stage, rows: int) -> dict[str, dict[str, float]]:
-    releases = {OURS: ROOT, "baseline": install(stage.root, _BASELINE).directory}
-    ours, baseline = (
-        run_module(release, indexed_sql.__name__, stage.root / f"indexed-{name}", rows, stage.seconds)
-        for name, release in releases.items()
-    )
-    theirs = indexed_sql.sqlite_rates(stage.root / "indexed.sqlite", rows)
-    for name, rates in (("baseline", baseline), ("sqlite", theirs)):
+    def rates_of(name: str, release: Path) -> dict[str, float]:
+        return run_module(release, indexed_sql.__name__, stage.root / f"indexed-{name}", rows, stage.seconds)
+
+    def add_peer(side: str, name: str, rates: dict[str, float]) -> None:
+        sides[side] = rates
         for figure, rate in rates.items():
-            ours[f"{figure.removesuffix('_per_s')}_over_{name}"] = ours[figure] / rate
-    return {OURS: ours, THEIRS: theirs, _BASELINE: baseline}
+            sides[OURS][f"{figure.removesuffix('_per_s')}_over_{name}"] = sides[OURS][figure] / rate
+
+    sides = {OURS: rates_of(OURS, ROOT)}
+    if stage.against:
+        release = install(stage.root, stage.against).directory
+        add_peer(stage.against, "baseline", rates_of("baseline", release))
+    add_peer(THEIRS, "sqlite", indexed_sql.sqlite_rates(stage.root / "indexed.sqlite", rows))
+    return sides
 
 
 def _fill(db: neumann.sync.Store, orders: Sequence[dict[str, Any]]) -> None:

@@ -33,4 +33,4 @@ class Stage:
     prepare: bool = False
     """Only create those repositories."""
     against: str | None = None
-    """An earlier release that replaces the usual peer of a load on a cluster."""
+    """An earlier release to measure too. In a load on a cluster, it replaces the usual peer."""

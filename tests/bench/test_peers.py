@@ -75,7 +75,7 @@ def test_ycsb(tmp_path_factory):
 
 @pytest.mark.release
 def test_aged_store(tmp_path):
-    figures = aged_store.measure(Stage(tmp_path, quick=True)).to_json()
+    figures = aged_store.measure(Stage(tmp_path, quick=True, against="0.7.0")).to_json()
     assert figures["theirs"]["0.7.0_backup_worst"] > 3
     assert figures["ours"]["tables_compacted"] <= 1.1 and figures["ours"]["backup_compacted"] <= 1.1
     assert figures["ours"]["written_ratio"] > 0
