@@ -34,7 +34,7 @@ from neumann.backup.restore.plan import (
     check_repository_alone,
     verify_base,
 )
-from neumann.backup.restore.sibling_snapshots import plan_with_sibling
+from neumann.backup.restore.sibling_snapshots import plan_with_sibling, with_nearer_base
 from neumann.env.interfaces import Env
 from neumann.errors import AccessDenied, ArchiveGap, BadInput, Corrupt, NeumannError, RefusedByState
 from neumann.format import names
@@ -91,7 +91,7 @@ def planned_restore(
     ):
         way = plan_with_sibling(env.backends, finder, resolved)
         _refuse_contradicted_backup(request, way)
-        plan = with_destination(env, way, destination)
+        plan = with_nearer_base(env, with_destination(env, way, destination))
         plan.require_space()
         if dry_run:
             check_repository_alone(plan)

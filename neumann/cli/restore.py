@@ -174,7 +174,7 @@ def _run(
         if plan.set_aside_bytes and sys.stdin.isatty():
             call.confirm("Continue?", yes)
         report = _execute(env, plan, roster, call)
-        if report.plan.corrupt:  # the copy found corruption, so the printed plan is out of date
+        if report.plan.path.snapshot != plan.path.snapshot:  # the printed snapshot could not be copied
             summary = plan_json(report.plan, roster.notes)
             for line in plan_lines(summary):
                 call.note(line)

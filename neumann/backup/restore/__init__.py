@@ -11,7 +11,7 @@ losses.py         known losses, which a restore of `latest` does not need
 clock_errors.py   unreliable timestamps
 entries.py        describes the entries around a target
 plan.py           the request, and the way to its target
-sibling_snapshots.py  falls back on the snapshots/ beside a --wal-dir
+sibling_snapshots.py  uses the snapshots/ beside a --wal-dir
 notes.py          what a plan tells the operator
 destination.py    the directory and node of a restore, and what it will do to them
 execute.py        executes a plan

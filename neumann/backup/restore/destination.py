@@ -102,6 +102,8 @@ class RestorePlan(Plan):
     set_aside_bytes: int
     needed_bytes: int
     free_bytes: int
+    fallback: RestorePlan | None = None
+    """The plan for the same state that is executed if this one's snapshot cannot be copied."""
 
     @property
     def fingerprint(self) -> bytes:

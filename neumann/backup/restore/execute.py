@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog, log_end
@@ -310,7 +311,14 @@ def _stage_base(
 ) -> tuple[RestorePlan, list[Original]]:
     destination = plan.destination
     reuse = destination.reused_directories(env.disk)
-    used, copied = copy_base(env, plan, directory, destination.root, reuse, copying)
+    try:
+        used, copied = copy_base(env, plan, directory, destination.root, reuse, copying)
+    except (NeumannError, OSError) as error:
+        if plan.fallback is None:
+            raise
+        env.disk.remove_tree(directory)
+        notes = (*plan.fallback.notes, f"{plan.path.snapshot.directory} is not used: {error}")
+        return _stage_base(env, replace(plan.fallback, notes=notes), directory, copying)
     return (plan if used is plan else with_destination(env, used, destination)), copied
 
 

@@ -118,6 +118,10 @@ class RecoveryPath(NamedTuple):
             number -= 1
         return records[number].timeline, index
 
+    def ends_like(self, other: RecoveryPath) -> bool:
+        """Whether both paths lead to the same entry of the same timeline."""
+        return (self.origin, self.cut.history) == (other.origin, other.cut.history)
+
     @property
     def entries(self) -> int:
         """How many log entries are replayed, those of clients and others."""

@@ -222,7 +222,7 @@ class PathFinder:
         others = archive._replace(listed=[name for name in archive.listed if name not in self._suspects])
         with contextlib.suppress(*_REFUSALS):
             other = choose_base(self._env, request, others, check)
-            if (other.path.origin, other.path.cut.history) == (choice.path.origin, choice.path.cut.history):
+            if other.path.ends_like(choice.path):
                 path = other.path._replace(seen=choice.path.seen, rejected=choice.path.rejected)
                 note = f"backup {backup} is not used: {self._suspects[backup]}"
                 return choice._replace(path=path, notes=[*other.notes, note])

@@ -1,6 +1,7 @@
-"""Falls back on the `snapshots/` beside `--wal-dir .../wal` if no `--snapshot-dir` is given.
+"""Uses the `snapshots/` beside `--wal-dir .../wal` if no `--snapshot-dir` is given.
 
-The operator did not name that directory, so it never changes or prevents a restore that works without it.
+The operator did not name that directory, so a restore that works without it must still work, and must yield
+the same state. That is why the first plan is always made without it.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ from dataclasses import replace
 from neumann.backends.location import normalize
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import TargetKind
+from neumann.backup.restore.destination import RestorePlan, with_destination
 from neumann.backup.restore.path import Snapshot, snapshots_in
 from neumann.backup.restore.plan import PathFinder, Plan, Request
-from neumann.env.interfaces import Files
+from neumann.env.interfaces import Env, Files
 from neumann.env.owner import check_links
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, NeumannError, WrongHistory
 from neumann.format import names
@@ -26,16 +28,37 @@ _READ_BESIDE_THE_LOG = re.compile(f"{names.SNAPSHOTS}|{names.TABLES}")
 def plan_with_sibling(
     files: Files, finder: PathFinder, request: Request, catalog: Catalog | None = None
 ) -> Plan:
-    """Like `PathFinder.plan`, but plans again with the sibling directory if a base or log is missing."""
+    """Like `PathFinder.plan`, but tries the sibling directory if a base or log is missing or corrupt."""
     if not request.wal_dir or request.snapshot_dir:
         return finder.plan(request, catalog)
     try:
         plan = finder.plan(request, catalog)
-    except (ArchiveGap, BeyondArchive) as refusal:
+    except (ArchiveGap, BeyondArchive, Corrupt) as refusal:
         return _plan_again(files, finder, request, refusal)
     if request.target.kind is not TargetKind.LATEST:
         return plan
     return replace(plan, notes=(*plan.notes, *_notes_on_later_state(files, plan)))
+
+
+def with_nearer_base(env: Env, plan: RestorePlan) -> RestorePlan:
+    """The plan with the sibling directory, if that reaches the same state with less log. Otherwise `plan`."""
+    request, path = plan.request, plan.path
+    directory = sibling_of(request.wal_dir) if request.wal_dir and not request.snapshot_dir else ""
+    if not directory or not path.entries:
+        return plan
+    try:
+        if not _snapshots(env.backends, directory, plan.catalog, path.snapshot.manifest.point.index):
+            return plan
+        other = plan.finder.plan(replace(request, snapshot_dir=directory))
+        if not other.path.ends_like(path) or other.path.entries >= path.entries:
+            return plan
+        nearer = with_destination(env, other, plan.destination)
+        nearer.require_space()
+    except (NeumannError, OSError) as error:
+        note = f"{directory} is not used: {error}"
+        return plan if note in plan.notes else replace(plan, notes=(*plan.notes, note))
+    note = f"the restore starts from a snapshot in {directory}, which was found beside the log"
+    return replace(nearer, notes=(*nearer.notes, note), fallback=plan)
 
 
 def sibling_of(wal_dir: str) -> str:
@@ -51,10 +74,13 @@ def _plan_again(files: Files, finder: PathFinder, request: Request, refusal: Neu
             plan = finder.plan(replace(request, snapshot_dir=directory))
             note = f"the target needs a snapshot from {directory}, which was found beside the log"
             return replace(plan, notes=(*plan.notes, note))
-    except (ArchiveGap, BeyondArchive) as error:  # Its remedy lists all that can be restored.
-        refusal, note = error, f"the snapshots in {directory} were also tried"
     except (NeumannError, OSError) as error:
-        note = f"{directory} is not used: {error}"
+        if isinstance(error, ArchiveGap | BeyondArchive) and not isinstance(refusal, Corrupt):
+            refusal = error  # Its remedy lists all that can be restored.
+        if str(error) == str(refusal):
+            note = f"the snapshots in {directory} were also tried"
+        else:
+            note = f"{directory} is not used: {error}"
     refusal.remedy = "; ".join(filter(None, [refusal.remedy, note, _NAME_IT]))
     raise refusal
 

@@ -1,8 +1,9 @@
-"""`--wal-dir .../wal` falls back on the snapshots/ beside it, and only if it must."""
+"""`--wal-dir .../wal` uses the snapshots/ beside it, which never change or prevent a restore."""
 
 from __future__ import annotations
 
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -10,7 +11,7 @@ from neumann.backup.archive.targets import LATEST
 from neumann.backup.planning import planned_restore
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.sibling_snapshots import sibling_of
-from neumann.errors import ArchiveGap, BeyondArchive
+from neumann.errors import ArchiveGap, BeyondArchive, Corrupt
 from tests.backup.restore.restoring import DISK, by_time, request
 from tests.support.histories import Cluster, make_env, rows_in, segment_files
 
@@ -25,13 +26,14 @@ def cluster(tmp_path):
     return cluster
 
 
-def restore(cluster, target):
-    """Returns the restored keys, and the plan."""
+def restore(cluster, target, after_planning=lambda plan: None):
+    """Returns the restored keys, and the plan that was executed."""
     env, to = make_env(DISK), f"{cluster.root}-restored"
     options = request(target, cluster, to).replace(wal_dir=f"{cluster.archive}/")
     with planned_restore(env, options.request, options.destination, None) as plan:
-        execute_plan(env, plan)
-    return "".join(sorted(key for _, key in rows_in(DISK, to))), plan
+        after_planning(plan)
+        report = execute_plan(env, plan)
+    return "".join(sorted(key for _, key in rows_in(DISK, to))), report.plan
 
 
 def test_it_replaces_log_that_has_expired(cluster, tmp_path):
@@ -45,9 +47,46 @@ def test_it_bridges_a_gap(cluster):
     assert restore(cluster, LATEST)[0] == "abc"
 
 
-def test_a_complete_log_does_not_use_it(cluster):
-    keys, plan = restore(cluster, LATEST)
-    assert keys == "abc" and not plan.path.snapshot.directory and not plan.notes
+def test_it_replaces_corrupt_log(cluster):
+    segment_files(cluster.archive)[1].write_bytes(b"corrupt")
+    assert restore(cluster, LATEST)[0] == "abc"
+
+
+def test_corrupt_log_after_its_snapshots_is_still_refused(cluster):
+    segment_files(cluster.archive)[1].write_bytes(b"corrupt")
+    with pytest.raises(Corrupt):
+        restore(cluster, by_time(cluster.frames[2].time_ns))
+
+
+def test_a_complete_log_is_replayed_from_the_nearest_snapshot(cluster):
+    keys, plan = restore(cluster, by_time(cluster.frames[4].time_ns))
+    assert keys == "abc" and plan.path.entries == 1
+
+
+def test_a_snapshot_in_the_data_directory_is_preferred_to_its_copy(cluster, tmp_path):
+    shutil.copytree(tmp_path / "backups/snapshots", tmp_path / "node/raft/snapshots", symlinks=True)
+    options = request(by_time(cluster.frames[4].time_ns), cluster, f"{tmp_path}/to")
+    options = options.replace(wal_dir=cluster.archive, data_dir=f"{tmp_path}/node")
+    with planned_restore(make_env(DISK), options.request, options.destination, None) as plan:
+        assert plan.path.snapshot.directory.startswith(f"{tmp_path}/node/")
+
+
+@pytest.mark.parametrize("fault", ["corrupt", "unreadable", "removed"])
+def test_the_log_replaces_snapshots_that_fail_during_the_restore(cluster, fault):
+    def damage(plan):
+        assert plan.path.snapshot.directory
+        sibling = Path(plan.path.snapshot.directory).parent
+        for table in {table.resolve() for table in sibling.glob("*/*.table")}:
+            table.unlink()
+            if fault == "unreadable":
+                table.symlink_to(table)
+            else:
+                table.write_bytes(b"corrupt")
+        if fault == "removed":
+            shutil.rmtree(sibling)
+
+    keys, plan = restore(cluster, LATEST, damage)
+    assert keys == "abc" and not plan.path.snapshot.directory and plan.notes
 
 
 def test_a_later_state_is_only_a_warning(cluster, tmp_path):
