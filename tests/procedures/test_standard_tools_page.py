@@ -119,14 +119,14 @@ def test_the_page(site: ByHand) -> None:
     for number in range(20):
         site.put(f"k{number:02}", number)
     site.run(SNAPSHOT)
-    site.section("Copy a snapshot")
-    site.section("Pack all snapshots during a pause")
-    site.section("Create a full backup")
+    site.must_run_recipe("Copy a snapshot", "n1")
+    site.must_run_recipe("Pack all snapshots during a pause", "n1")
+    site.must_run_recipe("Create a full backup", "n1")
     backed_up = site.rows(site.cluster)
     site.put("later", 1)
     site.section("Check the data")
     site.run(CHECKS)
-    site.section("Delete old backups")
+    site.must_run_recipe("Delete old backups", "backup")
 
     wanted = site.rows(site.cluster)
     time.sleep(1.01 - time.time() % 1)

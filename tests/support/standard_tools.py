@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 from pathlib import Path
 
-from tests.support.pages import DOCS, Block
+from tests.support.cluster import Ended, run
+from tests.support.pages import DOCS, Block, blocks
 from tests.support.remotes import SshHost
 from tests.support.site import NODES, Site, Typed, dialogue
 
@@ -33,6 +35,23 @@ class ByHand(Site):
         for typed in dialogue(Block("", "console", text, 0)):
             self.type(typed, 0)
 
+    def run_script(self, text: str, machine: str) -> Ended:
+        """Run a script as cron does: in one shell, with only the options that it sets itself."""
+        member = self.member(machine)
+        environ = {**(member.environ if member else {}), **self.environ}
+        environ["PATH"] = ":".join([*map(str, self.program_dirs), os.environ["PATH"]])
+        directory = self.root / machine / "tmp"
+        return run(["env", "-C", directory, "bash", "-c", self.adapted(text, machine)], environ)
+
+    def run_recipe(self, section: str, machine: str) -> Ended:
+        """Run the script in a section of the page."""
+        [script] = [one for one in blocks(self.page) if (one.section, one.language) == (section, "bash")]
+        return self.run_script(script.text, machine)
+
+    def must_run_recipe(self, section: str, machine: str) -> None:
+        ended = self.run_recipe(section, machine)
+        assert ended.code == 0, f"{section}\n{ended.out}{ended.err}"
+
     def install_tools(self, host: SshHost, program_dir: Path) -> None:
         """`backup` and `node1` lead to this sshd, and aws to the server in AWS_ENDPOINT_URL."""
 
@@ -49,5 +68,8 @@ class ByHand(Site):
         program("watch", 'exec sh -c "$1"')  # once
         program("vim", "true")  # every machine is configured already
         program("sleep", "true")
-        # An archive of a machine's directory has its paths as on that machine.
+        self.pack_paths_of_n1()
+
+    def pack_paths_of_n1(self) -> None:
+        """Make tar store the paths of n1 as they would be on that machine."""
         self.environ = {"TAR_OPTIONS": f"--transform=s,^{str(self.root)[1:]}/n1/,,"}
