@@ -19,7 +19,8 @@ A result is complete, or there is none: a result above a limit is an error.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -126,6 +127,44 @@ def run(
         raise TooLarge(_OUT_OF_MEMORY) from error
 
 
+@dataclasses.dataclass
+class _Attempt:
+    """What the next run of a statement assumes. A run that refutes an assumption corrects it, and the
+    statement starts again. These are all reasons for that:
+
+    reason                                    correction
+    a table has its name in another case      it joins `tables`
+    SQLite misses a column                    `models` covers the tables with rows too
+    two fields differ only in case            `collects_fields`; their columns are `marked` in the statement
+    a cell contradicts its column's type      `affinities`, by table and field, has learned the type
+    an index selects more than one row        the table joins `not_unique`
+    apsw fails on an empty IN                 `in_mode` is ONE_BY_ONE
+    IN then has a key that is not text        `in_mode` is NEVER
+    a constraint has text that is not UTF-8   the tables take fewer `operators`
+    the temporary file of a join fails        `may_index` ends
+
+    `fields` are those of each table, or None if they have to be found first. That may take a scan, so a
+    correction of only types or plans keeps them.
+    """
+
+    tables: list[str]
+    models: Models
+    indexes: Sequence[IndexCopy]
+    operators: Mapping[int, str]
+    fields: dict[str, list[str]] | None = None
+    collects_fields: bool = False
+    marked: set[str] = dataclasses.field(default_factory=set)
+    affinities: dict[tuple[str, str], Affinity] = dataclasses.field(default_factory=dict)
+    not_unique: set[str] = dataclasses.field(default_factory=set)
+    in_mode: InMode = InMode.AS_SET
+    may_index: bool = True
+
+    def replan(self, fields: dict[str, list[str]]) -> None:
+        """Keep the fields, and forget their types, because another plan reads other cells."""
+        self.fields = fields
+        self.affinities.clear()
+
+
 def _run(
     engine: Any,
     view: View,
@@ -138,24 +177,20 @@ def _run(
     defaults: Models,
     indexes: Sequence[IndexCopy],
 ) -> QueryResult:
-    tables = _tables_spelled(view, sql, check, models)
     empty = {table: fields for table, fields in models.items() if not first_row(view, table)}
-    schema = _Schema(empty, {}, indexes, set())
-    marked: set[str] = set()
-    is_collected, operators, may_index = False, COMPARISONS, True
+    attempt = _Attempt(_tables_spelled(view, sql, check, models), empty, indexes, COMPARISONS)
     shielded = syntax.shield(sql)
-    known: dict[str, list[str]] | None = None
     while True:
         check()
-        text = spelling.mark(shielded, [*spelling.tables_of(tables), *marked], engine.keywords)
-        if known is None:
-            known = (
-                {}
-                if is_collected
-                else _fields_named(engine, view, tables, text, bindings, check, schema.models)
+        text = spelling.mark(
+            shielded, [*spelling.tables_of(attempt.tables), *attempt.marked], engine.keywords
+        )
+        if attempt.fields is None and not attempt.collects_fields:
+            attempt.fields = _fields_named(
+                engine, view, attempt.tables, text, bindings, check, attempt.models
             )
-        database = _Database(view, tables, text, check, known, marked, operators, may_index, schema)
-        known = None
+        database = _Database(view, text, check, attempt)
+        attempt.fields = None
         try:
             with database.connect(engine) as connection:
                 _prepare(engine, connection, text, bindings)  # see VirtualTable.BestIndexObject
@@ -166,35 +201,34 @@ def _run(
                 return database.with_warnings(result, sql, bindings)
         except UnicodeDecodeError as error:
             # apsw cannot pass such text to Python. If it was in a constraint, leave that to SQLite.
-            if not operators:
+            if not attempt.operators:
                 what = f"the statement produces text that is not UTF-8: {error.object!r:.40}"
                 raise BadInput(what, remedy="select it with CAST(... AS BLOB)") from error
-            operators = EQUALITIES if operators is COMPARISONS else {}
+            attempt.operators = EQUALITIES if attempt.operators is COMPARISONS else {}
         except Restart:
-            known = database.fields  # Finding them may have taken a scan.
+            attempt.fields = database.fields
         except NotUnique as refuted:
-            known = database.fields
-            schema.not_unique.add(refuted.table)
-            schema.affinities.clear()  # Another plan reads other cells.
+            attempt.not_unique.add(refuted.table)
+            attempt.replan(database.fields)
         except KeyNotText:
-            known, schema = database.fields, schema.with_in_mode(InMode.NEVER)
+            attempt.in_mode = InMode.NEVER
+            attempt.replan(database.fields)
         except spelling.SameName as clash:
-            is_collected = True
-            marked.update(clash.columns)
+            attempt.collects_fields = True
+            attempt.marked.update(clash.columns)
         except engine.Error as error:
+            message = _message(error)
             if database.scratch is not None and _is_of_temporary_file(engine, error):
-                may_index = False  # scans need no file, and are fast enough for a small join
-                continue
-            if _message(error) == _EMPTY_IN and schema.in_mode is InMode.AS_SET:
-                known, schema = database.fields, schema.with_in_mode(InMode.ONE_BY_ONE)
-                continue
-            if _message(error).startswith(_MISSING_COLUMN) and schema.models != models:
-                schema = schema._replace(models=models)
-                continue
-            table = _in_another_case(view, _message(error), models)
-            if not table or table in tables:
+                attempt.may_index = False  # scans need no file, and are fast enough for a small join
+            elif message == _EMPTY_IN and attempt.in_mode is InMode.AS_SET:
+                attempt.in_mode = InMode.ONE_BY_ONE
+                attempt.replan(database.fields)
+            elif message.startswith(_MISSING_COLUMN) and attempt.models != models:
+                attempt.models = models
+            elif (table := _in_another_case(view, message, models)) and table not in attempt.tables:
+                attempt.tables.append(table)
+            else:
                 raise _refusal(engine, error, database) from error
-            tables.append(table)
 
 
 def limit_memory() -> None:
@@ -299,7 +333,7 @@ def _fields_named(
     joined = syntax.join_columns(sql)
     if len(words) > COLUMNS_MAX or joined is None:
         return {}
-    database = _Database(view, tables, sql, check, dict.fromkeys(tables, words), (), {}, False, None)
+    database = _Database.for_discovery(view, tables, sql, check, words)
     try:
         with database.connect(engine) as connection:
             headers = _prepare(engine, connection, sql, bindings)
@@ -325,57 +359,39 @@ def _fields_named(
 # --- SQLite ---------------------------------------------------------------------------------------
 
 
-class _Schema(NamedTuple):
-    """What declares a table besides its stored fields. `affinities` is by table and field, and grows.
-
-    `not_unique` are the tables that have raised NotUnique."""
-
-    models: Models
-    affinities: dict[tuple[str, str], Affinity]
-    indexes: Sequence[IndexCopy]
-    not_unique: set[str]
-    in_mode: InMode = InMode.AS_SET
-
-    def with_in_mode(self, in_mode: InMode) -> _Schema:
-        return self._replace(in_mode=in_mode, affinities={})  # Another plan reads other cells.
-
-
 class _Database:
     """The tables of a view as one SQLite database; SQLite calls this a module.
 
     `fields` has the known fields of each table. If a statement names another table, all rows of that table
-    are read for its fields. `marked` are the columns that have a mark in the statement. `declared` has the
-    columns of the tables that the statement names, `reads` the columns that it would read.
-    Without a `schema`, the database serves only to find those.
+    are read for its fields. `declared` has the columns of the tables that the statement names, `reads` the
+    columns that it would read.
     """
 
     def __init__(
-        self,
-        view: View,
-        tables: Sequence[str],
-        sql: str,
-        check: Interrupt,
-        fields: Mapping[str, list[str]],
-        marked: Collection[str],
-        operators: Mapping[int, str],
-        may_index: bool,
-        schema: _Schema | None,
+        self, view: View, sql: str, check: Interrupt, attempt: _Attempt, *, has_types: bool = True
     ) -> None:
-        self.tables = dict(zip(spelling.tables_of(tables), tables, strict=True))
+        self.tables = dict(zip(spelling.tables_of(attempt.tables), attempt.tables, strict=True))
         self.declared: dict[str, list[str]] = {}
         self.reads: dict[str, set[str]] = {}
         self.view = view
         self.sql = sql
         self._check = check
-        self.fields = dict(fields)
-        self._marked = marked
+        self.fields = dict(attempt.fields or {})
         self._spelled = frozenset(spelling.names_in(sql))
-        self._operators = operators
-        self._may_index = may_index
-        self._schema = schema
+        self._attempt = attempt
+        self._has_types = has_types
         self._virtual: list[VirtualTable] = []
         self._connections = ExitStack()
         self.scratch: apsw.Connection | None = None
+
+    @classmethod
+    def for_discovery(
+        cls, view: View, tables: Sequence[str], sql: str, check: Interrupt, words: list[str]
+    ) -> _Database:
+        """A database in which every table has these words as columns. It serves only to find `reads`."""
+        fields = dict.fromkeys(tables, words)
+        attempt = _Attempt(list(tables), models={}, indexes=(), operators={}, fields=fields)
+        return cls(view, sql, check, attempt, has_types=False)
 
     @contextmanager
     def connect(self, engine: Any) -> Iterator[apsw.Connection]:
@@ -459,28 +475,25 @@ class _Database:
 
     def Connect(self, _: object, module: str, *__: object) -> tuple[str, VirtualTable]:
         """SQLite calls this when a statement first names the table."""
-        name = self.tables[module]
+        name, attempt = self.tables[module], self._attempt
         fields = self.fields.get(name)
         if fields is None:
             fields = self.fields[name] = all_fields(self.view, name, self._check)
-        if self._schema is not None:
+        if modeled := attempt.models.get(name):
             stored = {*map(fold_of, fields)}
-            fields = [
-                *fields,
-                *(one for one in self._schema.models.get(name, ()) if fold_of(one) not in stored),
-            ]
+            fields = [*fields, *(one for one in modeled if fold_of(one) not in stored)]
         columns = spelling.columns_of(fields)
         twins = {
             one for one in columns if one != spelling.plain(one) and spelling.plain(one) in self._spelled
         }
-        if not twins <= {*self._marked}:
+        if not twins <= attempt.marked:
             raise spelling.SameName(twins)
         self.declared[name] = [*FIXED, *columns]
-        scratch = self._scratch_database if self._may_index else None
+        scratch = self._scratch_database if attempt.may_index else None
         version = _engine().SQLITE_VERSION_NUMBER
         affinities = self._affinities(name, fields)
-        indexes = [one for one in self._schema.indexes if one.table == name] if self._schema else []
-        may_be_unique = self._schema is not None and name not in self._schema.not_unique
+        indexes = [one for one in attempt.indexes if one.table == name]
+        may_be_unique = name not in attempt.not_unique
         table = VirtualTable(
             self.view,
             name,
@@ -488,24 +501,24 @@ class _Database:
             affinities,
             self.sql,
             self._check,
-            self._operators,
+            attempt.operators,
             scratch,
             version,
             indexes,
             may_be_unique,
-            self._schema.in_mode if self._schema else InMode.NEVER,
+            attempt.in_mode,
         )
         self._virtual.append(table)
         return table.declare(), table
 
     def _affinities(self, table: str, fields: Sequence[str]) -> list[Affinity]:
         """A field that only a `*` reads is not compared, so its types are not worth another run."""
-        if self._schema is None:
+        if not self._has_types:
             return [Affinity(may_be_integer=False) for _ in fields]
         words = {*map(fold, map(spelling.plain, self._spelled))}
         may_compare_any = bool(words & {"natural", "with"})  # WITH can rename the columns of a `*`.
         return [
-            self._schema.affinities.setdefault(
+            self._attempt.affinities.setdefault(
                 (table, field), Affinity(may_compare_any or fold_of(field) in words)
             )
             for field in fields
