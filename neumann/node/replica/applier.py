@@ -18,6 +18,7 @@ from neumann.format import command as command_format
 from neumann.format import special
 from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.special import Marker, Pause, Special
+from neumann.node.replica import flush_limits
 from neumann.node.replica.ages import EntryAges
 from neumann.node.replica.context import Context
 from neumann.node.replica.indexes import Indexes
@@ -31,9 +32,7 @@ from neumann.storage.store.store import COLD
 from neumann.storage.wal import SegmentInfo
 
 _SECOND_NS = 1_000_000_000
-BACKLOG_STOPS_APPLY = 16
-"""With this many unflushed memtables, nothing is applied."""
-_TAIL_BYTES_MAX = 64 * 1024 * 1024
+_TAIL_BYTES_MAX = 32 * 1024 * 1024
 _ENTRIES_PER_TURN = 20_000
 _READ_BACK_BYTES_MAX = 4 * 1024 * 1024
 _READ_BACK_FRAMES_MAX = 4096
@@ -158,7 +157,7 @@ class Applier:
             if budget <= 0:
                 self._schedule()
                 break
-            if self._store.backlog >= BACKLOG_STOPS_APPLY:
+            if flush_limits.stops_applying(self._store):
                 break
             frame = self._tail.get(state.applied.index + 1)
             if frame is None:

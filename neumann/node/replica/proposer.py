@@ -24,6 +24,7 @@ from neumann.format.command import Command, Limits
 from neumann.format.frame import Frame, Kind
 from neumann.format.ids import Configuration
 from neumann.format.special import Special
+from neumann.node.replica import flush_limits
 from neumann.node.replica.context import Context
 from neumann.node.replica.log_time import LogTime
 from neumann.node.replica.ranges import RangedCommand, Ranges
@@ -31,8 +32,7 @@ from neumann.node.replica.recent_changes import RecentChanges
 from neumann.node.replica.responses import FutureSink, Sink
 from neumann.node.replica.written import ProposedWrites
 
-BACKLOG_HOLDS_PROPOSALS = 12
-"""With this many unflushed memtables, no further write is framed."""
+BACKLOG_HOLDS_PROPOSALS = flush_limits.BACKLOG_HOLDS_WRITES
 _FRAME_BYTES_AIM = 1024 * 1024
 _FRAME_ENTRIES_AIM = 4096
 _FRAME_RANGE_CHECKS_AIM = 256
@@ -286,7 +286,7 @@ class Proposer:
         """Whether client commands have to stay in the queue until `wake`."""
         context = self._context
         is_pausing = self._pause_index > context.state.applied.index
-        return is_pausing or context.store.backlog >= BACKLOG_HOLDS_PROPOSALS
+        return is_pausing or flush_limits.holds_writes(context.store)
 
     def _refuse_queue(self, error: NeumannError, spared: Sink | None = None) -> None:
         queue, self._queue = self._queue, deque()

@@ -82,6 +82,11 @@ class LsmTree:
         """The estimated size of all memtables together."""
         return self.active.size_bytes + sum(frozen.size_bytes for frozen in self._levels.frozen)
 
+    @property
+    def largest_frozen_bytes(self) -> int:
+        """The estimated size of the largest memtable that waits for its flush, or 0."""
+        return max((frozen.size_bytes for frozen in self._levels.frozen), default=0)
+
     def peek(self, row: str, tries_page_cache: bool = False) -> PeekResult:
         """The newest version; None if there surely is none; COLD if a disk read is needed.
 

@@ -19,7 +19,7 @@ from typing import Any
 from neumann.config import NodeConfig
 from neumann.errors import OutcomeUnknown, RefusedByState, Unavailable
 from neumann.node.node import Node
-from tests.campaigns.sim import merges, replacing
+from tests.campaigns.sim import memtables, merges, replacing
 from tests.campaigns.sim.callers import SHORT_PATHS
 from tests.campaigns.sim.clients import THINK_S, Client
 from tests.campaigns.sim.disaster import rejoin, restore_apart, strike
@@ -75,6 +75,7 @@ EVENTS = (
     "operator's rejoin",
     "operator's compact",
     *merges.EVENTS,
+    *memtables.EVENTS,
     "grows",
     *replacing.EVENTS,
     "restores",
@@ -122,7 +123,10 @@ def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> 
     world = World(f"{seed}/{'+'.join(kinds)}", keep_trace=keep_trace)
     drawn = kinds or draw(world.random("kinds"))
     options = f" --kinds {','.join(kinds)}" if kinds else ""
-    with merges.scaled_down(world.random("merges"), world.counts):
+    with (
+        merges.scaled_down(world.random("merges"), world.counts),
+        memtables.scaled_down(world.random("memtables"), world.counts),
+    ):
         script = _script(world, drawn, begins_alone(seed), replaces_members(seed) and not kinds)
         return simulate(world, script, seed, drawn, options, RUN_LIMIT_S)
 

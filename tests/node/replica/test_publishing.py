@@ -22,7 +22,7 @@ from neumann.format.command import encode_put, pack_value
 from neumann.format.special import Publish
 from neumann.node.lifecycle import host
 from neumann.node.node import Node
-from neumann.node.replica.proposer import BACKLOG_HOLDS_PROPOSALS
+from neumann.node.replica.flush_limits import BACKLOG_HOLDS_WRITES
 from neumann.node.replica.replica import Replica
 from neumann.runtime import real_env
 from neumann.storage.snapshot import publish
@@ -251,7 +251,7 @@ async def test_writes_continue_after_a_flush_while_a_snapshot_waits_for_space(
         assert replica is not None
         monkeypatch.setattr(env.jobs, "run", when_it_may)
         filling = asyncio.create_task(_fill(node, 5, 300))
-        await until(lambda: replica.store.backlog >= BACKLOG_HOLDS_PROPOSALS, "flushes lag behind")
+        await until(lambda: replica.store.backlog >= BACKLOG_HOLDS_WRITES, "flushes lag behind")
         await until(lambda: bool(replica.proposer._queue), "a write waits for them")
         may_flush.set()
         await filling

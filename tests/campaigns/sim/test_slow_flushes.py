@@ -1,0 +1,76 @@
+"""Memtables stay bounded in bytes while a flush makes no progress, on a virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from neumann.node.replica import flush_limits
+from tests.campaigns.sim.small_store import (
+    LIVE_BYTES,
+    SETTLE_S,
+    VALUE_BYTES,
+    configure,
+    follower,
+    simulated,
+    write,
+)
+from tests.campaigns.sim.world import World
+
+LIMIT_BYTES = 3 * LIVE_BYTES
+FRAME_BYTES = 2 * VALUE_BYTES
+SIX_MEMTABLES = "abcdef"
+
+
+@pytest.fixture
+def world(request, monkeypatch):
+    monkeypatch.setattr(flush_limits, "BYTES_HOLD_WRITES", LIMIT_BYTES)
+    monkeypatch.setattr(flush_limits, "APPLY_MARGIN_BYTES", LIVE_BYTES)
+    with World(request.node.name, configure=configure) as world:
+        yield world
+
+
+def stall_flushes(machine):
+    """Returns the event that lets them continue."""
+    jobs, released = machine.node.env.jobs, asyncio.Event()
+    run = jobs.run
+
+    async def run_late(*job, **options):
+        await released.wait()
+        return await run(*job, **options)
+
+    jobs.run = run_late
+    return released
+
+
+@simulated
+async def test_a_leader_holds_writes_and_keeps_applying(world):
+    replica, released = world.replica(world.leading()), stall_flushes(world.leading())
+    writing = asyncio.create_task(write(world, SIX_MEMTABLES))
+    await world.until(lambda: replica.store.memtable_bytes >= LIMIT_BYTES, SETTLE_S, "full memtables")
+    await asyncio.sleep(0.5)
+    assert replica.store.memtable_bytes < LIMIT_BYTES + FRAME_BYTES
+    assert replica.state.applied.index == replica.raft.commit_index
+    released.set()
+    await writing
+
+
+@simulated
+async def test_a_follower_stops_applying_and_catches_up(world):
+    replica, released = world.replica(follower(world)), stall_flushes(follower(world))
+    await write(world, SIX_MEMTABLES)
+    assert 0 <= replica.store.memtable_bytes - (LIMIT_BYTES + LIVE_BYTES) < FRAME_BYTES
+    released.set()
+    await world.until(world.is_converged, SETTLE_S, "all replicas equal")
+
+
+@simulated
+async def test_a_memtable_above_the_limit_fills_and_its_flush_holds_no_writes(world, monkeypatch):
+    """This is a store with a large `interval_bytes`."""
+    monkeypatch.setattr(flush_limits, "BYTES_HOLD_WRITES", LIVE_BYTES // 4)
+    store, released = world.replica(world.leading()).store, stall_flushes(world.leading())
+    writing = asyncio.create_task(write(world))
+    await world.until(lambda: store.memtable_bytes > 1.5 * LIVE_BYTES, SETTLE_S, "writes during the flush")
+    released.set()
+    await writing
