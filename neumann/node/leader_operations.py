@@ -261,7 +261,7 @@ async def archive_check(replica: Replica, timeout_s: float, *, begin: bool) -> d
     term = replica.raft.term
     point = await restore_point(replica, f"archive-check-{time_text(replica.env.clock.wall_ns())}")
     index = int(point["index"])
-    first = next(s.first_index for s in replica.wal.segments() if s.first_index <= index <= s.last_index)
+    first = replica.wal.segment_at(index).first_index
     await _wait_archived(replica, index, term, timeout_s)
     return {
         **point,

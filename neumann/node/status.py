@@ -416,7 +416,6 @@ def replica_gauges(replica: Replica) -> dict[str, Any]:
     peers = replica.peers.states
     node = (own.node_id, own.cluster_id.hex(), str(own.timeline), own.storage_id.hex())
     lag = {n: raft.last.index - p.match_index for n, p in raft.progress.items() if n != own.node_id}
-    segments = replica.wal.segments()
     _, floor_index = raft.floor
     return {
         "node_info": {node: 1},
@@ -437,8 +436,8 @@ def replica_gauges(replica: Replica) -> dict[str, Any]:
         "log_time_ahead_seconds": max(0, state.time_ns - wall) / 1e9,
         "voting_floor": floor_index,
         "wal_bytes": replica.wal.disk_bytes,
-        "wal_segments": len(segments),
-        "wal_first_index": segments[0].first_index,
+        "wal_segments": replica.wal.segment_count,
+        "wal_first_index": replica.wal.oldest().first_index,
         "store_bytes": replica.store.disk_bytes,
         "store_tables": len(replica.manifest.tables),
         "store_memtable_bytes": replica.store.memtable_bytes,

@@ -146,7 +146,7 @@ async def test_each_metric_of_the_table_is_exported(web: Web) -> None:
         assert spec.labels or name in of_protect or f"\n{PREFIX}{name}" in text, name
     assert any(web.node.host.metrics.loop_stall_seconds.buckets)
     await web.request("POST", "/admin/snapshot")
-    usage = usage_of(web.node.env.disk, web.node.paths)
+    usage = usage_of(web.node.env.disk, web.node.paths, log_bytes=0)
     assert usage.published > 0 and usage.pinned_bytes > 0 and usage.aside_bytes == 0
 
 

@@ -190,8 +190,9 @@ class Host:
     async def _audit(self, replica: Replica) -> None:
         while self.replica is replica:
             await replica.snapshots.audit()
+            measure = partial(usage_of, self.env.disk, self.paths, replica.wal.disk_bytes)
             try:
-                self.metrics.usage = await self.io_thread.run(partial(usage_of, self.env.disk, self.paths))
+                self.metrics.usage = await self.io_thread.run(measure)
             except OSError as error:
                 log.info("the size of aside/ will be measured later: %s", error)
             await asyncio.sleep(_AUDIT_S)

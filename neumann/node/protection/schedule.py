@@ -190,7 +190,7 @@ class Schedule:
             return []
         missing = [
             segment
-            for segment in wal.segments()
+            for segment in wal.segments(view.hole)
             if view.hole <= segment.first_index <= segment.last_index <= self._replica.state.archiving.through
             and findings.segments.get(segment.first_index) is None
         ]

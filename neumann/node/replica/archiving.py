@@ -288,7 +288,7 @@ class LeaderArchiving:
             raise Unavailable(self.archiver.status.last_error)
         if after < context.wal.base.index:
             raise Unavailable(f"this node's log begins after index {after + 1}")
-        for segment in context.wal.segments():
+        for segment in context.wal.segments(after):
             if segment.last_index <= after or segment.first_index > through:
                 continue
             is_part = not segment.sealed or segment.last_index > through
@@ -453,7 +453,7 @@ def find_segment(context: Context, cluster_id: bytes, timeline: str, index: int)
 def sealed_segments(context: Context, after_index: int) -> Sequence[SegmentInfo]:
     """Sealed segments that end after `after_index`, and are committed and durable to their last entry."""
     through = min(context.raft.commit_index, context.raft.durable_index)
-    return [s for s in context.wal.segments() if s.sealed and after_index < s.last_index <= through]
+    return [s for s in context.wal.segments(after_index) if s.sealed and after_index < s.last_index <= through]
 
 
 async def _request_segment(

@@ -61,14 +61,14 @@ class LogRetention:
     def _droppable_through(self, retain_entries: int) -> int:
         if self._is_kept():
             return 0
-        wal, limits = self._context.wal, self._context.config.wal
+        segments, limits = self._context.wal.segments(), self._context.config.wal
         last_index = self._context.raft.last.index
         after_transfers = [last_index - index for index in self._snapshots.pruner.indexes_in_transfer()]
         wanted = max([retain_entries, *after_transfers])
-        keep = min(wanted, entries_within(wal.segments(), limits.retain_bytes_max))
+        keep = min(wanted, entries_within(segments, limits.retain_bytes_max))
         is_shortened = self._context.config.wal.retain_entries < WalConfig().retain_entries
         watched = None if is_shortened else self._watched_after()
-        return retain(wal.segments(), *self._needs(), retain_entries=keep, pinned_index=watched)
+        return retain(segments, *self._needs(), retain_entries=keep, pinned_index=watched)
 
     def _drop_through(self, through: int) -> None:
         wal = self._context.wal
@@ -82,9 +82,7 @@ class LogRetention:
         Followers may still need it, but can't get it any more. False if a snapshot or the archive needs it.
         """
         wal, parsed = self._context.wal, names.parse_segment(name)
-        following = next(
-            (s.first_index for s in wal.segments() if parsed and s.first_index > parsed[1]), None
-        )
+        following = wal.next_segment_index(parsed[1]) if parsed else None
         if following is None or following - 1 > unneeded_through(*self._needs()) or self._is_kept():
             return False
         self._unlink(wal.drop_all_through(following - 1))

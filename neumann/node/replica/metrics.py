@@ -130,10 +130,12 @@ class Usage(NamedTuple):
         return ", ".join(f"{parts[name] / 2**20:,.1f} MiB in {name}" for name in largest_first)
 
 
-def usage_of(disk: Disk, paths: Paths) -> Usage:
-    """The present disk usage. Raises OSError if a file is removed concurrently."""
+def usage_of(disk: Disk, paths: Paths, log_bytes: int) -> Usage:
+    """The present disk usage. Raises OSError if a file is removed concurrently.
+
+    The log knows its own size, and may have too many files to measure them every minute."""
     live: set[int] = set()
     store_bytes = tree_bytes(disk, paths.store, live)
     published = sum(names.parse_snapshot(name) is not None for name in disk.list(paths.snapshots))
     pinned_bytes, aside_bytes = tree_bytes(disk, paths.snapshots, live), tree_bytes(disk, paths.aside)
-    return Usage(published, pinned_bytes, aside_bytes, store_bytes, tree_bytes(disk, paths.wal))
+    return Usage(published, pinned_bytes, aside_bytes, store_bytes, log_bytes)

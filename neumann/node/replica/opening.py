@@ -201,7 +201,7 @@ def _finish_publishing(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -
     """
     point = manifest.point
     if point == wal.base:
-        if wal.segments()[0].first_index == point.index + 1:
+        if wal.oldest().first_index == point.index + 1:
             publish.publish(disk, paths, manifest, asked=point.index > 0)
         return
     (marker,) = wal.read_frames(wal.point_before(point.index).index, point.index)
@@ -333,7 +333,7 @@ def _open_log(
 
 
 def _unsealed_entries(wal: Log, headers: list[FrameHeader], through: int) -> int:
-    first = wal.segments()[-1].first_index
+    first = wal.segment_at(wal.last.index + 1).first_index
     return sum(first <= h.first_index <= through and holds_content(h.kind) for h in headers)
 
 

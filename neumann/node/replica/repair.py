@@ -290,7 +290,7 @@ class SealedSegments:
         first_index = self._first_index(name)
         if first_index is None or self._wal.has_dropped(first_index):
             return False
-        following = next((s.first_index for s in self._wal.segments() if s.first_index > first_index), None)
+        following = self._wal.next_segment_index(first_index)
         return following is not None and following - 1 <= min(
             self._raft.commit_index, self._raft.durable_index
         )

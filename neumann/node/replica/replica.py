@@ -469,7 +469,7 @@ class Replica(Context):
             self.duties.timeline_ended()
             self.changed()
         elif isinstance(entry, Archived):
-            self.applier.lag.archived(self.wal.segments(), entry.through)
+            self.applier.lag.archived([self.wal.segment_at(entry.through)], entry.through)
             self.changed()
 
     def applied(self, index: int) -> None:

@@ -95,7 +95,7 @@ class SpaceWatch:
         context = self._context
         now_ns = context.env.clock.elapsed_ns()
         if self._usage_due_ns is None or now_ns >= self._usage_due_ns:
-            context.metrics.usage = usage_of(self._disk, context.paths)
+            context.metrics.usage = usage_of(self._disk, context.paths, context.wal.disk_bytes)
             self._usage_due_ns = now_ns + _USAGE_INTERVAL_NS
 
     def update_refusal(self) -> None:

@@ -54,6 +54,7 @@ class Log:
         assert segments
         self.files = files
         self._segments = segments
+        self._closed_bytes = _bytes_before_last(segments)
         self._dropped_through = 0
         self._writer = writer
         self._operations: list[Operation] = []
@@ -190,8 +191,12 @@ class Log:
         count = sum(segment.last_index <= index for segment in segments[:-1])
         return self._forget(count, index)
 
+    def _replace_segments(self, segments: list[Segment]) -> None:
+        self._segments = segments
+        self._closed_bytes = _bytes_before_last(segments)
+
     def _forget(self, count: int, index: int) -> Drop:
-        self._segments = self._segments[count:]
+        self._replace_segments(self._segments[count:])
         self._dropped_through = max(self._dropped_through, index)
         self._cache.forget_through(index)
         return Drop(self.files, index)
@@ -223,7 +228,7 @@ class Log:
         end = front[-1].point(len(front[-1].lasts))
         if not rest or rest[0].previous != end:
             return False
-        self._segments = [*front, *rest]
+        self._replace_segments([*front, *rest])
         return True
 
     def close(self) -> None:
@@ -257,6 +262,7 @@ class Log:
         path = posixpath.join(self.files.directory, names.segment_name(self.timeline, point.index + 1))
         following = Segment(path, point)
         self._segments = [*self._segments, following]
+        self._closed_bytes += segment.end_bytes
         return following
 
     def _create(self, segment: Segment) -> Create:
@@ -277,7 +283,7 @@ class Log:
         segment = segments[number]
         unlink = tuple(later.path for later in reversed(segments[number + 1 :]))
         self._truncations += 1
-        self._segments = [*segments[:number], segment.trimmed(segment.count_through(index))]
+        self._replace_segments([*segments[:number], segment.trimmed(segment.count_through(index))])
         self._operations.append(Truncate(unlink, segment.path, position.offset, position))
         if self._lower_to is None or index < self._lower_to.point.index:
             self._lower_to = position
@@ -295,8 +301,7 @@ class Log:
     @property
     def disk_bytes(self) -> int:
         """The size of all segments on disk, with the space reserved in the open one."""
-        *others, open_one = (segment.end_bytes for segment in self._segments)
-        return sum(others) + max(open_one, self._writer.reserved_bytes)
+        return self._closed_bytes + max(self.open_segment_bytes, self._writer.reserved_bytes)
 
     @property
     def open_segment_bytes(self) -> int:
@@ -308,9 +313,28 @@ class Log:
         """The last entry before the open segment, or the base if that is the only segment."""
         return self._segments[-1].previous.index
 
-    def segments(self) -> list[SegmentInfo]:
-        """All segments, oldest first; the last is the open one."""
-        return [segment.info(self._is_sealed(segment)) for segment in self._segments]
+    @property
+    def segment_count(self) -> int:
+        """The number of segments, with the open one."""
+        return len(self._segments)
+
+    def segments(self, from_index: int = 0) -> list[SegmentInfo]:
+        """The segments from `segment_at(from_index)` on, oldest first; the last is the open one.
+
+        A quiet store that archives keeps tens of thousands, so frequent work must not list them all."""
+        segments = self._segments
+        first = lookup.number_of(segments, from_index)
+        return [segment.info(self._is_sealed(segment)) for segment in segments[first:]]
+
+    def segment_at(self, index: int) -> SegmentInfo:
+        """The segment that holds, or will hold, `index`; the oldest one for an index below the log."""
+        segments = self._segments
+        segment = segments[lookup.number_of(segments, index)]
+        return segment.info(self._is_sealed(segment))
+
+    def next_segment_index(self, index: int) -> int | None:
+        """The first index of the first segment that begins after `index`; None if there is none."""
+        return lookup.next_segment_index(self._segments, index)
 
     def end_at(self, index: int) -> LogPoint | None:
         """The frame end (or base) at `index`; None if `index` is inside a frame or outside the log."""
@@ -410,3 +434,7 @@ class Log:
             return False
         is_settled = self._writer.truncations == self._truncations
         return is_settled and self._writer.position.segment_first > segment.first_index
+
+
+def _bytes_before_last(segments: list[Segment]) -> int:
+    return sum(segment.end_bytes for segment in segments[:-1])

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from itertools import pairwise
 from typing import NamedTuple
 
 from neumann.errors import Unavailable
@@ -54,10 +53,16 @@ def point_before(segments: Segments, index: int) -> LogPoint:
 
 def sealed_end(segments: Segments, first_index: int) -> LogPoint | None:
     """The end of the segment that begins at `first_index`; None for the last one or an unknown one."""
-    for segment, following in pairwise(segments):
-        if segment.first_index == first_index:
-            return following.previous
-    return None
+    number = number_of(segments, first_index)
+    if segments[number].first_index != first_index or number + 1 == len(segments):
+        return None
+    return segments[number + 1].previous
+
+
+def next_segment_index(segments: Segments, index: int) -> int | None:
+    """The first index of the first segment that begins after `index`; None if there is none."""
+    number = bisect_right(segments, index, key=lambda segment: segment.first_index)
+    return segments[number].first_index if number < len(segments) else None
 
 
 def runs(segments: Segments, after_index: int, last_index: int) -> list[SegmentRun]:
@@ -66,7 +71,8 @@ def runs(segments: Segments, after_index: int, last_index: int) -> list[SegmentR
     assert after_index < last_index, "an empty range"
     runs = []
     reached = after_index
-    for segment in segments[number_of(segments, after_index + 1) :]:
+    for number in range(number_of(segments, after_index + 1), len(segments)):
+        segment = segments[number]
         low, high = segment.count_through(after_index), segment.count_through(last_index)
         if segment.point(low).index != reached:
             break
