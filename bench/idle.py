@@ -1,9 +1,10 @@
-"""CPU time of a node that has nothing to do, beside etcd."""
+"""CPU time of a node that has nothing to do, beside etcd, and of a quiet store with 30,000 segments."""
 
 from __future__ import annotations
 
 import time
 
+from bench.harness import quiet_store
 from bench.harness.compare import both_sides
 from bench.harness.etcd import Etcd
 from bench.harness.measured import Measured, Round, tell
@@ -30,10 +31,17 @@ def measure(stage: Stage) -> Measured:
                 }
             )
             tell("idle", number, stage.rounds, rounds[-1])
+    segments = quiet_store.QUICK_SEGMENTS if stage.quick else quiet_store.SEGMENTS
+    if OURS in stage.sides:
+        rounds.append({OURS: quiet_store.measure(stage, segments)})
     return Measured(
         "idle",
         "CPU time of an idle etcd over ours",
         tuple(rounds),
         lambda one: one[THEIRS][_FIGURE] / one[OURS][_FIGURE],
         Etcd.name,
+        tuple(
+            (cost, f"the CPU time in a new store, with {segments:,} segments: {meaning}")
+            for cost, meaning in quiet_store.COSTS.items()
+        ),
     )

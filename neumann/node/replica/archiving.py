@@ -453,7 +453,9 @@ def find_segment(context: Context, cluster_id: bytes, timeline: str, index: int)
 def sealed_segments(context: Context, after_index: int) -> Sequence[SegmentInfo]:
     """Sealed segments that end after `after_index`, and are committed and durable to their last entry."""
     through = min(context.raft.commit_index, context.raft.durable_index)
-    return [s for s in context.wal.segments(after_index) if s.sealed and after_index < s.last_index <= through]
+    return [
+        s for s in context.wal.segments(after_index) if s.sealed and after_index < s.last_index <= through
+    ]
 
 
 async def _request_segment(
