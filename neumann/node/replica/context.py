@@ -1,8 +1,8 @@
 """`Context`: what all parts of a replica share, and the replica's interface to its parts.
 
 A part queries state and reports events here. `Replica` (replica/replica.py) implements both. So a part
-needs no callbacks, and never refers to a part that is created after it. Call everything here on the event
-loop; only `wait_until` waits.
+needs no callbacks, and refers only to parts that are created before it. The exception is `Proposer`, which
+gets `changes` and `expiry` afterwards. Call everything here on the event loop; only `wait_until` waits.
 """
 
 from __future__ import annotations
