@@ -5,7 +5,7 @@ It probes its silent members, and the configured peers that are not members: the
 With TLS, a restored member refuses a leader that its `peers` lacks. The timelines then cannot be compared,
 and the restored one may never learn of this one. So this one is not fenced, but does not serve meanwhile.
 
-Feature level 2 brings the entry `Ended`. At level 1, startup.decide compares the timelines once per start.
+Feature level 2 brings the entry `Ended`. At level 1, decision.decide compares the timelines once per start.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ class _RestoredMember(NamedTuple):
 
 
 class TimelineGuard:
-    """One node's view of the timelines beside its own.
+    """One node's view of the timelines beside its own. Only this class decides whether the node may serve.
 
-    serves       False until the peers have responded, and while a lower timeline has not evaluated it
+    serves          False until the peers have responded, and while a lower timeline has not evaluated it
     has_evaluated   a leader has probed them since this node's start
     """
 
@@ -69,6 +69,20 @@ class TimelineGuard:
             return False
         replica, term = self._leadership
         return replica.raft.term == term and replica.raft.role == "leader" and not replica.has_ended
+
+    def on_open(self, replica: Replica) -> None:
+        """Even if `peers` is empty, another member may serve another timeline, and must be probed first."""
+        if replica.raft.memberships.others and not (self._formation.peers or self.has_evaluated):
+            self.serves = False
+
+    def follow(self, leader: str) -> None:
+        """A follower serves once it knows a leader, because that one probes the peers."""
+        if leader:
+            self.serves = True
+
+    def on_start_confirmed(self) -> None:
+        """At feature level 1, nothing is fenced. The leader serves if its peers' reports allow it to run."""
+        self.serves = True
 
     def _enter_term(self, replica: Replica) -> None:
         """Forget what an earlier term has found: it may be long ago, or of the timeline before a rejoin."""

@@ -41,9 +41,8 @@ class PeerWatch:
         """Probe in the background until this replica is closed."""
         host = self._host
         _accept_members(replica, self._starter.reports)
-        if replica.raft.memberships.others and not (host.formation.peers or host.guard.has_evaluated):
-            host.guard.serves = False  # `peers` is empty, but a member may serve another timeline
-            self.update_guard(replica)
+        host.guard.on_open(replica)
+        self.update_guard(replica)
         host.spawn(self._watch(replica))
         host.spawn(MemberPoll(host, replica).run())
 
@@ -67,7 +66,7 @@ class PeerWatch:
         if host.guard.serves:
             return
         if replica.raft.role != "leader":
-            host.guard.serves = bool(replica.raft.leader)
+            host.guard.follow(replica.raft.leader)
         elif not (self._is_guarding or host.guard.has_evaluated):
             self._is_guarding = True
             host.spawn(self._probe_as_leader(replica))
@@ -81,7 +80,7 @@ class PeerWatch:
             if decision.action is not Action.RUN:
                 await self._starter.close_and_wait(replica, decision)
             elif not has_fencing:
-                host.guard.serves = True
+                host.guard.on_start_confirmed()
                 host.replica_changed()
         finally:
             self._is_guarding = False
