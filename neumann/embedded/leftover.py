@@ -129,7 +129,7 @@ def _sole_member(disk: Disk, paths: Paths, node_id: str) -> tuple[Manifest, Cata
     state = look(disk, paths, node_id)
     if state.given_up is not None:  # the restore after `set_aside` may have failed
         paths = Paths(f"{paths.aside}/{state.given_up.id}")
-    elif not state.votes or state.other_voters:
+    elif not state.can_vote or state.other_voters:
         return None
     manifest, own = load_newest(disk, paths.store), Catalog(disk, "", paths.wal)
     if manifest is None or _has_other_members(manifest, own):

@@ -71,7 +71,7 @@ class GivenUp(NamedTuple):
 class DiskState(NamedTuple):
     """What is on this node's disk.
 
-    - `vote`: there is a member's state. Its vote record may be lost: see `unreadable`.
+    - `has_member_state`: there is a member's state. Its vote record may be lost: see `unreadable`.
     - `history`: of the member, or of the data if there is no vote.
     - `members_index`: index of the newest configuration this node knows.
     - `unreadable`: why the vote record, the sync mark or the identity can't be read.
@@ -89,7 +89,7 @@ class DiskState(NamedTuple):
 
     journal: bool = False
     foreign: tuple[str, ...] = ()
-    vote: bool = False
+    has_member_state: bool = False
     sole_voter: bool = False
     history: History | None = None
     data: Data | None = None
@@ -114,10 +114,10 @@ class DiskState(NamedTuple):
         return index
 
     @property
-    def votes(self) -> bool:
+    def can_vote(self) -> bool:
         """Whether this member can take part in an election."""
         corruption = self.corruption or self.unopened or self.unreadable
-        return self.vote and not (corruption or self.diverged or self.moved)
+        return self.has_member_state and not (corruption or self.diverged or self.moved)
 
 
 class PeerReport(NamedTuple):
@@ -128,7 +128,8 @@ class PeerReport(NamedTuple):
     - `peer_addresses`: each of its `peers` with the configured address.
     - `spares`: the members that this leader can do without. It still has a majority of voters that are up and
       have caught up.
-    - `end`: (term, index) of its last entry. `votes`, `intact`, `given_up` and `log_alone`: as in DiskState.
+    - `end`: (term, index) of its last entry.
+    - `has_member_state`, `can_vote`, `intact`, `given_up` and `log_alone`: as in DiskState.
     - `ended`: its timeline has ended for another one, or is about to (fencing.py).
     - `is_empty`: as in DiskState. Releases up to 0.3.0 do not report it.
     - `repository`: its reason and remedy, if the repository keeps it from creating a cluster.
@@ -145,7 +146,7 @@ class PeerReport(NamedTuple):
 
     node_id: str
     start_number: int = 0
-    vote: bool = False
+    has_member_state: bool = False
     history: History | None = None
     leader: str = ""
     leader_address: str = ""
@@ -158,7 +159,7 @@ class PeerReport(NamedTuple):
     members_index: int = 0
     spares: frozenset[str] = frozenset()
     end: tuple[int, int] = (0, 0)
-    votes: bool = True
+    can_vote: bool = True
     intact: bool = True
     given_up: GivenUp | None = None
     data_dir: str = ""
@@ -207,7 +208,7 @@ def decide(
     repository."""
     if on_disk.journal:
         return Decision(Action.FINISH_RESTORE, "a restore was interrupted")
-    if on_disk.foreign and not on_disk.vote:
+    if on_disk.foreign and not on_disk.has_member_state:
         listed = ", ".join(on_disk.foreign[:3])
         remedy = "give the node an empty directory, or move that away"
         if "var" in on_disk.foreign:
@@ -216,7 +217,7 @@ def decide(
     if on_disk.diverged or on_disk.corruption:
         reason = on_disk.corruption or f"this replica has diverged: {on_disk.diverged}"
         return Decision(Action.WAIT, reason, remedy_for_corruption(on_disk, node_id, peers, reports, repo))
-    if on_disk.vote and not on_disk.unreadable:
+    if on_disk.has_member_state and not on_disk.unreadable:
         return _as_member(on_disk, node_id, peers, reports, repo)
     if on_disk.unreadable and on_disk.sole_voter:
         reason = f"{on_disk.unreadable}; this node is the only voter"
@@ -235,7 +236,7 @@ def decide(
         return Decision(
             Action.WAIT, f"{on_disk.unreadable}, so it must rejoin, and there is no leader", remedy
         )
-    if voting := sorted(a.node_id for a in reports.values() if a.vote):
+    if voting := sorted(a.node_id for a in reports.values() if a.has_member_state):
         return Decision(
             Action.WAIT, f"no quorum: {', '.join(voting)} has a vote, but there is no leader yet", remedy
         )
@@ -272,9 +273,16 @@ def _node_state(of: DiskState | PeerReport) -> NodeState:
         return NodeState(counter, of.given_up.end, aside=of.given_up.id, data_dir=of.data_dir)
     counter = of.history.timeline.counter if of.history else of.data.timeline.counter if of.data else 0
     end = max(of.end, (0, of.data.index if of.data else 0))
-    if of.vote and of.end == (0, 0):  # the first release does not report it
+    if of.has_member_state and of.end == (0, 0):  # the first release does not report it
         end = UNKNOWN
-    return NodeState(counter, end, of.intact, of.vote, of.vote and of.votes, data_dir=of.data_dir)
+    return NodeState(
+        counter,
+        end,
+        of.intact,
+        of.has_member_state,
+        of.has_member_state and of.can_vote,
+        data_dir=of.data_dir,
+    )
 
 
 def _as_member(
@@ -497,7 +505,7 @@ def look(disk: Disk, paths: Paths, node_id: str = "", address: str = "") -> Disk
             diverged=_divergence(disk, paths),
             data_dir=paths.root,
         )
-        return member if member.votes else member._replace(end=log_end(disk, paths))
+        return member if member.can_vote else member._replace(end=log_end(disk, paths))
     manifest = adopt.newest_data(disk, paths)
     if manifest is None or not manifest.point.index:  # a crash interrupted a formation
         given_up, log_alone = _given_up(disk, paths), adopt.has_log(disk, paths)
@@ -602,11 +610,11 @@ def _member(disk: Disk, paths: Paths, node_id: str, address: str) -> DiskState:
     if manifest is None:
         identity = read_identity(disk, paths)
         first = history_format.HistoryRecord(identity.timeline, None, 0, 0, 0, 0, 0, "unknown")
-        return DiskState(vote=True, history=History(identity.cluster_id, (first,)))
+        return DiskState(has_member_state=True, history=History(identity.cluster_id, (first,)))
     node_id = _node_id(disk, paths) or node_id
     newest = _newest_configuration(disk, paths, manifest, node_id, address)
     state = DiskState(
-        vote=True,
+        has_member_state=True,
         sole_voter=newest.voters == (node_id,),
         other_voters=tuple(voter for voter in newest.voters if voter != node_id),
         history=manifest.history,

@@ -31,7 +31,7 @@ class NodeState(NamedTuple):
     - `timeline`: its counter. `end`: (term, index) of the last entry, (0, 0) for nothing.
     - `intact`: a cluster can start from it. No table or log is corrupt, as far as the node knows.
     - `member`: it is a member's state, with a log, and not only a snapshot.
-    - `votes`: it can elect a leader. A member can't whose vote is corrupt, or that the others dial elsewhere.
+    - `can_vote`: False for a member whose vote is corrupt, or that the others dial at another address.
     - `aside`: the id in aside/, if the node has given its state up and nothing has replaced it.
     """
 
@@ -39,7 +39,7 @@ class NodeState(NamedTuple):
     end: tuple[int, int] = (0, 0)
     intact: bool = True
     member: bool = False
-    votes: bool = False
+    can_vote: bool = False
     aside: str = ""
     data_dir: str = ""
 
@@ -66,7 +66,7 @@ def only_here(own: History, end_index: int, other: History) -> str:
 def recovery_steps(states: Mapping[str, NodeState], silent: Mapping[str, str], repo: str) -> str:
     """What to do. `states`: of all nodes that respond, this one included; `silent`: the addresses of the
     other configured nodes; `repo`: the repository of backups that the configuration names, or ""."""
-    voting = [n for n, state in states.items() if state.votes]
+    voting = [n for n, state in states.items() if state.can_vote]
     if 2 * len(voting) > len(states) + len(silent):
         return f"check the network between {_listed(voting)}: they are a majority, and elect a leader"
     steps = begin(states, repo)
@@ -108,7 +108,7 @@ def begin(states: Mapping[str, NodeState], repo: str) -> str:
         words += ["--if-log-end", str(last_index if own.member else 0)]
     remark = "" if repo or own.end > (0, 0) else ", which creates an empty cluster"
     steps = run_stopped(first, *words, remark=remark)
-    if own.votes and (others := [n for n, state in states.items() if state.votes and n != first]):
+    if own.can_vote and (others := [n for n, state in states.items() if state.can_vote and n != first]):
         steps += f"; neumann-admin rejoin on {_listed(others)}"
     return steps
 

@@ -44,7 +44,7 @@ def _disk_text(on_disk: DiskState) -> str:
     parts = [
         "a restore that was interrupted" if on_disk.journal else "",
         f"what is not ours ({', '.join(on_disk.foreign)})" if on_disk.foreign else "",
-        "a vote" if on_disk.vote else "",
+        "a vote" if on_disk.has_member_state else "",
         f"data of timeline {on_disk.data.timeline} up to {on_disk.data.index}, no vote"
         if on_disk.data
         else "",
@@ -55,4 +55,4 @@ def _disk_text(on_disk: DiskState) -> str:
 def _report_text(report: PeerReport) -> str:
     timeline = f" on timeline {report.history.timeline}" if report.history else ""
     leader = f", leader {report.leader}" if report.leader else ", no leader"
-    return f"{'has a vote' if report.vote else 'no vote'}{timeline}{leader}"
+    return f"{'has a vote' if report.has_member_state else 'no vote'}{timeline}{leader}"

@@ -100,7 +100,7 @@ class Host:
         """Lock the directory, finish an interrupted restore, and read the state that is there."""
         self.env.net.bind(self)
         await self.io_thread.run(self._lock_directory)
-        self.was_in_service = self.on_disk.vote
+        self.was_in_service = self.on_disk.has_member_state
         self.spawn(self._directory_watch.run())
 
     async def read_disk(self) -> None:
@@ -282,7 +282,7 @@ class Host:
     def _slow_election(self, replica: Replica) -> Problem | None:
         """Slow syncs explain a missing leader if a quorum responds, and none of them knows one."""
         reports, voters = self.formation.responding, replica.raft.voters
-        syncs_s = {node_id: report.sync_s for node_id, report in reports.items() if report.votes}
+        syncs_s = {node_id: report.sync_s for node_id, report in reports.items() if report.can_vote}
         syncs_s[self.config.node.id] = replica.durability.vote_sync_s
         if len(syncs_s.keys() & voters) < majority(len(voters)) or any(r.leader for r in reports.values()):
             return None
@@ -308,7 +308,7 @@ class Host:
         """Return `on_disk`, updated with what the running replica knows."""
         raft = replica.raft
         return self.on_disk._replace(
-            vote=True,
+            has_member_state=True,
             sole_voter=raft.configuration.voters == (self.config.node.id,),
             history=replica.manifest.history,
             members_index=raft.configuration_index,

@@ -103,7 +103,7 @@ class Rejoin:
         reports = await host.formation.probe_after_wait()
         async with host.transition:
             on_disk = host.state_of(host.replica) if host.replica is not None else host.on_disk
-            if not on_disk.vote and on_disk.data is None:
+            if not on_disk.has_member_state and on_disk.data is None:
                 raise NotFound("this node has no state", remedy="it joins automatically")
             refused = refusal(on_disk, host.config.node.id, reports, is_stopped=False)
             if refused is not None:
@@ -220,7 +220,7 @@ def consenting_leader(
     consent is needed: the state has no vote, another history is served, or the whole cluster is stopped."""
     leading = [a for a in reports.values() if a.leader not in ("", node_id) and a.history is not None]
     leading = [a for a in leading if not a.ended]  # as in `refusal`
-    if not on_disk.vote or any(a.history != on_disk.history for a in leading):
+    if not on_disk.has_member_state or any(a.history != on_disk.history for a in leading):
         return None
     return max(leading, key=lambda a: node_id in a.spares, default=None)
 
@@ -263,7 +263,7 @@ async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
     formation = Formation(env, config, paths, 0)
     try:
         on_disk = look(env.disk, paths, own.id, own.advertise)
-        if not on_disk.vote:
+        if not on_disk.has_member_state:
             return ()
         cluster_id = on_disk.history.cluster_id if on_disk.history is not None else b""
         recorded = await find_membership(env, config.backup, paths, cluster_id)

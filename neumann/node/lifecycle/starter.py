@@ -178,7 +178,7 @@ class Starter:
             case Action.FINISH_RESTORE:
                 raise AssertionError("finished when the directory was taken")
         await host.read_disk()
-        return await self.open_replica() if host.on_disk.vote else True
+        return await self.open_replica() if host.on_disk.has_member_state else True
 
     async def _join(self, decision: Decision, on_disk: DiskState) -> None:
         """The last error stays in the reason, because the next attempt may take long to fail the same way."""

@@ -36,7 +36,7 @@ class StateCheck:
             self._is_led = is_led
             self._check_after(_UNLED_S)
             host.on_disk = host.on_disk._replace(intact=True)
-        elif not is_led and 0 < self._check_at_ns <= now_ns and host.on_disk.vote:
+        elif not is_led and 0 < self._check_at_ns <= now_ns and host.on_disk.has_member_state:
             self._check_at_ns = 0
             host.spawn(self._try_state(host.on_disk.history))
 

@@ -382,6 +382,6 @@ def test_the_advice_for_members_that_all_lost_their_votes_keeps_the_log(cluster:
     set_mark(cluster, cluster.log.last.index)
     DISK.unlink(cluster.paths.vote)
     on_disk = look(DISK, cluster.paths)
-    assert on_disk.vote and on_disk.end[1] == cluster.log.last.index
+    assert on_disk.has_member_state and on_disk.end[1] == cluster.log.last.index
     begin(cluster.root, new_timeline=True, if_log_end=on_disk.end[1])
     assert ("t", "tail") in rows_in(DISK, cluster.root)

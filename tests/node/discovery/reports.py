@@ -25,7 +25,7 @@ def choose(
 def leader(node_id: str = "n2", history: History = OLD, *, lists_us: bool = True) -> PeerReport:
     return PeerReport(
         node_id,
-        vote=True,
+        has_member_state=True,
         history=history,
         leader=node_id,
         leader_address="h:1",

@@ -33,26 +33,26 @@ PEERS = frozenset({"n2", "n3"})
 
 
 def test_restore_journal_is_finished_first() -> None:
-    assert choose(DiskState(journal=True, vote=True, history=OLD)).action is Action.FINISH_RESTORE
+    assert choose(DiskState(journal=True, has_member_state=True, history=OLD)).action is Action.FINISH_RESTORE
 
 
 def test_member_of_the_same_timeline_runs() -> None:
-    assert choose(DiskState(vote=True, history=OLD), leader()).action is Action.RUN
+    assert choose(DiskState(has_member_state=True, history=OLD), leader()).action is Action.RUN
 
 
 def test_member_whose_peers_are_silent_runs() -> None:
-    assert choose(DiskState(vote=True, history=OLD)).action is Action.RUN
+    assert choose(DiskState(has_member_state=True, history=OLD)).action is Action.RUN
 
 
 def test_member_of_an_ancestor_waits_while_the_descendant_is_led() -> None:
-    decision = choose(DiskState(vote=True, history=OLD), leader(history=NEW))
+    decision = choose(DiskState(has_member_state=True, history=OLD), leader(history=NEW))
     assert decision.action is Action.WAIT
     assert "1-000000000000000b" in decision.reason and "2-0000000000000016" in decision.reason
     assert "forked at index 50" in decision.reason and "rejoin" in decision.remedy
 
 
 def test_member_of_a_descendant_waits_while_the_ancestor_is_led() -> None:
-    assert choose(DiskState(vote=True, history=NEW), leader(history=OLD)).action is Action.WAIT
+    assert choose(DiskState(has_member_state=True, history=NEW), leader(history=OLD)).action is Action.WAIT
 
 
 REMOVED = frozenset({"n2", "n3"})
@@ -60,14 +60,14 @@ REMOVED = frozenset({"n2", "n3"})
 
 def test_a_member_that_was_removed_waits_and_reports_it() -> None:
     """No message tells the node about it: the leader's messages end with the entry that removes it."""
-    on_disk = DiskState(vote=True, history=OLD, members_index=7)
+    on_disk = DiskState(has_member_state=True, history=OLD, members_index=7)
     decision = choose(on_disk, leader()._replace(members=REMOVED, members_index=9))
     assert decision.action is Action.WAIT
     assert "n1 was removed" in decision.reason and "member-add n1=" in decision.remedy
 
 
 def test_a_member_runs_if_a_peer_lists_it_or_knows_nothing_newer() -> None:
-    on_disk = DiskState(vote=True, history=OLD, members_index=7)
+    on_disk = DiskState(has_member_state=True, history=OLD, members_index=7)
     denying = leader()._replace(members=REMOVED, members_index=9)
     naming = leader("n3")._replace(members=ALL, members_index=8)
     assert choose(on_disk, denying, naming).action is Action.RUN
@@ -81,27 +81,27 @@ def test_a_member_runs_if_a_peer_lists_it_or_knows_nothing_newer() -> None:
 
 
 def test_member_of_a_sibling_stays_and_runs() -> None:
-    assert choose(DiskState(vote=True, history=AUNT), leader(history=NEW)).action is Action.RUN
+    assert choose(DiskState(has_member_state=True, history=AUNT), leader(history=NEW)).action is Action.RUN
 
 
 def test_member_of_a_foreign_cluster_stays_and_runs() -> None:
-    assert choose(DiskState(vote=True, history=OLD), leader(history=FOREIGN)).action is Action.RUN
+    assert choose(DiskState(has_member_state=True, history=OLD), leader(history=FOREIGN)).action is Action.RUN
 
 
 def test_formation_guard_holds_a_sole_voter_back_while_another_history_is_served() -> None:
     for history in (OLD, AUNT, FOREIGN):
-        on_disk = DiskState(vote=True, sole_voter=True, history=NEW)
+        on_disk = DiskState(has_member_state=True, sole_voter=True, history=NEW)
         assert choose(on_disk, leader(history=history)).action is Action.WAIT
 
 
 def test_formation_guard_counts_another_sole_voter() -> None:
-    other = PeerReport("n2", vote=True, sole_voter=True, history=AUNT, peers=ALL)
-    assert choose(DiskState(vote=True, sole_voter=True, history=NEW), other).action is Action.WAIT
+    other = PeerReport("n2", has_member_state=True, sole_voter=True, history=AUNT, peers=ALL)
+    assert choose(DiskState(has_member_state=True, sole_voter=True, history=NEW), other).action is Action.WAIT
 
 
 def test_formation_guard_ignores_leaderless_and_silent_peers() -> None:
-    stale = PeerReport("n2", vote=True, history=OLD, peers=ALL)
-    assert choose(DiskState(vote=True, sole_voter=True, history=NEW), stale).action is Action.RUN
+    stale = PeerReport("n2", has_member_state=True, history=OLD, peers=ALL)
+    assert choose(DiskState(has_member_state=True, sole_voter=True, history=NEW), stale).action is Action.RUN
 
 
 def test_data_without_vote_joins_a_leader_of_its_cluster() -> None:
@@ -176,7 +176,7 @@ def test_the_remedy_is_an_empty_cluster_if_no_peer_has_data() -> None:
 
 
 def test_bootstrap_does_not_form_beside_a_vote() -> None:
-    voting = PeerReport("n2", vote=True, history=OLD, peers=ALL)
+    voting = PeerReport("n2", has_member_state=True, history=OLD, peers=ALL)
     assert choose(DiskState(), voting, empty("n3"), bootstrap=True).action is Action.WAIT
 
 
@@ -185,7 +185,7 @@ def test_bootstrap_does_not_form_beside_a_vote() -> None:
 def test_the_remedy_beside_a_vote_that_can_not_lead(on_disk: DiskState, bootstrap: bool) -> None:
     """Bug: two of three disks were lost. The remedy that an empty node printed was init-cluster, which
     created a second, empty cluster beside the only member with data. Or it printed no remedy."""
-    voting = PeerReport("n2", vote=True, history=OLD, peers=ALL)
+    voting = PeerReport("n2", has_member_state=True, history=OLD, peers=ALL)
     for others in ((voting,), (voting, empty("n3"))):
         decision = choose(on_disk, *others, bootstrap=bootstrap)
         assert decision.action is Action.WAIT and decision.reason.startswith("no quorum: n2 has a vote")
@@ -220,7 +220,10 @@ def test_bootstrap_waits_if_the_configured_peers_differ() -> None:
 
 
 def test_bootstrap_with_a_vote_is_a_no_op() -> None:
-    assert choose(DiskState(vote=True, history=OLD), empty("n2"), bootstrap=True).action is Action.RUN
+    assert (
+        choose(DiskState(has_member_state=True, history=OLD), empty("n2"), bootstrap=True).action
+        is Action.RUN
+    )
 
 
 def test_foreign_files_are_refused_by_name() -> None:
@@ -228,7 +231,7 @@ def test_foreign_files_are_refused_by_name() -> None:
     assert decision.action is Action.REFUSE and "holiday.jpg" in decision.reason
 
 
-UNREADABLE = DiskState(vote=True, history=OLD, unreadable="raft/vote: fails its checksum")
+UNREADABLE = DiskState(has_member_state=True, history=OLD, unreadable="raft/vote: fails its checksum")
 
 
 def test_a_node_with_an_unreadable_vote_joins_as_new() -> None:
@@ -249,7 +252,7 @@ def test_a_sole_voter_with_an_unreadable_vote_refuses() -> None:
 
 
 def test_a_replica_that_has_diverged_stays_out_until_it_is_rejoined() -> None:
-    on_disk = DiskState(vote=True, history=OLD, diverged="snapshot 7 differs from the majority's")
+    on_disk = DiskState(has_member_state=True, history=OLD, diverged="snapshot 7 differs from the majority's")
     for reports, remedy in (((), "start n2 at"), ((leader(),), "neumann-admin rejoin on n1,")):
         decision = choose(on_disk, *reports, bootstrap=True)
         assert decision.action is Action.WAIT and "snapshot 7 differs" in decision.reason
@@ -265,7 +268,7 @@ def test_an_old_manifest_does_not_make_a_node_the_sole_voter() -> None:
     manifest = adopt.empty_base("n1", "n1:7878", b"s" * 16, 1, b"c" * 16, 7, 4096)
     adopt.write_member(disk, paths, manifest, "n2", b"t" * 16, 64 * 1024, 0)
     on_disk = look(disk, paths)
-    assert on_disk.vote and not on_disk.sole_voter
+    assert on_disk.has_member_state and not on_disk.sole_voter
     assert refusal(on_disk, "n2", {}, is_stopped=True) is None
 
 

@@ -33,7 +33,7 @@ async def test_no_empty_cluster_begins_beside_the_backups_of_the_old_one(tmp_pat
         await until(lambda: "has backups of a cluster" in node.serving()[1], "it waits")
         command = ["neumann-admin", "restore", "--repo", str(repo), "--until", "latest"]
         assert shlex.split(node.serving()[2])[2:8] == command
-        assert not node.host.on_disk.vote
+        assert not node.host.on_disk.has_member_state
     finally:
         await node.stop()
 

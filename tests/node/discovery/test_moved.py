@@ -34,7 +34,7 @@ from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
 
-MOVED = DiskState(vote=True, history=OLD, moved="from h:1 to h:2", end=(3, 40))
+MOVED = DiskState(has_member_state=True, history=OLD, moved="from h:1 to h:2", end=(3, 40))
 
 
 def at(config: Config, peers: dict[str, str]) -> Config:
@@ -54,8 +54,8 @@ def test_a_member_that_moved_rejoins() -> None:
 
 
 def test_the_newest_log_wins_if_all_nodes_moved() -> None:
-    behind = PeerReport("n2", vote=True, history=OLD, end=(3, 39), votes=False)
-    ahead = PeerReport("n3", vote=True, history=OLD, end=(4, 7), votes=False)
+    behind = PeerReport("n2", has_member_state=True, history=OLD, end=(3, 39), can_vote=False)
+    ahead = PeerReport("n3", has_member_state=True, history=OLD, end=(4, 7), can_vote=False)
     decision = choose(MOVED, behind, ahead)
     assert decision.remedy == (
         "stop n3; neumann-admin init-cluster --bootstrap --new-timeline --if-log-end 7 on n3; start n3"

@@ -8,7 +8,7 @@ from neumann.node.discovery.decision import Action, DiskState, GivenUp, PeerRepo
 from neumann.node.discovery.quorum_loss import NodeState, only_here, recovery_steps
 from tests.node.discovery.reports import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
 
-MEMBER = NodeState(1, (3, 40), member=True, votes=True, data_dir="/d")
+MEMBER = NodeState(1, (3, 40), member=True, can_vote=True, data_dir="/d")
 
 
 def test_a_snapshot_that_is_newer_than_a_log_wins() -> None:
@@ -27,7 +27,7 @@ def test_a_state_in_aside_comes_back_if_it_is_the_newest() -> None:
 
 
 def test_members_that_can_not_vote_are_no_majority() -> None:
-    corrupt = MEMBER._replace(votes=False)
+    corrupt = MEMBER._replace(can_vote=False)
     remedy = recovery_steps({"n1": MEMBER, "n2": corrupt}, {"n3": "h:1"}, "")
     assert "if n3 is permanently lost" in remedy and "they are a majority" not in remedy
 
@@ -35,7 +35,7 @@ def test_members_that_can_not_vote_are_no_majority() -> None:
 def test_a_corrupt_state_starts_no_cluster() -> None:
     """Bug: the node with the newest entry was named, and init-cluster then refused its damaged table."""
     corrupt = MEMBER._replace(end=(3, 50), intact=False)
-    remedy = recovery_steps({"n1": corrupt, "n2": MEMBER._replace(votes=False), "n3": NodeState()}, {}, "")
+    remedy = recovery_steps({"n1": corrupt, "n2": MEMBER._replace(can_vote=False), "n3": NodeState()}, {}, "")
     assert remedy.startswith(
         "stop n2; neumann-admin init-cluster --bootstrap --new-timeline --if-log-end 40 on n2"
     )
@@ -60,7 +60,7 @@ def test_what_only_this_node_has_is_counted() -> None:
 
 
 def test_a_rejoin_names_what_it_costs() -> None:
-    moved = DiskState(vote=True, history=OLD, moved="from h:1 to h:2", end=(3, 77))
+    moved = DiskState(has_member_state=True, history=OLD, moved="from h:1 to h:2", end=(3, 77))
     assert "without 27 entries after index 50" in choose(moved, leader(history=NEW)).remedy
 
 

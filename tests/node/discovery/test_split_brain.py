@@ -72,7 +72,7 @@ async def test_a_round_of_probes_ends_with_its_replica(node):
 async def test_a_fenced_timeline_does_not_replace_the_consent_of_the_own_leader(node):
     """Bug: two members could then give up their state at the same time, and with it acknowledged writes."""
     own = node.replica.manifest.history
-    on_disk = DiskState(vote=True, history=own)
+    on_disk = DiskState(has_member_state=True, history=own)
     leader = PeerReport("n2", history=own, leader="n2", spares=frozenset({"n1"}))
     fenced = PeerReport("n4", history=renumbered(own, 0), leader="n4", ended=True)
     reports = {"n2": leader, "n4": fenced}

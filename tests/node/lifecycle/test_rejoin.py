@@ -30,7 +30,7 @@ from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 
-VOTER_DISK = DiskState(vote=True, history=OLD)
+VOTER_DISK = DiskState(has_member_state=True, history=OLD)
 SOLE = VOTER_DISK._replace(sole_voter=True)
 
 
@@ -49,7 +49,7 @@ def test_a_new_learner_does_not_prove_a_removal() -> None:
     in it yet and gave up its state, so nobody could be elected any more."""
     voters = frozenset({"n1", "n2", "n3"})
     learner = PeerReport(
-        "n3", vote=True, history=OLD, leader="n2", leader_address="h:2", members=frozenset({"n2"})
+        "n3", has_member_state=True, history=OLD, leader="n2", leader_address="h:2", members=frozenset({"n2"})
     )
     needed = leader()._replace(members=voters, members_index=9)
     on_disk = VOTER_DISK._replace(members_index=9)
@@ -72,7 +72,7 @@ def test_a_state_may_go_if_another_history_is_served(on_disk: DiskState) -> None
 
 
 def test_a_state_stays_without_another_leader() -> None:
-    voting = PeerReport("n2", vote=True, history=OLD, peers=ALL)
+    voting = PeerReport("n2", has_member_state=True, history=OLD, peers=ALL)
     assert not allowed(VOTER_DISK, voting)
     assert not allowed(VOTER_DISK, voting, is_stopped=True), "it may vote with this node"
     assert not allowed(VOTER_DISK)
@@ -89,7 +89,7 @@ def test_the_leader_of_the_same_history_has_to_agree() -> None:
     assert consenting_leader(VOTER_DISK, "n1", {"n2": needs, "n3": spares}) is spares
     assert consenting_leader(VOTER_DISK, "n1", {"n3": needs}) is needs, "it may have been removed"
     assert consenting_leader(VOTER_DISK, "n1", {"n2": spares, "n3": leader(history=NEW)}) is None
-    assert consenting_leader(VOTER_DISK._replace(vote=False), "n1", {"n2": spares}) is None, (
+    assert consenting_leader(VOTER_DISK._replace(has_member_state=False), "n1", {"n2": spares}) is None, (
         "it has no vote to lose"
     )
     assert consenting_leader(VOTER_DISK, "n1", {}) is None
@@ -149,7 +149,7 @@ async def test_a_learner_that_gives_up_its_state_is_not_promoted(tmp_path: Path)
         assert leading.node.replica is not None
         raft = leading.node.replica.raft
 
-        def votes() -> bool:
+        def can_vote() -> bool:
             named = raft.configuration.member(config.node.id)
             return named is not None and (named.role, named.storage_id) == ("voter", going.storage_id)
 
