@@ -1,4 +1,4 @@
-"""docs/reference/edge-cases.md, "Corrupt files of a node": what becomes of a node is what the table says.
+"""docs/runbook.md, "Corrupt files": what becomes of a node is what the table says.
 
 Its remedy works as it is typed. tests/node has the rows that a running node mends (test_repair.py and
 test_superseded.py), and those on the log (test_floor.py).
