@@ -1,7 +1,8 @@
 """Writes a sorted table: takes rows in order, and makes a file named by its digest (format/table.py).
 
 The file has a temporary name until it is complete and synced, so a crash leaves a temporary file and no
-table. The same rows make the same file; writing them again replaces the file with an equal one.
+table. The same rows make the same file; if it exists, it is replaced only if it is corrupt. A snapshot
+may be linking it at that moment, and link() fails if a rename removes its source.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ from itertools import accumulate, repeat
 from operator import add
 
 from neumann.env import Disk
+from neumann.errors import Corrupt, FormatTooNew
 from neumann.format import names
 from neumann.format import table as table_format
 from neumann.format.checksum import DIGEST_BYTES
 from neumann.format.manifest import TableRef
 from neumann.format.table import FILTER_BLOCKS, NO_ROWS, ROW_WEIGHT, Columns, Index
+from neumann.storage.store.table_reader import Table
 
 _WRITE_BYTES = 512 * 1024
 
@@ -86,14 +89,17 @@ class TableWriter:
         self._append(table_format.encode_end(index, self._rows, self._tombstones, self._raw_bytes, digest))
         self._flush()
         self._file.sync()
-        self._disk.rename(self._temporary, posixpath.join(self._directory, names.table_name(digest)))
-        self._disk.sync_dir(self._directory)
-        return TableRef(
+        ref = TableRef(
             digest, self._rows, self._tombstones, self._raw_bytes, self._first_keys[0], self._last_key
         )
+        path = posixpath.join(self._directory, names.table_name(digest))
+        if not _is_intact(self._disk, path, ref):
+            self._disk.rename(self._temporary, path)
+        self._disk.sync_dir(self._directory)  # The writer of an existing file may have died before this step.
+        return ref
 
     def close(self) -> None:
-        """Close the file, and remove it if it was not finished."""
+        """Close the file, and remove it if it still has its temporary name."""
         self._file.close()
         if self._disk.exists(self._temporary):
             self._disk.unlink(self._temporary)
@@ -122,6 +128,15 @@ class TableWriter:
         self._written_bytes += self._pending_bytes
         self._pending = []
         self._pending_bytes = 0
+
+
+def _is_intact(disk: Disk, path: str, ref: TableRef) -> bool:
+    """Whether the file exists, is readable, and passes verification as this table."""
+    try:
+        Table(disk, path, ref).verify()
+    except (OSError, Corrupt, FormatTooNew):
+        return False
+    return True
 
 
 def write_runs(

@@ -27,6 +27,7 @@ from neumann.format.table import (
 from neumann.storage.store.cache import BlockCache
 from neumann.storage.store.table_reader import COLD, PeekResult, Reading, Table
 from neumann.storage.store.table_writer import write_runs
+from tests.campaigns.sim.disk import SimDisk
 from tests.support.rows import Rows, in_order, pairs, some_rows, sorted_columns
 from tests.support.tables import write_table
 
@@ -145,6 +146,7 @@ def test_blocks_do_not_depend_on_how_the_rows_came(tmp_path: Path) -> None:
     for _ in range(20):
         cuts = sorted({0, len(rows.keys), *rng.choices(range(len(rows.keys)), k=rng.randrange(40))})
         runs: list[Columns] = [rows.cut(a, b) for a, b in pairwise(cuts)]
+        path.unlink()
         assert write_runs(DISK, str(tmp_path), runs, 256) == whole
         assert path.read_bytes() == data
     assert [entry.name for entry in tmp_path.iterdir()] == [path.name]
@@ -311,3 +313,38 @@ def test_fingerprints_make_space_for_newer_ones(tmp_path: Path) -> None:
     assert peek(table, f"{first}-") is COLD, "what was read first made room"
     assert peek(table, f"{last[:-1]}-") is None
     assert get(table, f"{first}-") is None
+
+
+def test_an_intact_file_with_the_same_rows_is_kept(tmp_path: Path) -> None:
+    """Bug: a merge renamed its output over an equal input that a snapshot was linking. The node stopped."""
+    rows = some_rows(random.Random(1), 100)
+    ref, path = write(tmp_path, rows)
+    inode = path.stat().st_ino
+    assert write(tmp_path, rows) == (ref, path)
+    assert [entry.stat().st_ino for entry in tmp_path.iterdir()] == [inode]
+
+
+@pytest.mark.parametrize("fault", ["block", "truncated", "other rows"])
+def test_a_corrupt_file_of_the_same_name_is_replaced(tmp_path: Path, fault: str) -> None:
+    rows = some_rows(random.Random(1), 100)
+    _, path = write(tmp_path, rows)
+    _, other = write(tmp_path, some_rows(random.Random(2), 100))
+    good = path.read_bytes()
+    flipped = good[:100] + bytes([good[100] ^ 1]) + good[101:]
+    path.write_bytes({"block": flipped, "truncated": good[:-1], "other rows": other.read_bytes()}[fault])
+    write(tmp_path, rows)
+    assert path.read_bytes() == good
+
+
+def test_a_kept_file_is_durable_if_its_writer_died_before_the_directory_sync(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    rows = some_rows(random.Random(1), 10)
+    for seed in range(10):
+        disk = SimDisk()
+        with monkeypatch.context() as patch:
+            patch.setattr(disk, "sync_dir", lambda path: None)
+            write_table(disk, "/", in_order(rows), 256)
+        ref = write_table(disk, "/", in_order(rows), 256)
+        assert ref is not None
+        Table(disk.crash(random.Random(seed)), f"/{names.table_name(ref.digest)}", ref).verify()
