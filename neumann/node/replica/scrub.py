@@ -38,6 +38,9 @@ _STEP_BYTES = 256 * 1024
 _LISTED_MAX = 20
 DROPPED, SET_ASIDE, NEEDED = "dropped", "set_aside", ""
 
+_FileId = tuple[str, int]
+"""A table file's name and inode, which its hard links share. The inode alone may be reused during a pass."""
+
 
 class Scrub:
     """Reads every byte of a replica's tables, manifests, final segments and published snapshots.
@@ -181,10 +184,11 @@ class Scrub:
                 self.progress.not_read.append(f"{path}: not sealed and committed yet")
         await self._extend_log()
         manifests: list[str] = []
+        intact: set[_FileId] = set()
         for name in await self._list(self._paths.store):
             path = f"{self._paths.store}/{name}"
             if names.parse_table(name):
-                await self._check("tables", path, partial(self._read_table, path))
+                await self._check("tables", path, partial(self._read_and_note, path, intact))
             elif names.parse_manifest(name):
                 manifests.append(path)
                 await self._check(
@@ -192,7 +196,7 @@ class Scrub:
                 )
         await self._check_named(manifests)
         for snapshot in filter(names.parse_snapshot, await self._list(self._paths.snapshots)):
-            await self._check_snapshot(f"{self._paths.snapshots}/{snapshot}")
+            await self._check_snapshot(f"{self._paths.snapshots}/{snapshot}", intact)
         await self._refresh_old_files()
 
     async def _refresh_after_start(self) -> None:
@@ -241,27 +245,25 @@ class Scrub:
         if self._context.state.pause is None:  # During a pause, tar may be reading the file.
             await self._io_thread.run(partial(self._disk.touch, path))
 
-    async def _check_snapshot(self, directory: str) -> None:
-        """Check a published snapshot. Tables that are hard links to store/ were read there already."""
-        store = self._paths.store
-        inodes = await self._io_thread.run(
-            lambda: {0, *(self._inode(f"{store}/{name}") for name in self._disk.list(store))}
-        )
+    async def _check_snapshot(self, directory: str, intact: set[_FileId]) -> None:
+        """Check a published snapshot. A corrupt table file is read for each link, since each needs repair."""
         for name in await self._list(directory):
             path = f"{directory}/{name}"
             if name == names.MANIFEST:
                 await self._check(
                     "manifests", path, partial(self._read_manifest, path), self._rewrite_manifest
                 )
-            elif (
-                names.parse_table(name)
-                and await self._io_thread.run(partial(self._inode, path)) not in inodes
-            ):
-                await self._check("tables", path, partial(self._read_table, path))
+            elif names.parse_table(name) and await self._io_thread.run(partial(self._is_due, path, intact)):
+                await self._check("tables", path, partial(self._read_and_note, path, intact))
         newest = self._snapshots.published
         if newest is not None and newest.snapshot_id != posixpath.basename(directory):
             is_at_rest = await self._io_thread.run(partial(self._is_at_rest, directory))
             await self._check_named([f"{directory}/{names.MANIFEST}"], may_go=is_at_rest)
+
+    def _is_due(self, path: str, intact: set[_FileId]) -> bool:
+        """Whether a snapshot's table file must be read. A hard link to store/ is checked there."""
+        name, inode = posixpath.basename(path), self._inode(path)
+        return (name, inode) not in intact and inode != self._inode(f"{self._paths.store}/{name}")
 
     async def _check_named(self, manifests: list[str], *, may_go: bool = True) -> None:
         """Check that the tables of these manifests exist.
@@ -409,6 +411,12 @@ class Scrub:
         if names.table_name(table.ref.digest) != path.rpartition("/")[2]:
             raise Corrupt(f"{path}: holds a different table file, {table.ref.name}")
         return table.verify_steps()
+
+    def _read_and_note(self, path: str, intact: set[_FileId]) -> Iterator[int]:
+        """Read a table file, and add it to `intact` if it passes."""
+        file_id = posixpath.basename(path), self._inode(path)
+        yield from self._read_table(path)
+        intact.add(file_id)
 
     def _read_manifest(self, path: str) -> Iterator[int]:
         data = read_file(self._disk, path)

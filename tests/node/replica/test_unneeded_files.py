@@ -267,3 +267,20 @@ async def test_a_segment_stays_while_a_silent_member_may_have_a_copy(tmp_path: P
         await until(lambda: back.node.serving()[0], "it is there again")
         assert (await scrubbed(follower.node))["unrepaired"] == 0 and not corrupt.exists()
         assert follower.node.replica is not None and follower.node.replica.wal.base.index <= made["index"]
+
+
+async def test_a_file_that_only_snapshots_share_is_read_once_unless_it_is_corrupt(tmp_path: Path) -> None:
+    """Bug: once a merge had replaced a table file, the scrub read it for each snapshot that linked it."""
+    async with _with_a_merge(tmp_path) as node:
+        assert node.replica is not None
+        await node.snapshot()
+        await node.replica.snapshots.checkpointer.unlink_unneeded()
+        links = sorted(tmp_path.rglob("*.table"))
+        report = await scrubbed(node)
+        assert report["scope"]["tables"]["files"] == len({path.stat().st_ino for path in links})
+
+        shared = max(links, key=lambda path: path.stat().st_nlink)
+        assert not (tmp_path / "n1/store" / shared.name).exists()
+        flip(shared, 100)
+        outcomes = {entry["path"]: entry["outcome"] for entry in (await scrubbed(node))["damage"]}
+        assert outcomes == {str(path): "set_aside" for path in links if path.name == shared.name}
