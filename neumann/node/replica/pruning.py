@@ -64,13 +64,13 @@ class Pruner:
         """The ids of the snapshots that this node, a peer or a client is reading."""
         return {*_unexpired(self._used_until_ns, self._clock.elapsed_ns()), *self._pins}
 
-    def apply_policy(self) -> None:
-        """Remove the snapshots that the configuration does not keep."""
+    def apply_policy(self, new_id: str) -> None:
+        """Remove the snapshots that the configuration does not keep, now that `new_id` is published."""
         now_ns = self._clock.elapsed_ns()
         sent = _unexpired(self._sent_until_ns, now_ns)
         sizes = {names.table_name(table.ref.digest): table.file_bytes for table in self._context.store.tables}
         for snapshot_id in prune.prune(
-            self._disk, self._paths, self._policy(), self._ages, now_ns, sizes, in_use={*sent, *self._pins}
+            self._disk, self._paths, self._policy(), self._ages, now_ns, sizes, {*sent, *self._pins}, new_id
         ):
             log.info("pruned the published snapshot %s", snapshot_id)
 
@@ -82,9 +82,14 @@ class Pruner:
         return prune.spare(self._disk, self._paths, self._policy(), self._ages, now_ns, kept)
 
     def _policy(self) -> prune.Policy:
-        own = self._context.config.snapshot
+        context, own = self._context, self._context.config.snapshot
+        archived_index = context.state.archiving.through if context.config.wal.archive_command else 0
         return prune.Policy(
-            own.keep_newest, own.keep_hourly_days, own.keep_age_min_s, own.keep_hourly_ratio_max
+            own.keep_newest,
+            own.keep_hourly_days,
+            own.keep_age_min_s,
+            own.keep_hourly_ratio_max,
+            archived_index,
         )
 
 

@@ -231,7 +231,7 @@ class Snapshots:
             return
         publish.publish(self._disk, self._paths, manifest, asked=asked)
         if manifest.pause is None:
-            self.pruner.apply_policy()
+            self.pruner.apply_policy(manifest.snapshot_id)
 
     async def audit(self) -> None:
         """Link files again that users deleted from the newest published snapshot, and call `renew_pair`.

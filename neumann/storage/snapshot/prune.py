@@ -3,7 +3,8 @@
 These are kept: every snapshot younger than `keep_age_min_s`; one that was requested, for a day; the newest
 `keep_newest`; and the newest of each day for `keep_hourly_days`. The newest of each hour is kept as long, if
 it fits into a budget. The newest complete one is always kept, whatever the settings say. Ages are counted on
-a clock that never jumps.
+a clock that never jumps. What a request for a snapshot leaves stays for up to an hour, for the copy that
+follows it.
 
 `spare` lists the snapshots that may go early when disk space is short.
 """
@@ -24,15 +25,18 @@ _SECOND_NS = 1_000_000_000
 _HOUR_NS = 3600 * _SECOND_NS
 _DAY_NS = 24 * _HOUR_NS
 HOURLY_BUDGET_BYTES_MIN = 32 * 1024 * 1024
+COPY_NS_MAX = _HOUR_NS
+"""How long the copy that follows a request may take."""
 
 
 class Policy(NamedTuple):
-    """The keys of [snapshot] that matter here."""
+    """The keys of [snapshot] that matter here, and the last index that archive_command has passed."""
 
     keep_newest: int = 3
     keep_hourly_days: int = 7
     keep_age_min_s: float = 900.0
     keep_hourly_ratio_max: float = 2.0
+    archived_index: int = 0
 
 
 class TableSizes(NamedTuple):
@@ -85,7 +89,7 @@ def choose(
         if ages[snapshot.id] < policy.keep_hourly_days * _DAY_NS
     ]
     kept = _essential(newest_first, ages) | _recent(newest_first, policy, ages)
-    kept |= _within_budget(hourly, policy.keep_hourly_ratio_max, sizes)
+    kept |= _within_budget(hourly, policy, sizes)
     return [snapshot.id for snapshot in reversed(newest_first) if snapshot.id not in kept]
 
 
@@ -119,26 +123,55 @@ def _newest_of_each(period_ns: int, newest_first: Sequence[Published]) -> list[P
     return list(by_period.values())
 
 
-def _within_budget(hourly: Sequence[Published], ratio_max: float, sizes: TableSizes) -> set[str]:
+def _within_budget(hourly: Sequence[Published], policy: Policy, sizes: TableSizes) -> set[str]:
     """The daily snapshots, and each other one that still fits into the budget, newest first.
 
-    A file counts once, and only if neither the store nor a daily snapshot has it.
+    A file counts once, and only if neither the store nor a daily snapshot has it. But once the archive can
+    restore its state, a snapshot counts with its whole size, which is its cost in a copy without hard links.
     """
+    ratio_max = policy.keep_hourly_ratio_max
     if not ratio_max:
         return {snapshot.id for snapshot in hourly}
-    kept_files = set(sizes.store)
-    for daily in _newest_of_each(_DAY_NS, hourly):
-        kept_files.update(sizes.snapshots[daily.id])
+    kept = {daily.id for daily in _newest_of_each(_DAY_NS, hourly)}
+    kept_files = set(sizes.store).union(*(sizes.snapshots[daily] for daily in kept))
     left_bytes = max(HOURLY_BUDGET_BYTES_MIN, ratio_max * sum(sizes.store.values()))
-    kept = set()
     for snapshot in hourly:
         files = sizes.snapshots[snapshot.id]
-        added_bytes = sum(size for name, size in files.items() if name not in kept_files)
-        if added_bytes <= left_bytes:
+        is_archived = snapshot.index <= policy.archived_index
+        added_bytes = sum(size for name, size in files.items() if is_archived or name not in kept_files)
+        if snapshot.id not in kept and added_bytes <= left_bytes:
             kept.add(snapshot.id)
             kept_files.update(files)
             left_bytes -= added_bytes
     return kept
+
+
+def left_by_request(
+    published: Sequence[Published], policy: Policy, ages: Mapping[str, int], new_id: str
+) -> set[str]:
+    """The snapshots that an rsync after the last request may still be reading when `new_id` is published.
+
+    A request itself prunes as usual, or frequent requests would keep everything. One during a pause prunes
+    nothing, so it counts only if there was time to prune since the previous one of its kind.
+    """
+    new = next((snapshot for snapshot in published if snapshot.id == new_id), None)
+    if new is None or new.asked or not policy.keep_age_min_s:
+        return set()
+    requests = [one for one in _newest_first(published) if one.asked and one.index < new.index]
+    if not requests:
+        return set()
+    request, *earlier = requests
+    # Log time also counts the time in which the node was down.
+    if max(ages[request.id], new.time_ns - request.time_ns) >= COPY_NS_MAX:
+        return set()
+    shortly_before = (one for one in earlier if request.time_ns - one.time_ns < 2 * COPY_NS_MAX)
+    if _is_paused(request) and any(map(_is_paused, shortly_before)):
+        return set()
+    return {snapshot.id for snapshot in published if snapshot.index <= request.index}
+
+
+def _is_paused(snapshot: Published) -> bool:
+    return snapshot.manifest is not None and snapshot.manifest.pause is not None
 
 
 def prune(
@@ -149,15 +182,19 @@ def prune(
     now_ns: int,
     store_sizes: Mapping[str, int],
     in_use: Collection[str] = (),
+    new_id: str = "",
 ) -> list[str]:
-    """Remove what the policy does not keep, unless it is in use; return the ids."""
+    """Remove what the policy does not keep, unless it is in use; return the ids. `new_id` is the snapshot
+    that was just published."""
     own = _own(disk, paths)
     snapshot_sizes = {
         snapshot.id: {name: stat.size_bytes for name, stat in _table_files(disk, snapshot).items()}
         for snapshot in own
     }
-    chosen = choose(own, policy, ages.of(own, now_ns), TableSizes(store_sizes, snapshot_sizes))
-    gone = [snapshot_id for snapshot_id in chosen if snapshot_id not in in_use]
+    ages_ns = ages.of(own, now_ns)
+    held = {*in_use, *left_by_request(own, policy, ages_ns, new_id)}
+    chosen = choose(own, policy, ages_ns, TableSizes(store_sizes, snapshot_sizes))
+    gone = [snapshot_id for snapshot_id in chosen if snapshot_id not in held]
     for snapshot_id in gone:
         remove(disk, paths, snapshot_id)
     return gone

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from neumann.format.names import Paths, parse_table, table_name
+from neumann.format.special import Pause
 from neumann.storage.snapshot.prune import Ages, Policy, TableSizes, choose, prune, spare
 from neumann.storage.snapshot.publish import Published, list_published, publish
 from tests.campaigns.sim.disk import SimDisk
@@ -57,6 +58,27 @@ def test_hourly_snapshots_have_a_budget(
     )
     removed = gone(snapshots, Policy(1, 7, 0, ratio_max), sizes)
     assert [hour for hour, one in enumerate(snapshots) if one.id not in removed] == kept_hours
+
+
+@pytest.mark.parametrize(
+    ("archived_index", "ratio_max", "kept"),
+    [
+        pytest.param(0, 2, [9, 8, 7, 6, 5, 4], id="hard links are free without an archive"),
+        pytest.param(9, 2, [9, 8, 7, 4], id="two copies beside the daily ones"),
+        pytest.param(7, 2, [9, 8, 7, 6, 4], id="the archive lags"),
+        pytest.param(9, 0.5, [9, 4], id="the daily ones stay"),
+        pytest.param(9, 0, [9, 8, 7, 6, 5, 4], id="no limit"),
+    ],
+)
+def test_an_archived_hour_counts_with_its_whole_size(
+    archived_index: int, ratio_max: float, kept: list[int]
+) -> None:
+    """Bug: a quiet store kept 168 hourly snapshots, and rsync without -H copied its rows for each."""
+    snapshots = [published(9 - hour, (20 + hour) * HOUR) for hour in range(6)]
+    files = {"s": 100 * MIB}
+    sizes = TableSizes(files, {one.id: files for one in snapshots})
+    removed = gone(snapshots, Policy(1, 7, 0, ratio_max, archived_index), sizes)
+    assert [one.index for one in snapshots if one.id not in removed] == kept
 
 
 def test_a_month_of_hourly_rewrites_leaves_one_snapshot_of_each_of_seven_days() -> None:
@@ -185,3 +207,31 @@ def test_a_file_is_freed_with_its_last_link() -> None:
     assert _freed_by_hourly(disk, paths) == [0, first + second, 0]
     link_tables("2-1", "/backups")
     assert _freed_by_hourly(disk, paths) == [0, 0, 0]
+
+
+@pytest.mark.parametrize(
+    ("keep_age_min_s", "history", "stays"),
+    [
+        pytest.param(900, "a..", False, id="no request"),
+        pytest.param(900, "aR.....", True, id="fifty minutes after a request"),
+        pytest.param(900, "aR......", False, id="an hour after it"),
+        pytest.param(900, "aR.R", False, id="the next request prunes"),
+        pytest.param(900, "Ra..", False, id="a later snapshot is not held"),
+        pytest.param(0, "aR.", False, id="without a minimum age"),
+        pytest.param(900, "aRP...", True, id="a request during a pause"),
+        pytest.param(900, "aP.P.P.", False, id="frequent pauses do not keep everything"),
+    ],
+)
+def test_what_a_request_leaves_stays_for_an_hour(keep_age_min_s: float, history: str, stays: bool) -> None:
+    """`history` has a snapshot every ten minutes. R is requested, P is requested during a pause, and the
+    test follows a. A user has also copied a requested snapshot with a higher index into the directory."""
+    disk, paths, ages = SimDisk(), Paths("/n1"), Ages(NOW, 0)
+    publish(disk, paths, snapshot(disk, paths, 99)._replace(time_ns=NOW), asked=True)
+    for index, kind in enumerate(history, 1):
+        now_ns = index * 600 * SECOND
+        pause = Pause(owner="cron", reason="", until_ns=0) if kind == "P" else None
+        manifest = snapshot(disk, paths, index)._replace(time_ns=NOW + now_ns, pause=pause)
+        publish(disk, paths, manifest, asked=kind in "RP")
+        if pause is None:
+            prune(disk, paths, Policy(3, 0, keep_age_min_s), ages, now_ns, {}, new_id=manifest.snapshot_id)
+    assert disk.exists(f"{paths.snapshots}/{history.index('a') + 1}-1") is stays
