@@ -111,6 +111,13 @@ class FullMerges:
         if pending is not None and len(pending.inputs) == len(manifest.tables):
             self._chosen_index = pending.chosen_index
 
+    @property
+    def is_running(self) -> bool:
+        """Whether all table files are about to be replaced. A published snapshot would pin them for days."""
+        pending = self._store.manifest.compaction
+        is_pending = pending is not None and pending.chosen_index == self._chosen_index
+        return self.request_turn.locked() or (is_pending and self._snapshots.is_busy)
+
     # --- the steps -------------------------------------------------------------------------------
 
     def check(self) -> None:

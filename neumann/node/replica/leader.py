@@ -6,7 +6,7 @@ import logging
 from collections import deque
 from typing import Any
 
-from neumann.errors import Unavailable
+from neumann.errors import DiskFull, Unavailable
 from neumann.format.ids import LEARNER, VOTER, Configuration, Member
 from neumann.format.limits import AUTOMATIC_LEVEL_MAX, PAUSE_MAX_S
 from neumann.format.special import Marker, Pause, Publish, Resume
@@ -145,6 +145,24 @@ class Duties:
             self._sealed_ns = now
         self._marker_index = self._proposer.propose_now(marker)
         return self._marker_index
+
+    def publish_if_behind(self) -> None:
+        """Publish a snapshot if the newest one is unpublished, and none has followed for publish_interval_s.
+
+        Under steady writes, a regular snapshot either follows sooner, or was published itself.
+        """
+        snapshots, state = self._snapshots, self._state
+        if snapshots.published is None or snapshots.published.tables == snapshots.manifest.tables:
+            return
+        if snapshots.in_progress or self._marker_index > self._applier.applied_index:
+            return
+        if state.pause is not None or state.ended is not None:
+            return
+        quiet_ns = self._clock.monotonic_ns() - self._snapshot_ns
+        is_due = quiet_ns >= self._context.config.snapshot.publish_interval_s * _SECOND_NS
+        # On a full disk, full_merge.py takes the snapshots that fit.
+        if is_due and not isinstance(self._context.write_gate(), DiskFull):
+            self.propose_marker(snapshot=True, publish=Publish.PERIODIC)
 
     def _publication_due(self) -> bool:
         config = self._context.config

@@ -407,6 +407,8 @@ class Replica(Context):
         if self.leads:
             self.duties.check(ticked=True)
             self.full_merges.check()
+            if not self.full_merges.is_running:
+                self.duties.publish_if_behind()
             self.expiry.check()
             self.archiving.break_if_due()
         self.update_page()

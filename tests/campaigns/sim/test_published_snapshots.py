@@ -1,0 +1,149 @@
+"""raft/snapshots/ catches up after a burst, and is stable after a request."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from neumann.storage.snapshot import prune
+from neumann.storage.snapshot.publish import list_published
+from neumann.storage.store.checkpoint import Checkpointer
+from tests.campaigns.sim import small_store
+from tests.campaigns.sim.formed import LIMIT_S
+from tests.campaigns.sim.formed import write as write_keys
+from tests.campaigns.sim.small_store import RESERVE, ROWS, ask, leave_free, simulated, write
+from tests.campaigns.sim.world import World
+
+INTERVAL_S = 4.0
+
+
+def configure(*arguments):
+    config = small_store.configure(*arguments)
+    short = {"publish_interval_s": INTERVAL_S, "keep_age_min_s": 1.0, "keep_hourly_days": 0}
+    return replace(config, snapshot=replace(config.snapshot, **short))
+
+
+@pytest.fixture
+def world(request, integration):
+    with World(request.node.name, configure=configure) as world:
+        yield world
+
+
+def published(machine):
+    return list_published(machine.disk, machine.paths.snapshots)
+
+
+def ids(machine):
+    return {snapshot.id for snapshot in published(machine)}
+
+
+def published_rows(world):
+    return {sum(ref.rows for ref in published(one)[0].manifest.tables) for one in world.machines}
+
+
+async def burst(world, tables="ab"):
+    """Cause snapshots that come too soon to be published."""
+    await ask(world, lambda node: node.snapshot())
+    await write(world, tables)
+    await asyncio.sleep(1)
+    assert published_rows(world) == {0}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@simulated
+async def test_the_directory_catches_up_once_after_a_burst(world, restarts):
+    await burst(world)
+    if restarts:
+        for machine in world.machines:
+            world.crash(machine)
+        for machine in world.machines:
+            await world.start(machine)
+    await world.until(lambda: published_rows(world) == {2 * ROWS}, 3 * INTERVAL_S, "all rows are published")
+    last = world.leader().raft.last
+    await asyncio.sleep(2 * INTERVAL_S)
+    assert world.leader().raft.last == last
+
+
+@simulated
+async def test_it_waits_for_the_end_of_a_pause(world):
+    await burst(world)
+    await ask(world, lambda node: node.pause_writes(3 * INTERVAL_S))
+    await asyncio.sleep(2 * INTERVAL_S)
+    assert published_rows(world) == {0}
+    await world.until(lambda: published_rows(world) == {2 * ROWS}, LIMIT_S, "all rows are published")
+
+
+@simulated
+async def test_a_leader_without_space_for_a_marker_proposes_none(world):
+    await burst(world)
+    await asyncio.gather(*(leave_free(machine, 0) for machine in world.machines))
+    await asyncio.sleep(2 * INTERVAL_S)
+    assert published_rows(world) == {0}
+
+
+@pytest.mark.parametrize("period_s", [0.7 * INTERVAL_S, 1.3 * INTERVAL_S])
+@simulated
+async def test_steady_writes_cause_no_extra_snapshot(world, period_s):
+    await ask(world, lambda node: node.snapshot())
+    for key in range(4 * ROWS):
+        await write_keys(world.leading(), range(key, key + 1))
+        await asyncio.sleep(period_s / ROWS)
+        assert world.leader().applier.rows_since_snapshot == (key + 1) % ROWS
+
+
+@pytest.mark.parametrize("is_requested", [False, True])
+@simulated
+async def test_a_slow_full_merge_publishes_only_its_output(world, monkeypatch, is_requested):
+    await burst(world, "tt")
+    leading, seen = world.leading(), set()
+    run_merge = Checkpointer._merging
+
+    async def slowly(*arguments):
+        await asyncio.sleep(2 * INTERVAL_S)
+        return await run_merge(*arguments)
+
+    monkeypatch.setattr(Checkpointer, "_merging", slowly)
+
+    async def merge(node):
+        return await node.admin.run("compact") if is_requested else node.replica.full_merges.order()
+
+    merging = asyncio.ensure_future(ask(world, merge))
+    for _ in range(int(6 * INTERVAL_S)):
+        await asyncio.sleep(1)
+        seen |= {(one.id, len(one.manifest.tables)) for one in published(leading) if one.manifest.tables}
+    await merging
+    assert [table_count for _, table_count in seen] == [1]
+
+
+async def publish_more(world, tables):
+    for table in tables:
+        await asyncio.sleep(INTERVAL_S)
+        await write(world, table)
+        await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize("end", ["request", "hour", "shortage"])
+@simulated
+async def test_what_a_request_leaves_stays_for_its_copy(world, monkeypatch, end):
+    await publish_more(world, "t")
+    machine = small_store.follower(world)
+    await ask(world, lambda node: node.snapshot())
+    await asyncio.sleep(1)
+    older = published(machine)[1].id
+    left = ids(machine)
+    world.crash(machine)
+    await world.start(machine)
+    await publish_more(world, "tt")
+    assert left < ids(machine)
+
+    if end == "request":
+        await ask(world, lambda node: node.snapshot())
+    elif end == "hour":
+        monkeypatch.setattr(prune, "COPY_NS_MAX", int(INTERVAL_S * 1e9))
+        await publish_more(world, "t")
+    else:
+        await ask(world, lambda node: node.admin.run("compact"))
+        await leave_free(machine, RESERVE)
+    await world.until(lambda: older not in ids(machine), LIMIT_S, "the older snapshot is pruned")
