@@ -1,0 +1,118 @@
+"""An operator whose restore is refused finds its message and exit code in the runbook's table."""
+
+from __future__ import annotations
+
+import gzip
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from neumann.env.disk import RealDisk
+from tests.backup.test_lost_timeline import partial_copy
+from tests.support import cluster as processes
+from tests.support.cli import Ended, flip, run_admin
+from tests.support.histories import Cluster
+from tests.support.pages import DOCS
+
+pytestmark = pytest.mark.integration
+
+LATEST = ("--until", "latest")
+Restore = Callable[..., Ended]
+
+
+def exit_codes() -> dict[str, int]:
+    """Each phrase in the table, with the exit code of its row."""
+    section = (DOCS / "runbook.md").read_text().split("\n## Refused restores\n")[1].split("\n## ")[0]
+    rows = re.findall(r"^\| (.+) \| (\d+) \| .+ \|$", section, re.MULTILINE)
+    return {phrase: int(code) for phrases, code in rows for phrase in re.findall(r"`(.+?)`", phrases)}
+
+
+def assert_listed(ended: Ended | processes.Ended, code: int) -> None:
+    message = ended.err.rpartition("neumann-admin: ")[2]
+    found = {listed for phrase, listed in exit_codes().items() if phrase in message}
+    assert (ended.code, found) == (code, {code}), ended.err
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """The files of a cluster that has archived three segments."""
+    cluster = Cluster.fresh(RealDisk(), str(tmp_path))
+    for number in range(3):
+        cluster.put("k", number)
+        cluster.seal()
+    yield cluster
+    cluster.log.close()
+
+
+@pytest.fixture
+def restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Restore:
+    command = ("restore", "--yes", "--node-id", "n1", "--data-dir", tmp_path / "data")
+    return lambda *words: run_admin((*command, *words), {}, monkeypatch)
+
+
+def test_every_phrase_is_in_the_source() -> None:
+    """This also covers the refusals that no test below provokes."""
+    source = "".join(path.read_text() for path in (DOCS.parent / "neumann").rglob("*.py"))
+    assert exit_codes() and [phrase for phrase in exit_codes() if phrase not in source] == []
+
+
+def test_a_target_outside_the_archive(cluster: Cluster, restore: Restore) -> None:
+    assert_listed(restore("--wal-dir", cluster.archive, "--until-index", 1000), 3)
+    assert_listed(restore("--wal-dir", cluster.archive, "--until-name", "unknown"), 3)
+
+
+def test_a_damaged_log(cluster: Cluster, restore: Restore) -> None:
+    middle = sorted(Path(cluster.archive).glob("*.wal"))[1]
+    intact = middle.read_bytes()
+    for offset in (len(intact) - 1, 70, 20):  # a frame's body, a frame's header, the segment's header
+        flip(middle, offset)
+        assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 5)
+    middle.unlink()
+    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 4)
+    Path(f"{middle}.gz").write_bytes(gzip.compress(intact))
+    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 10)
+
+
+def test_an_interrupted_copy(restore: Restore, tmp_path: Path) -> None:
+    partial_copy(tmp_path, "extent")
+    assert_listed(restore("--repo", tmp_path / "copy", *LATEST), 4)
+
+
+def test_a_repository_that_is_not_mounted(restore: Restore, tmp_path: Path) -> None:
+    assert_listed(restore("--repo", tmp_path / "mount", *LATEST), 10)
+    (tmp_path / "mount").mkdir()
+    assert_listed(restore("--repo", tmp_path / "mount", *LATEST), 10)
+
+
+def test_a_directory_with_other_files(cluster: Cluster, restore: Restore, tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/notes.txt").touch()
+    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 9)
+
+
+def test_another_cluster(cluster: Cluster, restore: Restore, tmp_path: Path) -> None:
+    (tmp_path / "other").mkdir()
+    other = Cluster.fresh(RealDisk(), str(tmp_path / "other"), seed=1)
+    other.seal()
+    other.log.close()
+    assert restore("--wal-dir", other.archive, *LATEST).code == 0
+    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 6)
+    shutil.copytree(other.archive, cluster.archive, dirs_exist_ok=True)
+    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 6)
+
+
+def test_nodes_that_still_run(tmp_path: Path) -> None:
+    archive = tmp_path / "wal"
+    archive.mkdir()
+    command = ("restore", "--yes", "--wal-dir", archive, *LATEST)
+    sections = {**processes.ONE_LEADER, "wal": {"archive_command": f"cp %p {archive}/%f"}}
+    with processes.Cluster(tmp_path, ("n1", "n2", "n3"), sections) as nodes:
+        nodes.start("--bootstrap")
+        nodes.wait_voters(3)
+        nodes["n1"].must_admin("archive-flush")
+        assert_listed(nodes["n3"].admin(*command), 7)
+        nodes["n3"].stop()
+        assert_listed(nodes["n3"].admin(*command), 7)
