@@ -325,7 +325,7 @@ class Store:
             "query", (sql, params, bool(stale), rows_max, *extended)
         )
         node_warnings = more[0] if more else ()  # A node of 0.7.0 or earlier sends none.
-        for warning in (*node_warnings, *self._opened.decimal_warnings(sql, models)):
+        for warning in self._opened.sql_warnings(sql, models, node_warnings):
             self.transport.context.warnings.once("%s", warning)
         return QueryResult(list(columns), list(rows), index)
 

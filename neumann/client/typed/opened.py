@@ -62,11 +62,17 @@ class OpenedTables:
                     unhandled.add(name)
         return sorted(unhandled)
 
-    def decimal_warnings(self, sql: str, tables: Iterable[str]) -> Iterator[str]:
-        """Yield a warning for each Decimal field of these tables that the statement compares as text."""
+    def sql_warnings(self, sql: str, tables: Iterable[str], of_node: Iterable[str]) -> list[str]:
+        """Return the node's warnings, and one for each Decimal field that the statement compares as text.
+
+        To the node, a Decimal is any text. Its advice to compare it with text would be wrong."""
+        found = list(of_node)
         for table in tables:
             if fields := sorted({name for model in self.models(table) for name in _decimal_fields(model)}):
-                yield from warnings.of_decimals(sql, table, fields)
+                replaced = {warnings.of_text_field(table, field) for field in fields}
+                found = [warning for warning in found if warning not in replaced]
+                found += warnings.of_decimals(sql, table, fields)
+        return found
 
 
 def _decimal_fields(model: Any) -> Iterator[str]:

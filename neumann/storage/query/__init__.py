@@ -12,6 +12,7 @@ join_index.py a temporary index for an equality join
 warnings.py   fields that probably give an unexpected result
 comparisons.py which columns a statement compares with text
 ordering.py   which columns it sorts or compares at all
+as_numbers.py which columns it treats as numbers
 defaults.py   conditions that treat NULL like a field's default
 tokens.py     a statement as words and parentheses
 

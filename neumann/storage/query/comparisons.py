@@ -10,24 +10,24 @@ from collections.abc import Collection, Iterator, Sequence
 from neumann.storage.query.columns import Interrupt
 from neumann.storage.query.tokens import ANY_TEXT, COMPARING, NOTHING, Token, groups_of, operand, tokens_of
 
-_Pair = tuple[frozenset[str], frozenset[str]]
+_Comparison = tuple[str, frozenset[str], frozenset[str]]
 
 
 def compared_with_text(tokens: Sequence[Token], texts: Collection[str], check: Interrupt) -> set[str]:
     """The folds of the columns that are compared with a text, or with one of the columns `texts`."""
-    pairs: list[_Pair] = []
+    comparisons: list[_Comparison] = []
     aliases: dict[str, frozenset[str]] = {}
     for group in groups_of(tokens):
         check()
-        pairs += _pairs(group)
+        comparisons += comparisons_in(group)
         for source, keyword, alias in zip(group, group[1:], group[2:], strict=False):
             if keyword.word == "as" and alias.word != "(":
                 aliases.update(dict.fromkeys(alias.yields, source.yields))
     compared: set[str] = set()
     all_texts = {ANY_TEXT, *texts}
-    for pair in pairs:
+    for _, *sides in comparisons:
         check()
-        left, right = (side.union(*(aliases.get(name, ()) for name in side)) for side in pair)
+        left, right = (side.union(*(aliases.get(name, ()) for name in side)) for side in sides)
         if left & all_texts:
             compared |= right
         if right & all_texts:
@@ -46,15 +46,15 @@ def is_only_inside(sql: str, table: str, column: str, functions: Collection[str]
     return mentions == {True}
 
 
-def _pairs(group: list[Token]) -> Iterator[_Pair]:
-    """Yield the two sides of each comparison."""
+def comparisons_in(group: Sequence[Token]) -> Iterator[_Comparison]:
+    """Yield the operator and the two sides of each comparison."""
     for at, token in enumerate(group):
         if token.word in COMPARING:
-            yield operand(group, at - 1), operand(group, at + 1)
+            yield token.word, operand(group, at - 1), operand(group, at + 1)
         elif token.word == "case" and [one.word for one in group[at + 2 : at + 3]] == ["when"]:
-            yield operand(group, at + 1), operand(group, at + 3)
+            yield token.word, operand(group, at + 1), operand(group, at + 3)
         elif token.word == "using":
-            yield from ((frozenset({name}), frozenset({name})) for name in operand(group, at + 1))
+            yield from ((token.word, frozenset({name}), frozenset({name})) for name in operand(group, at + 1))
         if token.word == "between":
             after_and = (end + 1 for end in range(at, len(group)) if group[end].word == "and")
-            yield operand(group, at - 1), operand(group, next(after_and, -1))
+            yield token.word, operand(group, at - 1), operand(group, next(after_and, -1))

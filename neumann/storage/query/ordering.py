@@ -46,7 +46,7 @@ def ordered_or_compared(sql: str, table: str, columns: Collection[str]) -> set[s
     stored = {column: {column} for column in columns}
     derived = dict(stored)  # the columns that each name stands for in the results of subqueries
     for select in groups_of(tokens_of(sql, (), table)):
-        if not _is_select(select):
+        if not is_select(select):
             continue
         inputs = derived | stored if any(fold(table) in token.yields for token in select) else derived
         aliases: dict[str, set[str]] = {}
@@ -65,8 +65,13 @@ def ordered_or_compared(sql: str, table: str, columns: Collection[str]) -> set[s
     return affected
 
 
-def _is_select(group: Sequence[Token]) -> bool:
+def is_select(group: Sequence[Token]) -> bool:
     return any(token.word == "select" for token in group)
+
+
+def aliases_of(select: Sequence[Token]) -> set[str]:
+    """The names that a SELECT gives to its result columns, with or without AS."""
+    return {name for item in _items(select) for name in _without_alias(item)[1]}
 
 
 def _items(select: Sequence[Token]) -> list[list[Token]]:
@@ -107,7 +112,7 @@ def _operands(select: Sequence[Token]) -> Iterator[Token]:
             yield from (group[side] for side in sides if is_whole(group, side))
             if token.function in _EXTREMES:
                 yield token
-            if token.inner and not _is_select(token.inner):
+            if token.inner and not is_select(token.inner):
                 yield from _order_terms(token.inner)
                 pending.append(token.inner)
 
@@ -119,7 +124,7 @@ def _columns_of(operand: Token, meanings: Mapping[str, set[str]]) -> set[str]:
     while pending:
         token = pending.pop()
         inner = token.inner
-        if not inner or _is_select(inner):
+        if not inner or is_select(inner):
             columns.update(*(meanings.get(name, ()) for name in token.yields))
         elif token.function in _PASSING:
             pending += (

@@ -31,6 +31,7 @@ from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
 from neumann.remedy import install_extra
 from neumann.storage.query import spelling, syntax, warnings
 from neumann.storage.query.affinity import Affinity, Restart
+from neumann.storage.query.as_numbers import KeyLengths, NumericUse
 from neumann.storage.query.columns import (
     COLUMNS_MAX,
     FIXED,
@@ -194,11 +195,12 @@ def _run(
         try:
             with database.connect(engine) as connection:
                 _prepare(engine, connection, text, bindings)  # see VirtualTable.BestIndexObject
-                database.watch_columns(defaults)
+                numeric = NumericUse(sql, bindings, attempt.tables, check)
+                database.watch_columns(defaults, numeric)
                 columns, rows = _execute(connection, text, bindings, rows_max)
                 database.confirm_guesses()
                 result = QueryResult([_as_written(column) for column in columns], rows, index)
-                return database.with_warnings(result, sql, bindings)
+                return database.with_warnings(result, sql, bindings, numeric)
         except UnicodeDecodeError as error:
             # apsw cannot pass such text to Python. If it was in a constraint, leave that to SQLite.
             if not attempt.operators:
@@ -424,9 +426,10 @@ class _Database:
                 while self._virtual:
                     self._virtual.pop().drop_indexes()
 
-    def watch_columns(self, defaults: Models) -> None:
+    def watch_columns(self, defaults: Models, numeric: NumericUse) -> None:
         """Begin to look for fields that the prepared statement may have meant by key, revision or time: in
-        the first row of each table, and in the rows that it reads. Also look for lacking `defaults`."""
+        the first row of each table, and in the rows that it reads. Also look for lacking `defaults`, and
+        for keys that do not sort like their numbers."""
         spelled = {*map(fold, self._spelled)}
         joined = syntax.join_columns(self.sql) or set()
         for table in self._virtual:
@@ -436,6 +439,8 @@ class _Database:
             if table.watched:
                 table.watch(first_row(self.view, table.name))
             table.watch_fields(read, defaults.get(table.name, ()))
+            if numeric.orders_key(table.name):
+                table.key_lengths = KeyLengths(self.view, table.name)
 
     def confirm_guesses(self) -> None:
         """After a run, raise Restart or NotUnique if a guess may have changed its result."""
@@ -455,10 +460,11 @@ class _Database:
             if table.was_unique and any(one.compares_mixed_types() for one in self._virtual):
                 raise NotUnique(table.name)
 
-    def with_warnings(self, result: QueryResult, sql: str, bindings: Any) -> QueryResult:
+    def with_warnings(self, result: QueryResult, sql: str, bindings: Any, numeric: NumericUse) -> QueryResult:
         hidden = list(warnings.of_hidden_fields(self._virtual))
         of_fields = [
             *warnings.of_mixed_types(self._virtual, sql, bindings, self._check),
+            *warnings.of_texts(self._virtual, numeric),
             *warnings.of_defaults(self._virtual, sql, self._check),
         ]
         if not hidden and not of_fields:

@@ -11,14 +11,16 @@ from neumann.storage.query.spelling import names_in, words_of
 
 ANY_TEXT = "\0"
 """Stands for any text among the names of columns. No statement contains it."""
+ANY_NUMBER = "\0#"
+"""The same for any number."""
 FOREIGN = "\0."
 """Precedes the name of a column whose qualifier is another table."""
 _SIGNS = frozenset("=<>!")
 COMPARING = _SIGNS | {"is", "in", "between"}
 _MODIFIERS = frozenset({"not", "distinct", "all"})
 ARITHMETIC = frozenset("+-*/%|&")
-_BEFORE_OPERAND = COMPARING | ARITHMETIC | {"", ",", "and", "or", "on", "using", "as", "from", "join"}
-_BEFORE_OPERAND |= {"select", "where", "having", "case", "when", "then", "else", "by", "values"}
+BEFORE_OPERAND = COMPARING | ARITHMETIC | {"", ",", "and", "or", "on", "using", "as", "from", "join"}
+BEFORE_OPERAND |= {"select", "where", "having", "case", "when", "then", "else", "by", "values"}
 """After any other word, a parenthesis begins the arguments of a function."""
 _TEXT_FUNCTIONS = frozenset(
     {"lower", "upper", "trim", "ltrim", "rtrim", "substr", "replace", "printf", "format", "strftime"}
@@ -57,7 +59,9 @@ def tokens_of(sql: str, params: Sequence[object] | Mapping[str, object], table: 
                 number = numbers.setdefault(word, highest + 1)
             highest = max(highest, number)
             values = [params.get(word[1:])] if isinstance(params, Mapping) else params[number - 1 : number]
-            tokens.append(Token("?", frozenset(ANY_TEXT for value in values if isinstance(value, str))))
+            tokens.append(Token("?", _kind_of(values[0] if values else None)))
+        elif (previous.word, word) == ("<", ">"):
+            tokens[-1] = Token("!")  # the same as !=
         elif word[0] == "'":
             tokens.append(Token("'", frozenset({ANY_TEXT})))
         elif word not in _MODIFIERS and not _continues(previous.word, word):
@@ -66,8 +70,14 @@ def tokens_of(sql: str, params: Sequence[object] | Mapping[str, object], table: 
     return tokens
 
 
+def _kind_of(parameter: object) -> frozenset[str]:
+    if isinstance(parameter, str):
+        return frozenset({ANY_TEXT})
+    return frozenset({ANY_NUMBER} if isinstance(parameter, int | float) else ())
+
+
 def _other_tables(sql: str, table: str) -> set[str]:
-    """The names and aliases after FROM and JOIN that cannot stand for this table, or for a subquery."""
+    """The names and aliases after FROM, JOIN or a comma that cannot stand for this table or a subquery."""
     if "." not in sql:
         return set()
     words = [fold(next(names_in(word), word)) for word, _ in words_of(sql)]
@@ -78,7 +88,7 @@ def _other_tables(sql: str, table: str) -> set[str]:
         names = [name for name in words[at : at + 3] if name != "as"][:2]
         if word == fold(table):
             own.update(names)
-        elif before in ("from", "join") and word != "(":
+        elif word != "(" and (before in ("from", "join") or (before == "," and "." not in names)):
             others.update(names)
     return others - own
 
@@ -101,7 +111,7 @@ def groups_of(tokens: Sequence[Token]) -> Iterator[list[Token]]:
         elif token.word == ")" and len(stack) > 1:
             inner, outer = stack.pop(), stack[-1]
             yield inner
-            function = outer.pop().word if outer and outer[-1].word not in _BEFORE_OPERAND else ""
+            function = outer.pop().word if outer and outer[-1].word not in BEFORE_OPERAND else ""
             outer.append(Token("(", _result_of(function, inner), function, inner))
         else:
             stack[-1].append(token)
@@ -118,7 +128,7 @@ def _result_of(function: str, inner: list[Token]) -> frozenset[str]:
     return frozenset().union(*(operand(inner, at) for at in starts))
 
 
-def operand(group: list[Token], at: int) -> frozenset[str]:
+def operand(group: Sequence[Token], at: int) -> frozenset[str]:
     """What the token at this position yields, unless it is only a part of an expression."""
     return group[at].yields if is_whole(group, at) else frozenset()
 

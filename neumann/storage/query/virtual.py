@@ -20,6 +20,7 @@ from neumann.format.table import NO_ROWS, Columns
 from neumann.format.times import time_text
 from neumann.storage.query import syntax
 from neumann.storage.query.affinity import Affinity, Restart
+from neumann.storage.query.as_numbers import KeyLengths
 from neumann.storage.query.columns import (
     FIXED,
     Interrupt,
@@ -148,6 +149,8 @@ class VirtualTable:
         self.used: dict[str, Affinity] = {}
         self.defaulted: frozenset[str] = frozenset()
         self.lacking: set[str] = set()
+        self.key_lengths: KeyLengths | None = None
+        """Only if the statement relies on the keys being in the order of numbers."""
         self.unique_plans: set[int] = set()
         """The numbers of the plans that assume that an index selects at most one row."""
         self.was_unique = False
@@ -465,6 +468,8 @@ class Cursor:
         while self._position < 0 and (rows := next(self._runs, None)) is not None:
             self._rows = rows
             self._table.watch(rows.values)
+            if self._table.key_lengths is not None:
+                self._table.key_lengths.add(rows.keys)
             positions: Sequence[int] = range(len(rows.keys))
             for prefilter in self._prefilters:
                 self._table.check()  # SQLite does not see skipped rows, so its progress handler does not run

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import Any
 
+from neumann.storage.query.as_numbers import NumericUse
 from neumann.storage.query.columns import Interrupt, column_of, fold, fold_of
 from neumann.storage.query.comparisons import compared_with_text, is_only_inside
 from neumann.storage.query.ordering import is_only_shown, ordered_or_compared
@@ -71,6 +72,25 @@ def of_mixed_types(tables: Sequence[VirtualTable], sql: str, params: Any, check:
                 f"the field {field} of {table} holds floats and is compared with text, which SQL takes to be "
                 f"greater than any number; compare it with a number, or use CAST({_quoted(field)} AS REAL)"
             )
+
+
+def of_texts(tables: Sequence[VirtualTable], numeric: NumericUse) -> Iterator[str]:
+    for table in tables:
+        if table.key_lengths is not None and table.key_lengths.are_uneven_numbers:
+            yield (
+                f"the keys of {table.name} are text, which SQL compares and sorts as text, so that 9 is "
+                "greater than 10; use CAST(key AS NUMERIC)"
+            )
+        texts = [field for field, one in table.used.items() if TEXT in one.stored_types and not one.is_mixed]
+        compared = numeric.compared_with_number(table.name) if texts else ()
+        yield from (of_text_field(table.name, field) for field in texts if fold_of(field) in compared)
+
+
+def of_text_field(table: str, field: str) -> str:
+    return (
+        f"the field {field} of {table} holds text and is compared with a number, which SQL takes to be less "
+        f"than any text; compare it with text, or use CAST({_quoted(field)} AS NUMERIC)"
+    )
 
 
 def of_decimals(sql: str, table: str, fields: Sequence[str]) -> Iterator[str]:

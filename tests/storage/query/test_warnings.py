@@ -1,4 +1,4 @@
-"""The warnings about mixed types and Decimals, and about defaults that SQL does not see."""
+"""The warnings about mixed types, texts and Decimals, and about defaults that SQL does not see."""
 
 import apsw
 import pytest
@@ -82,6 +82,85 @@ def test_integers_and_floats_beside_text(warnings, rest, params, count):
     assert len(warnings(by(1, 2.5), sql, params)) == len(warnings(by(2.5, 1), sql, params)) == count
     assert len(warnings(by(1.5, None, 2.5), sql, params)) == count
     assert not warnings(by(1, None, 2), sql, params)
+
+
+@pytest.mark.parametrize(
+    ("sql", "params", "count"),
+    [
+        ("SELECT 1 FROM posts WHERE author = 70174", (), 1),
+        ('SELECT 1 FROM posts p WHERE (-1.5 < p."AUTHOR" OR 0)', (), 1),
+        ("SELECT 1 FROM posts WHERE author > .5", (), 1),
+        ("SELECT 1 FROM posts WHERE author NOT IN (-1, '2')", (), 1),
+        ("SELECT 1 FROM posts WHERE author BETWEEN '1' AND 20", (), 1),
+        ("SELECT 1 FROM (SELECT * FROM posts) WHERE author = 5", (), 1),
+        ("SELECT sum(author <> :a) FROM posts", {"a": 0.5}, 1),
+        ("SELECT key FROM posts WHERE author = ? LIMIT ?", (70174, 1), 1),
+        ("SELECT key FROM posts WHERE author = ? LIMIT ?", ("70174", 1), 0),
+        ("SELECT 1 FROM posts WHERE author = 701 || 74 OR author + 0 = 5 OR length(author) = 5", (), 0),
+        ("SELECT 1 FROM posts WHERE (author, revision) = ('9', 1)", (), 0),
+        ("SELECT author ->> 0 FROM posts WHERE CAST(author AS NUMERIC) = 70174", (), 0),
+        ("SELECT 1 FROM (SELECT count(author) AS author FROM posts) WHERE author > 1", (), 0),
+        ("SELECT 1 FROM (SELECT author + 0 author FROM posts) WHERE author > 1", (), 0),
+        ("WITH c(author) AS (SELECT length(author) FROM posts) SELECT 1 FROM c WHERE author > 1", (), 0),
+    ],
+)
+def test_text_beside_a_number(warnings, sql, params, count):
+    found = warnings(by("70174", None, "9"), sql, params)
+    assert len(found) == count and all('CAST("author"' in warning for warning in found)
+    assert not warnings(by(70174, None, 9), sql, params)
+
+
+@pytest.mark.parametrize(
+    ("sql", "count"),
+    [
+        ("SELECT u.name FROM users u, posts p WHERE p.name = 1", 0),
+        ("SELECT p.name FROM users u, posts p WHERE u.name = 1", 1),
+        ("SELECT name FROM users WHERE EXISTS (SELECT 1 FROM posts WHERE name = 1)", 0),
+    ],
+)
+def test_a_numeric_field_of_the_same_name_in_another_table(warnings, sql, count):
+    assert len(warnings([{"name": 1}], sql)) == count
+
+
+def key_warnings(keys, sql):
+    rows = [row_key("other", "a"), *(row_key("t", str(key)) for key in keys)]
+    return warnings_of(run_with(View(dict.fromkeys(rows, (pack_value({"n": [1]}), 1, 1)), (), ()), sql, ()))
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT max(key) FROM t",
+        "SELECT MIN(t.key) + 1 FROM t",
+        "SELECT count(*) FROM t WHERE key >= 100",
+        "SELECT count(*) FROM t WHERE key BETWEEN 5 AND 20",
+    ],
+)
+def test_the_order_of_keys_that_are_numbers(sql):
+    for keys in (range(413), range(8000, 10_001), (-5, 3)):
+        [warning] = key_warnings(keys, sql)
+        assert "CAST(key" in warning
+    for keys in (range(100, 413), ("007", "412"), ("1", "20", "3f", "9"), ("a", "bb")):
+        assert not key_warnings(keys, sql)
+
+
+def test_a_scan_finds_a_shorter_key_in_the_middle():
+    assert key_warnings([*range(100, 413), 25], "SELECT count(*) FROM t WHERE key > 100")
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT key FROM t WHERE key = 7 OR key <> 8 OR key IN (9, 10)",
+        "SELECT key FROM t WHERE key > '10' ORDER BY key LIMIT 5",
+        "SELECT max(CAST(key AS NUMERIC)), min(key + 0) FROM t",
+        "SELECT max(key) FROM (SELECT CAST(key AS NUMERIC) AS key FROM t)",
+        "SELECT t.key FROM t, json_each(n) item WHERE item.key > 0",
+        "SELECT key, (SELECT max(key) FROM other) FROM t",
+    ],
+)
+def test_correct_uses_of_keys_that_are_numbers(sql):
+    assert not key_warnings(range(20), sql)
 
 
 def test_a_text_field_of_the_same_name_in_another_table(warnings):

@@ -1,0 +1,140 @@
+"""Finds the columns that a statement treats as numbers, and whether a table's keys sort like numbers.
+
+Only warnings depend on it. It follows bare columns, and leaves out a name that could mean something else.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import pairwise, repeat
+
+from neumann.format.command import row_key, table_end
+from neumann.storage.query.columns import Interrupt, fold
+from neumann.storage.query.comparisons import comparisons_in
+from neumann.storage.query.ordering import aliases_of, is_select
+from neumann.storage.query.tokens import ANY_NUMBER, BEFORE_OPERAND, Token, groups_of, operand, tokens_of
+from neumann.storage.store.view import View
+
+_RANGES = ("<", ">", "between")
+_EXTREMES = ("min", "max")
+_OF_JSON_EACH = ("key", "value", "atom", "id", "parent")
+"""The columns of json_each and json_tree that can hold numbers."""
+_NUMBER = Token("0", frozenset({ANY_NUMBER}))
+_NUMERIC_KEY = re.compile(r"-?[0-9]+(?:\.[0-9]+)?")
+_DIGIT = re.compile(r"\b[0-9]")
+_KEYS_AT_EACH_END = 12
+"""Enough to get from 999 down to 99."""
+
+
+class NumericUse:
+    """How one statement uses its columns. `tables` are all that it reads."""
+
+    def __init__(
+        self,
+        sql: str,
+        params: Sequence[object] | Mapping[str, object],
+        tables: Collection[str],
+        check: Interrupt,
+    ) -> None:
+        self._sql = sql
+        self._params = params
+        self._tables = {*map(fold, tables)}
+        self._check = check
+        values = params.values() if isinstance(params, Mapping) else params
+        self._has_number = any(isinstance(one, int | float) for one in values) or bool(_DIGIT.search(sql))
+
+    def compared_with_number(self, table: str) -> set[str]:
+        """The folds of the table's columns that are compared with a number."""
+        if not self._has_number:
+            return set()
+        groups, reused = self._parse(table)
+        return {name for group in groups for _, names in _beside_numbers(group) for name in names} - reused
+
+    def orders_key(self, table: str) -> bool:
+        """Whether the key is in MIN or MAX, or has a number as a bound.
+
+        `key = 7` is correct, because SQLite converts the number. A text as a bound is how programs page."""
+        sql = self._sql.lower()
+        signs = _EXTREMES + _RANGES if self._has_number else _EXTREMES
+        if "key" not in sql or not any(sign in sql for sign in signs):  # Most statements need no parsing.
+            return False
+        groups, reused = self._parse(table)
+        return "key" not in reused and any("key" in names for group in groups for names in _ordered(group))
+
+    def _parse(self, table: str) -> tuple[list[Sequence[Token]], set[str]]:
+        """The groups in which a bare name can be a column of the table, and the names that are reused."""
+        groups: list[Sequence[Token]] = []
+        reused: set[str] = set()
+        for select in filter(is_select, groups_of(_with_numbers(tokens_of(self._sql, self._params, table)))):
+            self._check()
+            reused.update(_names_defined(select))
+            named = self._tables & {name for token in select for name in token.yields}
+            pending: list[Sequence[Token]] = [select] if not named or fold(table) in named else []
+            while pending:
+                groups.append(pending.pop())
+                pending += (one.inner for one in groups[-1] if one.inner and not is_select(one.inner))
+        return groups, reused
+
+
+def _with_numbers(tokens: Sequence[Token]) -> list[Token]:
+    """The same tokens, with one for all digits of a number, its point and its sign."""
+    joined: list[Token] = []
+    for token in tokens:
+        if not token.word.isdecimal() and token.word != ".":
+            joined.append(token)
+        elif len(joined) > 1 and joined[-1].word in "+-" and joined[-2].word in {"(", *BEFORE_OPERAND}:
+            joined[-1] = _NUMBER
+        elif joined[-1:] != [_NUMBER]:
+            joined.append(_NUMBER)
+    return joined
+
+
+def _names_defined(select: Sequence[Token]) -> Iterator[str]:
+    yield from aliases_of(select)
+    for token, following in pairwise(select):
+        if token.word == "as" and not following.inner:
+            yield from following.yields
+        if following.function in ("json_each", "json_tree"):
+            yield from _OF_JSON_EACH
+    for head, keyword, body in zip(select, select[1:], select[2:], strict=False):
+        if keyword.word == "as" and body.inner:  # WITH name(columns) AS (...)
+            yield from (name for column in head.inner for name in column.yields)
+
+
+def _beside_numbers(group: Sequence[Token]) -> Iterator[tuple[str, frozenset[str]]]:
+    """Yield the operator and the other side of each comparison with a number."""
+    for operator, left, right in comparisons_in(group):
+        for side, other in ((left, right), (right, left)):
+            # In a row value, the number may belong to another column.
+            if other == {ANY_NUMBER} or (ANY_NUMBER in other and len(side) == 1):
+                yield operator, side
+
+
+def _ordered(group: Sequence[Token]) -> Iterator[frozenset[str]]:
+    yield from (names for operator, names in _beside_numbers(group) if operator in _RANGES)
+    yield from (operand(one.inner, 0) for one in group if one.function in _EXTREMES and len(one.inner) == 1)
+
+
+class KeyLengths:
+    """Whether the keys that a statement reads of a table are all numbers, and of different lengths.
+
+    The keys at both ends count as read, because MIN and MAX may read only one row."""
+
+    def __init__(self, view: View, table: str) -> None:
+        self._prefix = row_key(table, "")
+        self._are_numbers = True
+        self._lengths: set[int] = set()
+        for reverse in (False, True):
+            if self._are_numbers:
+                rows = view.scan(self._prefix, table_end(table), _KEYS_AT_EACH_END, reverse)
+                self.add([address for address, _ in rows])
+
+    def add(self, addresses: Sequence[str]) -> None:
+        if self._are_numbers:
+            self._are_numbers = all(map(_NUMERIC_KEY.fullmatch, addresses, repeat(len(self._prefix))))
+            self._lengths.update(map(len, addresses))
+
+    @property
+    def are_uneven_numbers(self) -> bool:
+        return self._are_numbers and len(self._lengths) > 1
