@@ -43,7 +43,7 @@ LAYERS = {
         ("env",),
         ("format",),
         ("config",),
-        ("errors", "pickling", "progress", "remedy", "old_names", "release_check"),
+        ("errors", "hints", "pickling", "progress", "remedy", "old_names", "release_check"),
         ("upgrade_guard_legacy",),
     ),
     "neumann.cli": (("changes", "checks"), ("backups", "rows")),

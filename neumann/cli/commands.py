@@ -20,6 +20,7 @@ from neumann import __version__
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.errors import BadInput, NeumannError, StorageFailed
+from neumann.hints import hint
 
 PROGRAM = "neumann-admin"
 COMPLETION_VARIABLE = "_NEUMANN_ADMIN_COMPLETE"
@@ -156,18 +157,6 @@ _SYNONYMS = {"undo": "revert", "rollback": "revert"}
 """Words that users try, and that resemble no command."""
 
 
-def _meant_commands(word: str) -> list[str]:
-    """A restore replaces a node's state, so it is suggested only for a misspelling of `restore` itself."""
-    import difflib  # only after a mistake
-
-    if word in _SYNONYMS:
-        return [_SYNONYMS[word]]
-    close = difflib.get_close_matches(word, _BY_NAME)
-    if close[:1] == ["restore"]:
-        return ["restore"]
-    return [name for name in close if name not in ("backup-restore", "restore")]
-
-
 def example_of(name: str) -> str:
     """A command line that shows how to use this command."""
     return _BY_NAME[name][1].replace("$0", f"{PROGRAM} {name}")
@@ -235,8 +224,9 @@ class _Group(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         is_option = args[0].startswith("-")  # After `--`, click still handles --help and --version here.
         if args[0] not in _BY_NAME and not is_option and not ctx.resilient_parsing:
-            meant = " or ".join(_meant_commands(args[0]))
-            remedy = f"did you mean {meant}?" if meant else f"see {PROGRAM} --help-all"
+            # A restore replaces a node's state, so a mistyped backup command must not lead to it.
+            known = [name for name in _BY_NAME if name != "backup-restore"]
+            remedy = hint(args[0], known, see=f"{PROGRAM} --help-all", synonyms=_SYNONYMS)
             raise BadInput(f"no such command {args[0]!r}", remedy=remedy)
         return super().resolve_command(ctx, args)
 
@@ -279,8 +269,7 @@ def run() -> None:
     except NeumannError as error:
         _end(error)
     except click.UsageError as error:
-        hint = f"{error.ctx.command_path} --help" if error.ctx else "neumann-admin --help"
-        _end(BadInput(error.format_message().rstrip("."), remedy=f"see {hint}"))
+        _end(_usage_error(error))
     except click.Abort as error:
         # click makes this of Ctrl-C too. Prompts come before any change, other work may have done some.
         was_prompted = not isinstance(error.__cause__, KeyboardInterrupt)
@@ -290,6 +279,15 @@ def run() -> None:
         sys.exit(NeumannError.exit_code)
     except OSError as error:
         _end(StorageFailed(f"{error.filename or 'this machine'}: {error.strerror or error}"))
+
+
+def _usage_error(error: click.UsageError) -> BadInput:
+    see = f"{error.ctx.command_path if error.ctx else PROGRAM} --help"
+    if isinstance(error, click.NoSuchOption) and error.ctx:  # click would suggest any similar option
+        params = error.ctx.command.get_params(error.ctx)
+        known = [name for one in params for name in (*one.opts, *one.secondary_opts) if name.startswith("--")]
+        return BadInput(error.message.rstrip("."), remedy=hint(error.option_name, known, see=see))
+    return BadInput(error.format_message().rstrip("."), remedy=f"see {see}")
 
 
 def _end(error: NeumannError) -> None:

@@ -7,17 +7,17 @@ the remedy (R13). Nothing here reads a file; the caller passes the text.
 
 from __future__ import annotations
 
-import difflib
 import json
 import math
 import re
 import unicodedata
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import MISSING, Field, fields
 from typing import Any, NamedTuple
 
 from neumann.config.keys import NODE_ID, Config, check, hide, refusal, split_address
 from neumann.errors import BadInput, ConfigError
+from neumann.hints import hint
 from neumann.remedy import admin_command
 
 _UNITS = {"": 1, "b": 1, "kib": 1024, "mib": 1024**2, "gib": 1024**3}
@@ -115,28 +115,22 @@ def from_dict(tree: Mapping[str, Mapping[str, object]], where: str = "configurat
     return _build(_from_tree(tree, where, {}))
 
 
-def from_names(node_id: str, settings: Mapping[str, object], where: str) -> Config:
+def from_names(
+    node_id: str, settings: Mapping[str, object], where: str, arguments: Collection[str] = ()
+) -> Config:
     """The same for an embedded store, from keys without their sections: `value_bytes_max="4 MiB"`.
 
-    It has no default ports: an address that is not given stays empty."""
+    It has no default ports: an address that is not given stays empty. `arguments` are the caller's other
+    parameters, of which an unknown name may be a typo."""
     sections = {key: section for section in _OF_A_STORE for key in _KEYS[section] if key not in _ARGUMENTS}
     tree: dict[str, dict[str, object]] = {"node": {"id": node_id, "listen": "", "admin_listen": ""}}
     for name, value in settings.items():
         if name not in sections:
-            meant = " or ".join(_meant_settings(name, sections))
-            remedy = f"did you mean {meant}?" if meant else "docs/reference/config.md lists the keys"
+            qualified = {f"{section}_{key}": key for key, section in sections.items()}
+            remedy = hint(name, [*sections, *arguments], see="docs/reference/config.md", synonyms=qualified)
             raise ConfigError(f"{where} has no setting {name}", remedy=remedy)
         tree.setdefault(sections[name], {})[name] = value
     return _build(_from_tree(tree, where, {}), needs_ports=False)
-
-
-def _meant_settings(name: str, sections: Mapping[str, str]) -> list[str]:
-    """The keys that resemble an unknown name. It may start with its section, as `snapshot_interval` does."""
-    qualified = {f"{section}_{key}": key for key, section in sections.items()}
-    if completions := [key for full, key in qualified.items() if f"{full}_".startswith(f"{name}_")]:
-        return completions
-    spellings = qualified | {key: key for key in sections}
-    return [spellings[close] for close in difflib.get_close_matches(name, spellings, 1)]
 
 
 def parse_size(value: object) -> int:
@@ -379,16 +373,9 @@ def _origin(where: str, numbers: list[int]) -> str:
     return f"{where}, line {numbers[0]}" if numbers else where
 
 
-def _nearest(word: str, known: list[str]) -> str:
-    close = difflib.get_close_matches(word, known, n=1, cutoff=0)
-    return close[0]
-
-
 def _unknown_section(origin: str, section: str, is_section: bool) -> ConfigError:
     if is_section:
-        return refusal(
-            origin, section, "", "is not a section", f"did you mean [{_nearest(section, list(_KEYS))}]?"
-        )
+        return refusal(origin, section, "", "is not a section", hint(section, [f"[{one}]" for one in _KEYS]))
     home = [name for name, keys in _KEYS.items() if section in keys]
     remedy = f"it belongs into [{home[0]}]" if home else "keys stand below a [section]"
     return ConfigError(f"{origin}: {section} stands outside of a section", remedy=remedy)
@@ -396,8 +383,7 @@ def _unknown_section(origin: str, section: str, is_section: bool) -> ConfigError
 
 def _unknown_key(origin: str, section: str, key: str) -> ConfigError:
     home = [name for name, keys in _KEYS.items() if key in keys]
-    nearest = _nearest(key, list(_KEYS[section]))
-    remedy = f"it belongs into [{home[0]}]" if home else f"did you mean {nearest}?"
+    remedy = f"it belongs into [{home[0]}]" if home else hint(key, _KEYS[section])
     return refusal(origin, section, key, "is an unknown key", remedy)
 
 

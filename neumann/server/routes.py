@@ -29,7 +29,8 @@ from neumann.config import LimitsConfig
 from neumann.errors import BadInput
 from neumann.format import values
 from neumann.format.limits import VALUE_BYTES_MAX
-from neumann.node.admin.inputs import Input, Inputs, Schema, check_map, nearest
+from neumann.hints import hint
+from neumann.node.admin.inputs import Input, Inputs, Schema, check_map
 from neumann.server.http import Response
 from neumann.server.request import Request
 
@@ -209,7 +210,7 @@ def _parameters(query: str, known: Sequence[Input]) -> Inputs:
     fields = {each.name: each for each in known}
     for name, text in parse_qsl(query, keep_blank_values=True):
         if name not in fields:
-            raise BadInput(f"unknown parameter {name!r:.80}", remedy=nearest(name, fields))
+            raise BadInput(f"unknown parameter {name!r:.80}", remedy=hint(name, fields))
         if name in inputs:
             raise BadInput(f"parameter {name!r} is given twice", remedy="keep one")
         inputs[name] = fields[name].check(fields[name].parse(text))

@@ -42,6 +42,7 @@ def test_the_wrong_port_names_the_other_one(tmp_path, monkeypatch, has_tls):
         ("histroy", "history"),
         ("history --since 5", "--from"),
         ("revert --since=5", "--from"),
+        ("import f --overwite", "--overwrite"),
         ("diff --until 5", "--to"),
         ("watch t --from 5", "--since"),
     ],
@@ -49,6 +50,12 @@ def test_the_wrong_port_names_the_other_one(tmp_path, monkeypatch, has_tls):
 def test_a_wrong_command_or_option(admin, line, meant):
     ended = admin(*line.split(), "--format", "json")
     assert (ended.code, ended.error["remedy"]) == (BadInput.exit_code, f"did you mean {meant}?")
+
+
+@pytest.mark.parametrize("line", ["set", "member-demote", "backup-unpin", "import f --no-overwrite"])
+def test_a_similar_word_of_another_meaning_gets_no_suggestion(admin, line):
+    ended = admin(*line.split())
+    assert ended.code == BadInput.exit_code and "--help" in ended.err and "?" not in ended.err
 
 
 @pytest.mark.parametrize(("option", "code"), [("--help", 0), ("--version", 0), ("-x", BadInput.exit_code)])
@@ -78,7 +85,7 @@ def test_help_lists_the_own_options_first(admin, name):
     ("name", "meant"),
     [
         ("snapshot_interval", "interval_entries or interval_bytes or interval_s"),
-        ("snapshot_intervall", "interval_s"),
+        ("snapshot_intervall", "interval_entries or interval_bytes or interval_s"),
         ("wal_archive_timeout", "archive_timeout"),
         ("upload_intervall", "upload_interval"),
         ("backup_evry", "backup_every"),

@@ -132,7 +132,7 @@ REFUSED = {
         "c.toml, line 4: [wal] archive_comand is an unknown key",
         "archive_command",
     ),
-    "unknown key, far off": ("[log]\nzzz = 1", "line 4: [log] zzz is an unknown key", "did you mean"),
+    "unknown key, far off": ("[log]\nzzz = 1", "line 4: [log] zzz is an unknown key", "level, format"),
     "key of another section": ("archive_command = 'cp'", "line 3: [node] archive_command", "[wal]"),
     "unknown section": ("[wall]\n", "line 3: [wall] is not a section", "[wal]"),
     "text for a number": (
@@ -240,7 +240,7 @@ REFUSED = {
         "cert-create",
     ),
     "not a number": ("[wal]\narchive_timeout = nan", "archive_timeout", "nan"),
-    "no node id": ("[node.x]\n", "x is an unknown key", "did you mean"),
+    "no node id": ("[node.x]\n", "x is an unknown key", "id, data_dir"),
     "not TOML": ("[wal\n", "c.toml: not TOML", "line 3"),
 }
 

@@ -71,7 +71,7 @@ REFUSED: list[Any] = [
     ({"sql": "SELECT 1", "rows_max": 0}, "rows_max 0"),
     ({"sql": "SELECT 1", "rows_max": 100_001}, "limits.query_rows_max"),
     ({"sql": "SELECT 1", "timeout_s": 0}, "timeout_s"),
-    ({"query": "SELECT 1"}, "did you mean"),
+    ({"query": "SELECT 1"}, "sql, params"),
     ([], "must be a JSON object"),
 ]
 

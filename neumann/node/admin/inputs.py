@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import difflib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from neumann.errors import BadInput
+from neumann.hints import hint
 
 TIMEOUT_S_MAX = 3600.0
 OPERATION_TIMEOUT_S = 30.0
@@ -168,7 +168,7 @@ def check_map(given: Mapping[str, object], known: Sequence[Input]) -> Inputs:
     fields = {each.name: each for each in known}
     for key in given:
         if key not in fields:
-            raise BadInput(f"unknown key {key!r:.80}", remedy=nearest(str(key), fields))
+            raise BadInput(f"unknown key {key!r:.80}", remedy=hint(str(key), fields))
     checked = {
         key: fields[key].check(value)
         for key, value in given.items()
@@ -178,9 +178,3 @@ def check_map(given: Mapping[str, object], known: Sequence[Input]) -> Inputs:
         if each.needed and each.name not in checked:
             raise BadInput(f"{each.name} {each.rule}, and is missing")
     return checked
-
-
-def nearest(name: str, known: Collection[str]) -> str:
-    """The remedy for an unknown name."""
-    matches = difflib.get_close_matches(name[:80], known, n=1, cutoff=0)
-    return f"did you mean {matches[0]}?" if matches else "this request takes none"

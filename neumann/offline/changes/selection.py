@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable
 from enum import Enum
 
@@ -11,6 +10,7 @@ from neumann.client.arguments import text
 from neumann.errors import BadInput
 from neumann.format import command, tuple_keys
 from neumann.format.command import EXPIRY_TABLE, is_internal_table, row_key, split_row_key
+from neumann.hints import hint
 from neumann.offline.changes.states import read_state, record_address
 from neumann.storage.machine.apply import Rows
 from neumann.storage.store.view import View, scan_range
@@ -19,7 +19,6 @@ RowName = tuple[str, str]
 """A table and a key."""
 
 _RECORDS = row_key(EXPIRY_TABLE, "")
-_TABLES_LISTED = 10
 
 
 class Write(Enum):
@@ -179,9 +178,4 @@ def _is_tuple_key(key: str | None) -> bool:
 
 def _missing_table(table: str, known: list[str]) -> str:
     note = f"the table {table!r} has no rows in this window"
-    if close := difflib.get_close_matches(table, known, n=1):
-        return f"{note}; did you mean {close[0]!r}?"
-    if not known:
-        return note
-    more = ", ..." if len(known) > _TABLES_LISTED else ""
-    return f"{note}; the tables are {', '.join(map(repr, known[:_TABLES_LISTED]))}{more}"
+    return f"{note}; {hint(table, list(map(repr, known)))}" if known else note

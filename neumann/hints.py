@@ -1,0 +1,64 @@
+"""The remedy for an unknown name, such as that of a setting, a parameter or a command.
+
+People follow a suggestion, so only a typo gets one. A name that is merely similar may mean something else:
+two edits turn `secure` into `insecure`, and `max` into `min`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+_LISTED_MAX = 15
+_SUFFIXES = ("s", "ms", "days", "bytes", "entries", "max")
+"""The last words that people leave out, as in `timeout` for `timeout_s`."""
+_STEM_CHARS_MIN = 8
+"""A shorter name may lack its suffix or have a typo, but not both: `lock` does not mean `block_bytes`."""
+_REPLACED_CHARS_MIN = 5
+"""In a shorter name, another letter makes another word: `set` does not mean `get`."""
+
+
+def hint(
+    name: str, known: Collection[str], *, see: str = "", synonyms: Mapping[str, str] | None = None
+) -> str:
+    """Suggest the known name that was mistyped. Otherwise list the names, or say where to `see` them.
+
+    `synonyms` maps other words to the known names that they stand for.
+    """
+    spellings = {**(synonyms or {}), **{one: one for one in known}}
+    given = _normal(name)
+    meant = [one for spelling, one in spellings.items() if _normal(spelling) == given]
+    meant = meant or [one for spelling, one in spellings.items() if _is_typo(given, _normal(spelling))]
+    if meant:
+        return f"did you mean {' or '.join(dict.fromkeys(meant))}?"
+    if see:
+        return f"see {see}"
+    more = f" and {len(known) - _LISTED_MAX:,} more" if len(known) > _LISTED_MAX else ""
+    return f"choose from {', '.join(list(known)[:_LISTED_MAX])}{more}" if known else "none is accepted here"
+
+
+def _normal(name: str) -> str:
+    """The name without its case, and without the punctuation of an option, a section or a quotation."""
+    return name.strip("-[]'").lower().replace("-", "_")
+
+
+def _is_typo(given: str, name: str) -> bool:
+    stem, _, suffix = name.rpartition("_")
+    if suffix in _SUFFIXES and (
+        given == stem or (len(stem) >= _STEM_CHARS_MIN and _is_one_edit(given, stem))
+    ):
+        return True
+    return _is_one_edit(given, name)
+
+
+def _is_one_edit(given: str, name: str) -> bool:
+    """Whether one character was added, left out, swapped with the next one, or replaced."""
+    at = 0
+    while at < min(len(given), len(name)) and given[at] == name[at]:
+        at += 1
+    typed, right = given[at:], name[at:]
+    return (
+        typed[1:] == right
+        or typed == right[1:]
+        or typed == right[:2][::-1] + right[2:]
+        or (typed[1:] == right[1:] and len(name) >= _REPLACED_CHARS_MIN)
+    )
