@@ -1,4 +1,4 @@
-"""SQL over all rows at one index: SQLite reads them as virtual tables (decisions: Interfaces).
+"""SQL over all rows at one index: SQLite reads them as virtual tables (decisions: SQL).
 
 statement.py  runs one statement: limits, errors, and the columns that it needs
 columns.py    the columns of a table, and their cells
