@@ -12,6 +12,7 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextvars import copy_context
 from typing import TYPE_CHECKING, TypeVar
 
 from neumann.backends.activity import note_received
@@ -158,11 +159,11 @@ class Prefetcher:
     def _begin(self, work: Callable[[Files, Item], T], path: Item) -> Future[T]:
         from concurrent import futures  # a local restore has one job, and no thread
 
+        context = copy_context()  # The caller may listen for the bytes that arrive (activity.py).
+        context.run(abandoned.set, self._closing)
         with contextlib.suppress(RuntimeError):  # executors refuse work once the main thread has returned
-            self._threads = self._threads or futures.ThreadPoolExecutor(
-                self._jobs, "fetch", abandoned.set, (self._closing,)
-            )
-            return self._threads.submit(work, self._files, path)
+            self._threads = self._threads or futures.ThreadPoolExecutor(self._jobs, "fetch")
+            return self._threads.submit(context.run, work, self._files, path)
         result: Future[T] = futures.Future()
         try:
             result.set_result(work(self._files, path))

@@ -22,6 +22,7 @@ import logging
 import re
 import shlex
 import ssl
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -74,7 +75,8 @@ _PERMISSIONS = {
 }
 """Every other operation needs s3:PutObject."""
 
-_PIECE_BYTES = 128 * 1024
+_PIECE_BYTES_MIN, _PIECE_BYTES_MAX = 4 * 1024, 128 * 1024
+_PIECE_S = 0.1
 _log = logging.getLogger("neumann.s3")
 
 
@@ -177,7 +179,9 @@ class S3Backend(Backend):
             more = {"ContinuationToken": token}
         if tiered and self._learned.tiered:  # only a HEAD shows the tier, so not before one was archived
             with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
-                entries |= zip(tiered, pool.map(self.at(key).stat, tiered), strict=True)
+                for name, entry in zip(tiered, pool.map(self.at(key).stat, tiered), strict=True):
+                    entries[name] = entry
+                    note_received()  # The pool's threads do not report to this call's listener.
         return entries
 
     def _has_start_after(self, key: str) -> bool:
@@ -424,6 +428,7 @@ class S3Backend(Backend):
             if "Body" in reply:
                 reply["Body"].close()
             raise _failed(self.path(key), f"the reply to {operation} is not that of S3", _ForeignReply)
+        note_received()
         return reply
 
     @contextmanager
@@ -536,11 +541,14 @@ def _kind_of(operation: str, status: int, code: str) -> type[Unavailable]:
 
 
 def _receive(body: Any) -> bytes:
-    """The body of a response. It is read in pieces, so that a slow download shows its progress."""
-    pieces = []
-    while piece := body.read(_PIECE_BYTES):
+    """The body of a response. It is read in pieces, so that a slow download shows its progress. A read waits
+    for its whole piece, and small ones cost CPU time, so their size follows the rate."""
+    pieces, received, size, started_s = [], 0, 0, time.monotonic()
+    while piece := body.read(min(max(size, _PIECE_BYTES_MIN), _PIECE_BYTES_MAX)):
         pieces.append(piece)
         note_received()
+        received += len(piece)
+        size = int(received * _PIECE_S / max(_PIECE_S, time.monotonic() - started_s))
     return b"".join(pieces)
 
 
