@@ -118,6 +118,7 @@ def _connect(
         services = session.full_config.get("services", {}).get(settings.get("services"), {})
         endpoint = services.get("s3", {}).get("endpoint_url") or settings.get("endpoint_url")
         session.register(s3_listing.EVENT, s3_listing.parse_objects)
+        session.register("response-received.s3", _free_request)
         return exceptions, session.create_client("s3", endpoint_url=endpoint, config=config)
     except (exceptions.PartialCredentialsError, exceptions.CredentialRetrievalError, OSError) as error:
         raise _no_credentials(secrets.redact(error)) from None
@@ -126,6 +127,13 @@ def _connect(
             f"the settings for S3 are wrong: {secrets.redact(error)}",
             remedy="check the AWS_ variables and ~/.aws/config; an endpoint looks like https://HOST:PORT",
         ) from None
+
+
+def _free_request(exception: BaseException | None, **_: object) -> None:
+    """The error of a broken connection forms a cycle with botocore's frames, which hold the body."""
+    while exception is not None:
+        exception.__traceback__ = None
+        exception = exception.__context__
 
 
 def _may_have_role() -> bool:

@@ -135,6 +135,10 @@ class FrameLog:
         run_bytes = self._totals[stop] - self._totals[start]
         return Run(self._point(start), self._ends[stop], stop - start, run_bytes)
 
+    def bytes_between(self, after: int, through: int) -> int:
+        """The size of the frames between two frame ends."""
+        return self._totals[self._position(through)] - self._totals[self._position(after)]
+
     def _position(self, index: int) -> int:
         position = bisect_left(self._ends, index, self._head)
         assert position < len(self._ends) and self._ends[position] == index, "not a frame end"

@@ -3,25 +3,55 @@
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
+from neumann.backends import activity
 from neumann.env.files import is_full
-from neumann.env.interfaces import Env, IoThread
+from neumann.env.interfaces import Clock, Env, IoThread
 from neumann.errors import NeumannError, Unavailable, repository_full
 
 T = TypeVar("T")
 _THREADS_MAX = 48
 """No call is repeated while this many threads are busy. Concurrent listings can take 16 of them at once."""
-_SLOWEST_BYTES_PER_S = 256 * 1024
+_SLOWEST_BYTES_PER_S = 16 * 1024
+"""Buffers hide the progress of an upload, so it gets the time that it needs at this rate. Its repeats then
+take no more than this of the link."""
+_FAST_NS = 10**9
+_TIMER_RESOLUTION_S = 0.001
+
+
+class _Call(Generic[T]):
+    """One piece of work, and what all attempts at it share."""
+
+    def __init__(self, work: Callable[[], T], clock: Clock) -> None:
+        self.result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._work = work
+        self._clock = clock
+        self._received_ns = clock.monotonic_ns()
+
+    @property
+    def silent_s(self) -> float:
+        """For how long no attempt has received any bytes."""
+        return (self._clock.monotonic_ns() - self._received_ns) / 1e9
+
+    def attempt(self) -> T:
+        """Blocks."""
+        with activity.listening_to_call(self._note_received):
+            return self._work()
+
+    def _note_received(self) -> None:
+        self._received_ns = self._clock.monotonic_ns()
 
 
 class Calls:
     """A pool of I/O threads for idempotent work.
 
     A thread cannot be interrupted, and a timeout short enough for the RPO would never let a slow link finish.
-    So a call that takes too long is started again beside the first attempt, and the first result counts.
+    So a call that seems to hang is started again beside the first attempt, and the first result counts.
+    A call that is only slow must not be repeated, because its attempts would slow each other down.
     `on_done` is called after each attempt.
     """
 
@@ -31,36 +61,62 @@ class Calls:
         self._idle: list[IoThread] = []
         self._busy = 0
         self._is_closed = False
+        self._fast_bytes = 0
+        """The size of the last upload, or 0 if it took a second or more."""
 
-    async def run(self, work: Callable[[], T], patience_s: float, size: int = 0) -> T:
-        """The result of `work`, which transfers about `size` bytes. Failures of the storage are raised as
-        NeumannError."""
-        [result] = await self.run_all([work], patience_s + size / _SLOWEST_BYTES_PER_S)
+    async def run(self, work: Callable[[], T], patience_s: float) -> T:
+        """The result of `work`, which sends little. It is repeated whenever it has received nothing for
+        `patience_s`. Failures of the storage are raised as NeumannError."""
+        [result] = await self.run_all([work], patience_s)
         return result
 
     async def run_all(self, works: Sequence[Callable[[], T]], patience_s: float) -> list[T]:
         """The results of concurrent calls, or the first of their errors. Slow calls are repeated one
         at a time, because in an outage they would otherwise take the threads that uploads need."""
-        results: list[asyncio.Future[T]] = [asyncio.get_running_loop().create_future() for _ in works]
-        try:
-            for work, result in zip(works, results, strict=True):
-                self._attempt(work, result)
-            await asyncio.wait(results, timeout=patience_s)
-            for work, result in zip(works, results, strict=True):
-                while not result.done():
-                    if self._busy < _THREADS_MAX:
-                        self._attempt(work, result)
-                    await asyncio.wait([result], timeout=patience_s)
-            return [result.result() for result in results]
-        finally:
-            for result in results:
-                if not result.cancel():
-                    result.exception()  # asyncio would log an error that nobody has retrieved
+        return await self._hedge(works, patience_s, first_s=patience_s, interval_s=patience_s)
 
-    def _attempt(self, work: Callable[[], T], result: asyncio.Future[T]) -> None:
+    async def upload(self, work: Callable[[], T], patience_s: float, size: int) -> T:
+        """Like `run`, for work that sends `size` bytes. Its first repeat is as early only if the last upload
+        has shown that the link is fast."""
+        clock = self._env.clock
+        interval_s = max(patience_s, size / _SLOWEST_BYTES_PER_S)
+        first_s = patience_s if size <= 2 * self._fast_bytes else interval_s
+        started_ns = clock.monotonic_ns()
+        try:
+            [result] = await self._hedge([work], patience_s, first_s=first_s, interval_s=interval_s)
+            self._fast_bytes = size
+            return result
+        finally:  # Also after a failure: the early repeat of an append may have collided with it.
+            if clock.monotonic_ns() - started_ns >= _FAST_NS:
+                self._fast_bytes = 0
+
+    async def _hedge(
+        self, works: Sequence[Callable[[], T]], patience_s: float, *, first_s: float, interval_s: float
+    ) -> list[T]:
+        """Repeat a call after `first_s` and then every `interval_s`, once it is silent for `patience_s`."""
+        calls = [_Call(work, self._env.clock) for work in works]
+        try:
+            for call in calls:
+                self._attempt(call)
+            await asyncio.wait([call.result for call in calls], timeout=first_s)
+            for call in calls:
+                while not call.result.done():
+                    wait_s = patience_s - call.silent_s
+                    if wait_s < _TIMER_RESOLUTION_S:
+                        wait_s = interval_s
+                        if self._busy < _THREADS_MAX:
+                            self._attempt(call)
+                    await asyncio.wait([call.result], timeout=wait_s)
+            return [call.result.result() for call in calls]
+        finally:
+            for call in calls:
+                if not call.result.cancel():
+                    call.result.exception()  # asyncio would log an error that nobody has retrieved
+
+    def _attempt(self, call: _Call[T]) -> None:
         io_thread = self._idle.pop() if self._idle else self._env.io_thread("protect")
         self._busy += 1
-        io_thread.submit(work, partial(self._done, io_thread, result))
+        io_thread.submit(call.attempt, partial(self._done, io_thread, call.result))
 
     def _done(
         self, io_thread: IoThread, result: asyncio.Future[Any], value: Any, error: BaseException | None
@@ -71,6 +127,8 @@ class Calls:
             io_thread.close()
         else:
             self._idle.append(io_thread)
+        if isinstance(error, NeumannError | OSError):  # Any other is a bug, whose traceback is logged.
+            _free_buffers(error)
         if result.done():
             return
         if error is None:
@@ -83,6 +141,17 @@ class Calls:
         self._is_closed = True
         while self._idle:
             self._idle.pop().close()
+
+
+def _free_buffers(error: BaseException) -> None:
+    """Detach an error from its frames and causes, which refer to the data of the attempt. The status keeps
+    the error, and in an idle process the garbage collector may not break their cycles for minutes."""
+    causes = error.__cause__, error.__context__
+    traceback.clear_frames(error.__traceback__)
+    error.__traceback__ = error.__cause__ = error.__context__ = None
+    for cause in causes:
+        if cause is not None:
+            _free_buffers(cause)
 
 
 def storage_error(error: OSError) -> NeumannError:

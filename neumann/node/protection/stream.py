@@ -20,7 +20,7 @@ from typing import NamedTuple
 from neumann.backends.base import Backend
 from neumann.backup.archive import claim, writer
 from neumann.backup.archive.log_keys import first_index_of, key_of
-from neumann.env.files import read_file
+from neumann.env.files import read_file, size_of
 from neumann.errors import ArchiveGap, Corrupt, NeumannError, Unavailable, WrongHistory
 from neumann.format import names
 from neumann.format.frame import FrameHeader
@@ -306,6 +306,7 @@ class Stream:
         segment = next(one for one in reversed(replica.wal.segments()) if one.first_index <= after.index + 1)
         run = replica.raft.log.run_after(after.index, _BYTES_MAX, _FRAMES_MAX)
         last = min(reached, segment.last_index, run.last_index)
+        size = replica.raft.log.bytes_between(after.index, last)
         name, offset = self._open_part, self._parts.get(self._open_part, 0)
         if not offset or first_index_of(name) < segment.first_index:
             name, offset = names.segment_name(history.timeline, after.index + 1) + names.PART, 0
@@ -322,9 +323,7 @@ class Stream:
 
         self._is_writing = True
         try:
-            backend, self._parts[name], self.time_ns = await self._calls.run(
-                write, _PATIENCE_S, run.run_bytes
-            )
+            backend, self._parts[name], self.time_ns = await self._calls.upload(write, _PATIENCE_S, size)
         except Corrupt as error:
             self._end_write()
             if not replica.has_ended:
@@ -368,7 +367,7 @@ class Stream:
             data = read_file(replica.env.disk, path)
             return log_files.put_segment(self.backend(), self._history, name, data, path)
 
-        done = await self._calls.run(upload, _SEGMENT_PATIENCE_S, replica.config.wal.segment_bytes_max // 8)
+        done = await self._calls.upload(upload, _SEGMENT_PATIENCE_S, size_of(replica.env.disk, path))
         self._segments.append((first_index, done.last))
         self._uploaded[name] = done
         self.uploaded_ns = self._clock.wall_ns()
