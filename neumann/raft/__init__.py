@@ -32,6 +32,7 @@ Rules for the driver:
 * Apply entries up to `commit_index`, and report that with `applied`. Serve a read once its index is applied.
 * Call `tick` every `tick_ms`, and `ready` after it. Drop the ticks that a stall missed; do not make up for
   them. Leave out the next tick if `skip_tick`, which is optional, returns True.
+* Call `leader_is_sending` while much data from the leader arrives, or a slow link causes elections.
 * Call `leader_lost` if the leader's process is gone, to save the election timeout. It is optional.
 * A leader may `propose` while its `transferring` is empty. A new leader proposes the NOOP of its term first;
   nothing of an earlier term is committed before it. While `configuration_pending` is true, propose no

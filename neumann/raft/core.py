@@ -26,6 +26,7 @@ from neumann.raft.follower import Follower
 from neumann.raft.log import FrameLog
 from neumann.raft.progress import Progress
 from neumann.raft.quorum import Vote
+from neumann.raft.reads import NO_ROUND
 from neumann.raft.ready import Ready
 from neumann.raft.replication import Leadership
 from neumann.raft.state import Role, State
@@ -213,6 +214,13 @@ class Raft:
         else:
             self._on_timeout_now(sender, message)
 
+    def leader_is_sending(self) -> None:
+        """Data from the leader is arriving, and its heartbeats may wait behind it. Count that as one."""
+        state = self._state
+        if state.role is Role.FOLLOWER and state.leader and not state.diverged:
+            self._election.heard_leader()
+            self._follower.report_contact()
+
     def leader_lost(self) -> None:
         """The process of the leader that this node follows seems to be gone. A wrong report is safe: the
         pre-vote fails while a majority hears the leader."""
@@ -306,7 +314,7 @@ class Raft:
         state.snapshot = max(state.snapshot, point)
         state.lift_floor()
         if state.leader:
-            state.reply(state.leader, AppendReply(state.term, True, point.index, point.term, 0))
+            state.reply(state.leader, AppendReply(state.term, True, point.index, point.term, NO_ROUND))
 
     def compact_to(self, point: LogPoint) -> None:
         """The log up to `point` is gone. `point` is an applied frame end that a durable snapshot covers."""

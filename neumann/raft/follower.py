@@ -11,6 +11,7 @@ from neumann.format.fields import make
 from neumann.format.frame import Frame
 from neumann.format.ids import LogPoint
 from neumann.format.message import Append, AppendReply, SnapshotOffer
+from neumann.raft.reads import NO_ROUND
 from neumann.raft.state import State
 
 
@@ -62,6 +63,14 @@ class Follower:
             return
         state.outbox.need_snapshot = offer
         self._refuse(leader, committed, offer.round)
+
+    def report_contact(self) -> None:
+        """Tell the leader that its data is arriving. Without an Append to compare, only the committed part of
+        this log is known to match the leader's."""
+        state = self._state
+        point = state.log.end_at(min(state.commit_index, state.durable_index))
+        assert point is not None
+        state.reply(state.leader, AppendReply(state.term, True, point.index, point.term, NO_ROUND))
 
     def reject_stale(self, sender: str, message: Append | SnapshotOffer) -> None:
         """Tell a leader of an earlier term about the current one, so that it steps down (etcd #8243)."""

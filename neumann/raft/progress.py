@@ -43,6 +43,7 @@ class Progress:
         "frames_in_flight",
         "in_flight",
         "incarnation",
+        "is_in_contact",
         "match_index",
         "mode",
         "next_index",
@@ -65,6 +66,8 @@ class Progress:
         """The paper's nextIndex. It advances when frames are sent, without waiting for the reply."""
         self.round_acknowledged = 0
         """The newest round of heartbeats to which the member has replied."""
+        self.is_in_contact = False
+        """Whether it has sent a timely reply since the leader's last check for a quorum."""
         self.commit_sent = 0
         """How far the last Append allowed the member to commit: leaderCommit, up to that message's end."""
         self.in_flight: deque[tuple[int, int, int]] = deque()
@@ -137,6 +140,7 @@ class Progress:
             self._retired.add(self.incarnation)
             self.incarnation = None
         self.counts = True
+        self.is_in_contact = False
         self.match_index = self.round_acknowledged = self.commit_sent = 0
         self.probe(next_index)
 

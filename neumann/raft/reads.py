@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections import deque
 
 ROUNDS_OUT_MAX = 2
+NO_ROUND = 0
+"""The round of a reply that a follower sends unprompted. Rounds begin at 1, so it confirms no read."""
 
 
 class Reads:

@@ -15,8 +15,9 @@ How it works:
   majority has durable is committed if it is of the leader's term, together with all before it (raft paper
   5.4.2).
 * Every member gets a message at each heartbeat. Heartbeats are numbered rounds, and replies repeat the
-  number. A round that a majority acknowledged confirms reads; a leader that completes none within an
-  election timeout steps down.
+  number. A round that a majority acknowledged confirms reads.
+* A leader steps down unless, in each election timeout, a majority acknowledges a new round or reports that
+  data is arriving (NO_ROUND). On a slow link, a round may wait behind frames for much longer than that.
 * The next frames carry the commit index to the followers. If no frames follow, a message of its own does so
   at the second tick after the commit; while frames flow there is no such message.
 * With `config.holds_back`, members that a quorum does not need get their messages in batches (holdback.py).
@@ -33,7 +34,7 @@ from neumann.format.message import Append, AppendReply, SnapshotOffer, TimeoutNo
 from neumann.raft import quorum
 from neumann.raft.holdback import Holdback
 from neumann.raft.progress import Mode, Progress, successor
-from neumann.raft.reads import Reads
+from neumann.raft.reads import NO_ROUND, Reads
 from neumann.raft.state import State
 
 
@@ -69,7 +70,7 @@ class Leadership:
         self._quorum_check_ticks = 0
         """Ticks since the leader last checked that it reaches a majority (CheckQuorum, thesis 6.2)."""
         self._quorum_check_round = 1
-        """The round that a majority must have acknowledged by the next check, or the leader steps down."""
+        """The first round since that check. Replies to earlier ones are too late to count as contact."""
         self._commit_index_at_tick = 0
         """The commit index at the last tick. The next tick makes it overdue."""
         self._overdue_commit_index = 0
@@ -140,6 +141,8 @@ class Leadership:
             if not self._has_quorum():
                 return False
             self._quorum_check_round = self._round + 1
+            for progress in self.progress.values():
+                progress.is_in_contact = False
         return True
 
     def skip_tick(self) -> bool:
@@ -158,8 +161,11 @@ class Leadership:
         return True
 
     def _has_quorum(self) -> bool:
-        """Whether a majority acknowledged a round that began since the last check."""
-        return self._state.is_sole_voter or self._majority_of_rounds() >= self._quorum_check_round
+        """Whether a majority has been in contact since the last check, this node included."""
+        voters = self._state.memberships.voters
+        others = [self.progress[voter] for voter in voters if voter in self.progress]
+        in_contact = sum(progress.is_in_contact and progress.counts for progress in others)
+        return in_contact + self._state.is_voter >= quorum.majority(len(voters))
 
     def on_reply(self, sender: str, reply: AppendReply, incarnation: Incarnation) -> None:
         """Handle a reply of this term: commit entries, confirm reads, or move the sender's progress."""
@@ -169,6 +175,12 @@ class Leadership:
             return
         if not progress.meet(incarnation, state.log.last.index + 1):
             return  # The sender has restarted since it sent this reply.
+        if reply.round == NO_ROUND or self._quorum_check_round <= reply.round <= self._round:
+            progress.is_in_contact = True
+        if reply.round == NO_ROUND and progress.mode is Mode.PROBE:
+            # The arriving frames may be ones that the member will refuse. If this reply ended the probe,
+            # each of those refusals would have all frames sent once more.
+            return
         if progress.round_acknowledged < reply.round <= self._round:
             progress.round_acknowledged = reply.round
             self._confirm_reads()

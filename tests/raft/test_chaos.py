@@ -84,7 +84,9 @@ def _disturb(world: World) -> None:
 def _house_keeping(world: World) -> None:
     node = world.random.choice(world.running)
     choice = world.random.random()
-    if choice < 0.7:
+    if choice < 0.2:
+        world.change(node.name, lambda core: core.leader_is_sending())
+    elif choice < 0.7:
         world.apply(node.name)
     elif choice < 0.85:
         world.snapshot(node.name, compact=world.random.random() < 0.7)

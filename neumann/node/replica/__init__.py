@@ -4,6 +4,7 @@ replica.py     joins the parts, and enforces the order of durability
 proposer.py    turns client commands into frames
 log_time.py    the timestamp of the next frame
 peers.py       sends and receives the messages of other members
+leader_traffic.py  counts the bytes from the leader as heartbeats
 reported_members.py  the members that only other nodes have reported so far
 durability.py  writes and syncs the vote and the log; sync_mark.py records how far the log is durable
 applier.py     applies committed frames and replies to clients

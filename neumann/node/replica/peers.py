@@ -29,6 +29,7 @@ from neumann.format.message import (
 )
 from neumann.format.status import Problem
 from neumann.node.replica.context import Context
+from neumann.node.replica.leader_traffic import LeaderTraffic
 from neumann.node.replica.repair import Repair
 from neumann.node.replica.space import LOWER_THE_RESERVE
 from neumann.raft.quorum import majority
@@ -60,6 +61,7 @@ class Peers:
         self.rolled_back: dict[str, Incarnation] = {}
         self._follower_problem: tuple[int, Problem | None] = (0, None)
         self.unreachable: Mapping[str, Problem] = {}
+        self.leader_traffic = LeaderTraffic(context.config.raft.election_timeout_ms)
         self._context = context
         self._repair = repair
         self._identity = context.identity
@@ -162,6 +164,11 @@ class Peers:
         self._reply_to[envelope.node_id] = reply
         incarnation = make(Incarnation, (envelope.storage_id, 0))
         self._context.step(envelope.node_id, envelope.message, incarnation)
+
+    def on_bytes(self, count: int, reply: Callable[[bytes], None]) -> None:
+        """Bytes have arrived on a connection that a peer dialled, whether or not they complete a message."""
+        if self.follows_through(reply):
+            self.leader_traffic.new_bytes += count
 
     def on_reply(self, address: str, payload: bytes, name: str = "") -> None:
         """Take a reply, from the connection that this node dialled to `address`."""

@@ -399,6 +399,8 @@ class Replica(Context):
         if has_stalled and self.raft.role == "leader":
             log.warning("this process stalled for an election timeout: starting a new term")
             self.raft.step_down("its process stalled")
+        if self.peers.leader_traffic.take_heartbeat(self._ticked_ns):
+            self.raft.leader_is_sending()
         self.raft.tick()
         if why := self._stalls.tick():
             log.error("%s: handing over leadership", why)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from random import Random
 from typing import Any, NamedTuple
@@ -207,7 +207,13 @@ class Machine:
             process.run(node.take_config, self.config)
         self._callers = process.run(Callers, node, Random(self._random.getrandbits(64)), self.short_paths)
         self._network.listen(
-            self.address, process, self._serve, self._net, node.connection_closed, node.is_member
+            self.address,
+            process,
+            self._serve,
+            self._net,
+            node.connection_closed,
+            node.is_member,
+            self._received,
         )
         return node
 
@@ -285,6 +291,11 @@ class Machine:
     def _shell(self, random: Random) -> SimCommands:
         self.commands = SimCommands(self._loop, self.disk, self._shared, SHARED_ROOT, self.pace, random)
         return self.commands
+
+    def _received(self, size: int, reply: Callable[[bytes], None]) -> None:
+        """Does what server/rpc.py does with the bytes of a peer."""
+        if self.node is not None and self.node.replica is not None:
+            self.node.replica.peers.on_bytes(size, reply)
 
     async def _serve(self, method: str, params: tuple[Any, ...]) -> Any:
         """Does what server/rpc.py does with a request."""

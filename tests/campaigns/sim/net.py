@@ -41,11 +41,14 @@ UNACKNOWLEDGED_S = 5.0
 """After this long without an acknowledgement, TCP gives a connection up."""
 STALLED_MESSAGES_MAX = 256
 STALLED_SHARE = 0.5
+_PIECE_BYTES = 4096
 _ALWAYS_ADMITTED = ("hello", "leader.write", "leader.write_if")
 """A forwarded write follows a successful probe on its connection, and a server admits a connection once."""
 
 Serve = Callable[[str, tuple[Any, ...]], Coroutine[Any, Any, Any]]
 """Answers calls at an address: (method, params) -> result, or raises a NeumannError."""
+Received = Callable[[int, Callable[[bytes], None]], None]
+"""Gets the size of each piece of a peer message, and the `reply` of its connection."""
 Sniffer = Callable[[str, str, bytes], None]
 """Gets (source host, target host, payload) of every answer to a peer message, even of lost ones."""
 
@@ -59,6 +62,8 @@ class Weather:
     loss: float = 0.0
     duplication: float = 0.0
     reorder: bool = False
+    bytes_per_s: float = 0.0
+    """The bandwidth for peer messages, which then arrive in pieces, or 0 for no limit."""
 
 
 @dataclass(slots=True, eq=False)
@@ -71,6 +76,7 @@ class _Listener:
     door: SimNet
     closed: Callable[[Callable[[bytes], None]], None] | None
     is_member: Callable[[str], bool] | None
+    received: Received | None
     breaking: dict[int, Callable[[], None]] = field(default_factory=dict)
 
 
@@ -85,6 +91,7 @@ class _Connection:
     target: str
     listener: _Listener | None = None
     is_closed: bool = False
+    busy_until_s: float = 0.0
 
     def reply(self, answer: bytes) -> None:
         self.network.reply(self, answer)
@@ -131,9 +138,10 @@ class Network:
         door: SimNet,
         closed: Callable[[Callable[[bytes], None]], None] | None = None,
         is_member: Callable[[str], bool] | None = None,
+        received: Received | None = None,
     ) -> None:
         """Answer at that address until the process dies. `closed` gets the `reply` of a closed connection."""
-        listener = _Listener(address, process, serve, door, closed, is_member)
+        listener = _Listener(address, process, serve, door, closed, is_member, received)
         self._listeners[address] = listener
         process.at_death(lambda: self._hang_up(listener))
 
@@ -266,8 +274,18 @@ class Network:
         target = door.resolve(address)
         if (connection := door.connections.get(address)) is None or connection.target != target:
             connection = door.connections[address] = _Connection(self, door, address, target)
-        if (door.host, host_of(target)) not in self.firewalls:
-            self.carry(door.host, host_of(target), partial(self._deliver, connection, payload))
+        way = door.host, host_of(target)
+        if way in self.firewalls:
+            return
+        if not (bytes_per_s := self.weather_between(*way).bytes_per_s):
+            self.carry(*way, partial(self._deliver, connection, len(payload), payload))
+            return
+        now_s = self.loop.time()
+        for bytes_left in range(len(payload), 0, -_PIECE_BYTES):
+            size = min(bytes_left, _PIECE_BYTES)
+            connection.busy_until_s = max(connection.busy_until_s, now_s) + size / bytes_per_s
+            arrive = partial(self._deliver, connection, size, payload if size == bytes_left else None)
+            self.loop.call_at(connection.busy_until_s, self.carry, *way, arrive, context=self._context)
 
     def reply(self, connection: _Connection, answer: bytes) -> None:
         """Send the answer to a peer message."""
@@ -277,9 +295,14 @@ class Network:
         if not connection.is_closed:
             self.carry(host, door.host, lambda: self._deliver_reply(door, address, answer))
 
-    def _deliver(self, connection: _Connection, payload: bytes) -> None:
+    def _deliver(self, connection: _Connection, size: int, payload: bytes | None) -> None:
+        """A piece arrives. The last one of a message brings its `payload`."""
         listener = self.listener(connection.target)
         if listener is None or listener.door.handler is None or connection.is_closed:
+            return
+        if listener.received is not None:
+            self.loop.call_soon(listener.received, size, connection.reply, context=listener.process.context())
+        if payload is None:
             return
         if self._refuses(listener, connection.door.host):
             self._note("refused", connection.door.host, connection.address, payload)
