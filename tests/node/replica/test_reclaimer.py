@@ -35,7 +35,9 @@ pytestmark = pytest.mark.integration
 
 
 def _config(root: Path, watch_bytes_max: int = 1, **wal: str) -> Config:
+    """The leader does not catch up, so only the tests decide which snapshots are published."""
     config = config_of(root, **wal)
+    config = replace(config, snapshot=replace(config.snapshot, publish_interval_s=1e9))
     return replace(config, limits=replace(config.limits, watch_bytes_max=watch_bytes_max))
 
 
