@@ -23,7 +23,7 @@ from tests.support import bucket, programs, remotes
 from tests.support.environment import isolate
 from tests.support.standard_tools import PAGE, ByHand
 
-TOOLS = ("aws", "curl", "rsync", "scp", "ssh")
+TOOLS = ("aws", "curl", "jq", "rsync", "scp", "ssh")
 
 
 def run(root: Path, seed: int, calendar: Calendar, release: str | None = None) -> dict[str, str]:
@@ -59,7 +59,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/campaign runbook", description=runbook.__doc__)
     parser.add_argument("--seeds", type=seeds, default="0", metavar="FROM..TO", help="one seed, or a range")
     parser.add_argument(
-        "--short", action="store_true", help="run the daily jobs weekly, and the weekly ones twice"
+        "--short",
+        action="store_true",
+        help="run the daily jobs weekly, the weekly ones twice, and one quiet day",
     )
     parser.add_argument(
         "--release", choices=RELEASED, help="run the nodes and commands of an earlier release"

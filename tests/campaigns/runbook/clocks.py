@@ -17,7 +17,7 @@ _SITECUSTOMIZE = """\
 import mmap, os, time
 
 with open(os.path.join(os.path.dirname(__file__), "offset"), "rb") as file:
-    offset_ns = memoryview(mmap.mmap(file.fileno(), 8, access=mmap.ACCESS_READ)).cast("q")
+    offset_ns = memoryview(mmap.mmap(file.fileno(), 16, access=mmap.ACCESS_READ)).cast("q")
 
 
 def stepped(real_stat):
@@ -32,6 +32,7 @@ def stepped(real_stat):
 read_ns, STEPPED = time.clock_gettime_ns, (time.CLOCK_REALTIME, time.CLOCK_BOOTTIME)
 time.clock_gettime_ns = lambda clock: read_ns(clock) + (offset_ns[0] if clock in STEPPED else 0)
 time.time_ns = lambda: time.clock_gettime_ns(time.CLOCK_REALTIME)
+time.monotonic_ns = lambda: read_ns(time.CLOCK_MONOTONIC) + offset_ns[1]
 time.time = lambda: time.time_ns() / 1e9
 os.stat, os.lstat = stepped(os.stat), stepped(os.lstat)
 """
@@ -45,13 +46,14 @@ class Clocks:
         directory.mkdir()
         (directory / "sitecustomize.py").write_text(_SITECUSTOMIZE)
         with (directory / "offset").open("w+b") as file:
-            file.truncate(8)
-            self._offset_ns = memoryview(mmap.mmap(file.fileno(), 8)).cast("q")
+            file.truncate(16)
+            self._offset_ns = memoryview(mmap.mmap(file.fileno(), 16)).cast("q")
 
     def now(self) -> datetime:
         return datetime.fromtimestamp(time.time() + self._offset_ns[0] / 1e9, UTC)
 
-    def step(self, hours: int) -> None:
+    def step(self, hours: int, *, is_suspended: bool = True) -> None:
+        """Unless the machines were suspended, the monotonic clock of the snapshot intervals advances too."""
         step_ns, moved = hours * 3600 * 10**9, set()
         for directory, below, files in os.walk(self._machines):
             for name in (*below, *files):
@@ -63,3 +65,5 @@ class Clocks:
                         )
                         moved.add(stat.st_ino)
         self._offset_ns[0] += step_ns
+        if not is_suspended:
+            self._offset_ns[1] += step_ns

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from tests.support.site import Site, Typed
+
 TARGET_TIME, TARBALL_DATE, TODAY = "2024-01-15T10:30:00Z", "20240115", "$(date +%Y%m%d)"
 
 CONFIGURATION = """\
@@ -30,13 +32,13 @@ tar -tzf neumann-backup-*.tar.gz | head
 """
 DAILY_CRON = "find /var/lib/neumann/raft/snapshots -mtime +7 -delete"
 WEEKLY_CRON = 'aws s3 rm s3://backups/neumann/wal/ --recursive --exclude "*.wal" --older-than 30d'
-POINT_IN_TIME = """\
+CLEAR_STATE = """\
 ansible all -m systemd -a "name=neumann state=stopped"
 ansible all -m shell -a "rm -rf /var/lib/neumann/raft/*"
-scp backup:/backups/neumann/snapshots/latest/* node1:/var/lib/neumann/raft/snapshots/
-neumann-admin wal-replay \
---wal-dir backup:/backups/neumann/wal/ \
---until "2024-01-15T10:30:00Z"
+"""
+COPY_LATEST = "scp backup:/backups/neumann/snapshots/latest/* node1:/var/lib/neumann/raft/snapshots/"
+REPLAY = 'neumann-admin wal-replay --wal-dir backup:/backups/neumann/wal/ --until "2024-01-15T10:30:00Z"'
+START_NODES = """\
 ssh node1 systemctl start neumann
 ansible "node2,node3" -m systemd -a "name=neumann state=started"
 """
@@ -68,6 +70,7 @@ class Correction(NamedTuple):
 
 
 CORRECTIONS = (
+    Correction("curl -X", "curl --fail -X", "without a quorum, curl gets an error and still exits with 0"),
     Correction("cluster-info >", "cluster-info --output", "a shell cannot redirect to another host"),
     Correction(
         "store/ /etc/neumann/",
@@ -106,6 +109,8 @@ OTHER_DEVIATIONS = (
     "A scrub and a flush of the archive are requested every day: their timers do not follow the clock steps.",
     "Tarballs are moved to the backup host, uploaded weekly and fetched back: the runbook has no such lines.",
     "expire follows verify, and runs twice on day 40: it needs verified backups, and marks files first.",
+    "The quiet week runs on one node: in a cluster, each step of the clocks restarts the hourly timer.",
+    "wal-replay first runs with --dry-run: its plan has the length of the replay.",
     "The new site's nodes are started before cluster-status: the runbook has no such line.",
 )
 
@@ -115,6 +120,11 @@ def corrected(text: str) -> list[str]:
     for correction in CORRECTIONS:
         text = text.replace(correction.written, correction.instead)
     return text.splitlines()
+
+
+def run(site: Site, text: str, machines: tuple[str, ...]) -> str:
+    """Run these lines, each of which must succeed. Returns their output."""
+    return "".join(site.type(Typed(machines, f"{command}\n", "...\n"), 0) for command in corrected(text))
 
 
 def deviations() -> list[str]:

@@ -3,35 +3,40 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import random
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from typing import NamedTuple
 
-from tests.campaigns.runbook import lines
+from tests.campaigns.runbook import costs, lines
 from tests.campaigns.runbook.clocks import Clocks
+from tests.campaigns.runbook.quiet_week import QuietWeek
 from tests.procedures.drill.__main__ import FAILURES
 from tests.procedures.drill.record import State
 from tests.procedures.drill.stage import DrillFailed, Row, Stage, wait_until
 from tests.support.cluster import Cluster, Member
-from tests.support.site import BACKUP, NEW_NODES, NODES, Typed
+from tests.support.site import BACKUP, NEW_NODES, NODES
 from tests.support.standard_tools import ByHand
 
 _LAST_DAY = 40
 _OLDEST_TARGET_DAY = 12
 """The log is kept for 30 days."""
 _ROWS, _CHANGES_A_DAY = 2000, 30
+_RECIPES = ("Copy a snapshot", "Create a full backup", "Pack all snapshots during a pause")
 
 
 class Calendar(NamedTuple):
-    """The days on which the daily jobs run, and those of the weekly jobs."""
+    """The days on which the daily jobs run, those of the weekly jobs, and the length of the quiet week."""
 
     daily: Sequence[int]
     weekly: Sequence[int]
+    quiet_hours: int
 
 
-EVERY_DAY = Calendar(range(1, _LAST_DAY + 1), range(5, _LAST_DAY + 1, 7))
-SHORT = Calendar(range(5, _LAST_DAY + 1, 7), (5, _LAST_DAY))
+EVERY_DAY = Calendar(range(1, _LAST_DAY + 1), range(5, _LAST_DAY + 1, 7), 7 * 24)
+SHORT = Calendar(range(5, _LAST_DAY + 1, 7), (5, _LAST_DAY), 24)
 """Retention counts a gap between backups for at most eight days, so longer steps would expire nothing."""
 
 
@@ -43,7 +48,7 @@ class Saved(NamedTuple):
 
 
 class Scenario:
-    """The seed chooses the writes, the machine that is replaced and its day, and the days to restore."""
+    """The seed chooses the writes, the machine that is replaced, the days of faults, and those to restore."""
 
     def __init__(self, site: ByHand, stage: Stage, clocks: Clocks, seed: int) -> None:
         self.problems: dict[str, str] = {}
@@ -51,17 +56,22 @@ class Scenario:
         self._site, self._stage, self._clocks = site, stage, clocks
         self._random = random.Random(seed)
         self._targets: dict[int, Saved] = {}
+        self._indexes_after_targets: dict[int, int] = {}
         self._tarballs: dict[int, Saved] = {}
         stage.cluster = site.cluster
 
     def run(self, calendar: Calendar) -> None:
+        self._stage.terminal.say(f"{calendar.quiet_hours} quiet hours")
+        QuietWeek(self._site, self._clocks, self._random, self._stage.say).run(
+            calendar.quiet_hours, self._step
+        )
         with self._step("aging"):
             self._age(calendar)
         if "aging" in self.problems:
             return
         days = [day for day in calendar.daily if _OLDEST_TARGET_DAY <= day < _LAST_DAY]
         with self._step("point-in-time recovery"):
-            self._restore_to(self._targets[self._random.choice(days)])
+            self._restore_to(self._random.choice(days))
         with self._step("full restore"):
             self._restore_tarball(self._tarballs[self._random.choice(days)])
         with self._step("disaster recovery"):
@@ -78,9 +88,7 @@ class Scenario:
             self._stage.report_crashes()
 
     def _type(self, text: str, machines: tuple[str, ...] = ("n1",)) -> str:
-        """Run these lines, each of which must succeed. Returns their output."""
-        typed = (Typed(machines, f"{command}\n", "...\n") for command in lines.corrected(text))
-        return "".join(self._site.type(one, 0) for one in typed)
+        return lines.run(self._site, text, machines)
 
     # --- the 40 days -----------------------------------------------------------------------------
 
@@ -94,6 +102,7 @@ class Scenario:
         self._flush_archive()
         first_segment = min(self._site.repository.glob("wal/*.wal"))
         replacement_day, previous = self._random.choice(calendar.daily[:-1]), 0
+        outage_day = self._random.choice(calendar.daily[:-1])
         for day in calendar.daily:
             stage.terminal.say(f"day {day}")
             self._let_rows_expire(hours=24 * (day - previous))
@@ -103,6 +112,8 @@ class Scenario:
             self._daily_jobs(day)
             if day in calendar.weekly:
                 self._weekly_jobs()
+            if day == outage_day:
+                self._night_without_quorum()
         self._pass_time(hours=2)
         self._type(lines.WEEKLY_CRON, (BACKUP,))  # deletes what the last run has marked
         if first_segment.exists():
@@ -152,6 +163,7 @@ class Scenario:
         record = self._stage.record
         self._change_rows()
         self._targets[day] = Saved(f"{self._clocks.now():%FT%T.%fZ}", record.state())
+        self._indexes_after_targets[day] = self._stage.users.put("city-0", self._value()).index
         self._change_rows()
         self._type(lines.SNAPSHOT)
         self._change_rows()
@@ -185,13 +197,53 @@ class Scenario:
             self._type("neumann-admin verify --repo /backups/neumann", (BACKUP,))
         self._type(lines.WEEKLY_CRON, (BACKUP,))
 
+    def _night_without_quorum(self) -> None:
+        """The next day's jobs, and the restores, show that this night has harmed nothing."""
+        self._stage.say("n2 and n3 are down while the jobs run")
+        cluster = self._site.cluster
+        for member in cluster.members[1:]:
+            member.stop()
+        cluster.wait_for(lambda status: not status.get("leader"), "the loss of the leader")
+        with self._step("night without a quorum"):
+            self._check_jobs_fail()
+        self._type("rm -f neumann-backup-*.tar.gz")
+        cluster.start("--bootstrap")
+        self._change_rows()  # No job has left the writes paused.
+
+    def _check_jobs_fail(self) -> None:
+        """No snapshot can be taken, so each job must tell cron, and leave the earlier backups as they are.
+
+        The original jobs run with `set -e`, beside the manual's scripts. All wait for a leader concurrently.
+        """
+        site = self._site
+        backups = [*site.repository.glob("*.tar.gz"), *site.repository.glob("snapshots/*-*/*")]
+        before = {path: path.read_bytes() for path in backups}
+        with ThreadPoolExecutor() as pool:
+            jobs = {name: pool.submit(site.run_recipe, name, "n1") for name in _RECIPES}
+            for name, text in (("original snapshot", lines.SNAPSHOT), ("original backup", lines.FULL_BACKUP)):
+                jobs[name] = pool.submit(site.run_script, "\n".join(["set -e", *lines.corrected(text)]), "n1")
+        codes = {name: job.result().code for name, job in jobs.items()}
+        self._stage.say(f"exit codes: {codes}")
+        if changed := [
+            path for path, data in before.items() if not path.exists() or path.read_bytes() != data
+        ]:
+            raise DrillFailed(f"the jobs have changed {len(changed)} files of backups, such as {changed[0]}")
+        if not json.loads((site.repository / "metadata.json").read_text()).get("members"):
+            raise DrillFailed("metadata.json no longer lists the members")
+        if not all(codes.values()):
+            raise DrillFailed(f"a job reports success without a new snapshot: {codes}")
+
     # --- the restores ----------------------------------------------------------------------------
 
-    def _restore_to(self, target: Saved) -> None:
+    def _restore_to(self, day: int) -> None:
+        target = self._targets[day]
         self._stage.terminal.say(f"point-in-time recovery to {target.name}")
         self._stage.disconnect()
         self._site.replaced[lines.TARGET_TIME] = target.name
-        self._type(lines.POINT_IN_TIME)
+        self._type(lines.CLEAR_STATE + lines.COPY_LATEST)
+        with self._step("length of the replay"):
+            self._stage.say(costs.check_replay(self._site, "n1", self._indexes_after_targets[day]))
+        self._type(f"{lines.REPLAY}\n{lines.START_NODES}")
         self._check(self._site.cluster, target.state)
 
     def _restore_tarball(self, tarball: Saved) -> None:

@@ -1,4 +1,4 @@
-"""The short form of the campaign passes, and finds the faults of release 0.8.0."""
+"""The short form of the campaign passes, and finds the faults of earlier releases."""
 
 from __future__ import annotations
 
@@ -18,7 +18,13 @@ def test_the_runbook_works_on_day_40(tmp_path):
 
 
 @pytest.mark.release
-def test_it_finds_the_faults_of_an_earlier_release(tmp_path):
+@pytest.mark.parametrize(
+    ("release", "steps"),
+    [
+        ("0.8.0", {"daily cron job", "point-in-time recovery", "disaster recovery"}),
+        ("0.9.0", {"snapshots after a burst", "size of the copy", "length of the replay"}),
+    ],
+)
+def test_it_finds_the_faults_of_an_earlier_release(tmp_path, release, steps):
     programs.require(*TOOLS)
-    problems = run(tmp_path, 0, SHORT, "0.8.0")
-    assert problems.keys() >= {"daily cron job", "point-in-time recovery", "disaster recovery"}
+    assert run(tmp_path, 0, SHORT, release).keys() >= steps
