@@ -453,6 +453,40 @@ def test_the_remedy_for_missing_numbers_works(online, db, missing):
     assert stored(db, "csv") == {"a": {"n": 1, "zip": "10115"}, "b": {"zip": "01234"}}
 
 
+@pytest.mark.parametrize("cells", [(".097", "-.02"), ("0.5", ".097"), ("NA", ".097"), ("+0.5", "+1.5")])
+def test_fractions_that_stay_text_are_reported(online, db, cells):
+    db.delete_all("csv")
+    data = "key,rate\na,{}\nb,{}\n".format(*cells)
+    [note] = load(online, data).err.splitlines()
+    assert "column rate" in note and "--overwrite" in note
+    assert tuple(row["rate"] for row in stored(db, "csv").values()) == cells
+    assert load(online, data, "--text", "rate").err == ""
+
+
+@pytest.mark.parametrize(
+    ("data", "notes"),
+    [("id,n\n9,1\n10,1\n", 1), ('{"id": 9}\n{"id": 10}\n', 1), ("id,n\n09,1\n10,1\n", 0), ("id\n9\na\n", 0)],
+)
+def test_numbers_that_become_keys_are_reported(online, db, data, notes):
+    db.delete_all("csv")
+    ended = load(online, data, "--key", "id")
+    assert (ended.code, ended.err.count("CAST(key")) == (0, notes)
+    assert online("query", "SELECT max(key) FROM csv").err.count("CAST(key") == notes
+
+
+def test_an_extension_of_another_format_is_reported(online, db, tmp_path):
+    db.put("named", "a", {"n": 1})
+
+    def has_note(line):
+        name, *options = line.split()
+        ended = online("export", "named", "--output", tmp_path / name, *options)
+        assert ended.code == 0
+        return name in ended.err
+
+    assert all(map(has_note, ["a.json", "a.xlsx", "a.csv.gz", "a.CSV", "a.jsonl --csv"]))
+    assert not any(map(has_note, ["a.jsonl", "a.csv", "a.CSV --csv", "a.2024-01-15"]))
+
+
 def test_row_labels_can_be_the_keys(online, db):
     db.delete_all("csv")
     data = '"","mpg"\n"Mazda RX4",21\n'

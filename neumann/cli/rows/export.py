@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import sys
+from pathlib import PurePath
 from typing import Any
 
 import click
@@ -24,6 +25,14 @@ from neumann.offline.tools.export_rows import export_rows
 from neumann.offline.tools.export_sources import Source
 from neumann.offline.tools.streams import private_output
 from neumann.progress import no_progress
+
+_JSON_LINES = (".jsonl", ".ndjson")
+_FORMATS = (
+    *(*_JSON_LINES, ".csv", ".json", ".tsv", ".xml", ".yaml", ".yml", ".html", ".xls", ".xlsx", ".ods"),
+    *(".parquet", ".arrow", ".feather", ".avro", ".sql", ".sqlite", ".sqlite3", ".db"),
+    *(".gz", ".bz2", ".xz", ".zst", ".lz4", ".zip", ".tar", ".tgz"),
+)
+"""The extensions that promise a format. Others, such as .bak or a date, do not."""
 
 
 @subcommand("export")
@@ -78,8 +87,19 @@ def export(
         done = export_rows(source, tables, write, prefix=prefix, as_csv=as_csv, raw=raw, progress=progress)
         file.flush()
     if path is not None:
+        _note_other_format(call, path, as_csv)
         expiring = f"; {done.expiring:,} of them expire" if done.expiring else ""
         call.show({"rows": done.rows, "file": path}, lambda: f"{count(done.rows)} in {path}{expiring}")
+
+
+def _note_other_format(call: Call, path: str, as_csv: bool) -> None:
+    extension = PurePath(path).suffix.lower()
+    written, fitting = ("CSV", (".csv",)) if as_csv else ("JSON Lines", _JSON_LINES)
+    if extension in _FORMATS and extension not in fitting:
+        call.note(
+            f"{path} holds uncompressed {written}, despite its extension; convert it, or rename it to "
+            f"*{fitting[0]}; export writes only JSON Lines, or CSV with --csv"
+        )
 
 
 def _for_terminal(line: str) -> str:

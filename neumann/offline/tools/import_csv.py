@@ -38,6 +38,10 @@ _EMPTY_CELLS = (
     'if that means a missing value, leave such cells empty (in R: write.csv(..., na="")), '
     "and import again with --overwrite"
 )
+_PLAIN_FRACTIONS = (
+    "begin such fractions with a digit, as in 0.5 or -0.5, and import again with --overwrite; "
+    "or use CAST(... AS REAL) in SQL"
+)
 
 _EXPONENT = r"([eE][-+]\d{1,9})?"
 """1e5 is text, because it may be an id."""
@@ -58,6 +62,8 @@ _COMMA = re.compile(r"[-+]?\d[\d.,' \u00a0\u202f]*,\d+([eE][-+]\d+)?|[-+]?\d{1,3
 """3,5 or 1.234,56 or 1,234 or 1.234.567: a number whose value depends on the locale."""
 _POINT = re.compile(r"[-+]?\d{1,3}\.\d{3}")
 """1.234, which is above a thousand in many files with semicolons."""
+_FRACTION = re.compile(r"([-+]?|\+\d)\.\d+" + _EXPONENT)
+""".097 or +0.5: a number to a reader. It stays text, because scripts may rely on that."""
 
 
 class _Header(NamedTuple):
@@ -82,6 +88,7 @@ class _Column:
 
     text: _Cell | None = None
     ambiguous: _Cell | None = None
+    fraction: _Cell | None = None
     lossy: _Cell | None = None
     long_integer: _Cell | None = None
     not_finite: _Cell | None = None
@@ -124,10 +131,14 @@ def _notices(header: _Header, columns: dict[str, _Column], reading: Reading) -> 
             line, cell = column.escaped
             what = f"unescaped {cell[:40]} to {cell[1:40]}, {column.escaped_count:,} in column {name}; {keep}"
             yield Notice("warning", line, what)
-        if column.text is not None and (column.has_data or column.ambiguous):
+        if column.text is not None and (column.has_data or column.ambiguous or column.fraction):
             line, cell = column.text
             what = f"column {name} is text, not numbers, because of {cell!r:.40}"
-            yield Notice("note", line, f"{what}; {_EMPTY_CELLS}" if _may_mean_missing(cell) else what)
+            if _may_mean_missing(cell):
+                what += f"; {_EMPTY_CELLS}"
+            elif column.text == column.fraction:
+                what += f"; {_PLAIN_FRACTIONS}"
+            yield Notice("note", line, what)
         doubtful = column.long_integer or (None if column.has_data else column.not_finite)
         if column.text is None and (first := column.lossy or doubtful):
             line, cell = first
@@ -281,6 +292,8 @@ def _classify(column: _Column, cell: _Cell, header: _Header, decimal: str | None
         value = _parse(cell.text, decimal)
     except BadInput:
         column.text = column.text or cell
+        if column.fraction is None and _FRACTION.fullmatch(cell.text.strip()):
+            column.fraction = cell
         return
     column.has_data = True
     if type(value) is int and abs(value) >= 10**_DIGITS_MAX:
