@@ -97,7 +97,8 @@ class Attempts:
             if self._left_s() <= 0:
                 raise Unavailable(
                     f"there are still conflicts after {self._timeout_s:g} s; {NOT_COMMITTED}",
-                    remedy="read fewer rows that others write, or raise timeout_s",
+                    remedy="read fewer rows that others write, or raise timeout_s; if another process "
+                    "rewrites a row in a tight loop, put the same db.lock(name) around both writers",
                     detail={"reason": "conflict", "attempts": self._count},
                 )
             if failed.is_outdated:  # It has just got its turn.

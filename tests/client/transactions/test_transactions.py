@@ -326,6 +326,7 @@ async def test_failures_write_nothing(db):
     with pytest.raises(Unavailable) as raised:
         await db.transact(conflicts, timeout_s=0.05)
     assert raised.value.detail["reason"] == "conflict" and await keys(db) == []
+    assert "db.lock" in raised.value.remedy
 
 
 async def test_a_row_expires(db):
