@@ -159,9 +159,11 @@ class _Numbers(Collector):
         return []
 
     def collect(self) -> Iterator[Metric]:
-        for name, value in self._numbers.items():
-            assert name in METRICS, f"{name} is missing in the table of metrics"
-            yield _family(name, METRICS[name], value)
+        """Histograms come last, so that their buckets do not fill the first screen of a `grep`."""
+        numbers = self._numbers
+        assert numbers.keys() <= METRICS.keys(), f"METRICS lacks {numbers.keys() - METRICS.keys()}"
+        families = [_family(name, spec, numbers[name]) for name, spec in METRICS.items() if name in numbers]
+        yield from sorted(families, key=lambda family: family.type == "histogram")
 
 
 def _family(name: str, spec: Spec, value: Any) -> Metric:

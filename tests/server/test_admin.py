@@ -135,6 +135,15 @@ async def test_metrics(web: Web) -> None:
     assert any(name.startswith("process_") for name in lines)
 
 
+async def test_the_state_of_a_snapshot_fits_the_first_screen_of_watch(web: Web) -> None:
+    await web.request("POST", "/admin/snapshot")
+    await web.request("GET", "/admin/snapshots")
+    text = (await web.request("GET", "/metrics")).body
+    screen = [line.split()[0] for line in text.splitlines() if "snapshot" in line][:22]
+    for name in ("in_progress", "last_index", "last_success_timestamp_seconds", "failures_total"):
+        assert f"neumann_snapshot_{name}" in screen
+
+
 async def test_each_metric_of_the_table_is_exported(web: Web) -> None:
     """Bug: the table and the reference listed seven metrics that no node exported."""
     await web.request("GET", "/admin/stats")
