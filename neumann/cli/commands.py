@@ -153,6 +153,11 @@ COMMON = {
 }
 """What `neumann-admin --help` lists."""
 
+_RUNBOOK = """\
+The runbook also uses cluster-status, cluster-info, stats, pause-writes,
+resume-writes, verify-checksums, wal-replay and init-cluster.
+"""
+
 _SYNONYMS = {"undo": "revert", "rollback": "revert"}
 """Words that users try, and that resemble no command."""
 
@@ -203,12 +208,20 @@ class _Group(click.Group):
             command.epilog = f"\b\nExample:\n  {example_of(cmd_name)}"
         return command
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        if not ctx.meta.get(_HELP_ALL):
-            with formatter.section("Common commands"):
-                formatter.write_dl(list(COMMON.items()))
-            formatter.write(f"\n{PROGRAM} --help-all lists all commands. COMMAND --help explains one.\n")
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """The short help fits one screen, so it names the two help options only in its last line."""
+        if ctx.meta.get(_HELP_ALL):
+            super().format_options(ctx, formatter)
             return
+        with formatter.section("Options"):
+            formatter.write_dl([("--version", "Show the version and exit.")])
+        with formatter.section("Common commands"):
+            formatter.write_dl(list(COMMON.items()))
+        formatter.write(
+            f"\n{_RUNBOOK}{PROGRAM} --help-all lists all commands. COMMAND --help explains one.\n"
+        )
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for heading, names in COMMANDS.items():
             with formatter.section(heading):
                 formatter.write_dl([(name, self._summary(name)) for name in names])

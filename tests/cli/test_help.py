@@ -48,6 +48,8 @@ def test_help(admin: Admin) -> None:
     assert len(short.splitlines()) <= 25 and "--help-all" in short
     assert all(f"\n  {name} " in short and name in group.commands for name in COMMON)
     assert {"history", "revert"} <= set(COMMON)  # Every step of an undo.
+    runbook = ["cluster-info", "cluster-status", "init-cluster", "pause-writes", "resume-writes", "stats"]
+    assert all(name in short for name in (*runbook, "verify-checksums", "wal-replay"))
     assert all(text.count(f"\n  {name} ") == 1 for names in COMMANDS.values() for name in names)
     assert [line for line in text.splitlines() if line.rstrip(":") in COMMANDS] == [f"{h}:" for h in COMMANDS]
     for name, aliases in ALIASES.items():
