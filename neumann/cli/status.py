@@ -30,6 +30,7 @@ _POLL_S, _REPOSITORY_POLL_S = 0.2, 2.0
 _REPOSITORY_STEP = "repository"
 _READ_TIMEOUT_S = 5.0
 _EXPIRES_SOON_S = 30 * 86_400
+_NO_PROTECTION = "none; set [backup] protect or [wal] archive_command"
 _EXIT = {"SAFE": 0, "DEGRADED": 1, "DOWN": 8}
 _wait_option = click.option(
     "--wait", "wait_s", type=click.FloatRange(0), default=0.0, metavar="S", help="Seconds to wait."
@@ -148,11 +149,14 @@ def _summary_text(report: Status) -> str:
 def _rows(report: Status) -> Iterator[tuple[str, str]]:
     """The lines of `status`."""
     summary = report.reason if report.verdict == "SAFE" else report.get("redundancy")
-    yield "cluster:", f"{report.verdict}, {summary}" if summary else report.verdict
+    headline = f"{report.verdict}, {summary}" if summary else report.verdict
+    yield "cluster:", f"{headline}, no archive" if _has_no_archive(report) else headline
     if report.verdict != "SAFE":
         yield "cause:", "; ".join(problem.cause for problem in report.problems) or report.reason
     for number, member in enumerate(report.get("members", ())):
         yield "" if number else "members:", _member_line(member)
+    if snapshot := _snapshot(report):
+        yield "snapshot:", snapshot
     protection = report.protection
     if protection is not None:
         yield "protection:", f"{protection.repository}, {_reach(protection)}"
@@ -172,8 +176,15 @@ def _rows(report: Status) -> Iterator[tuple[str, str]]:
 def _status_text(report: Status) -> str:
     archive, protection = report.get("archive") or {}, report.protection
     reach = f"{protection.repository} is {_reach(protection)}" if protection else _archive_reach(report)
-    lines = [f"{report.verdict:<8} {report.reason}{f'; if all are lost: {reach}' if reach else ''}"]
+    lines = [f"{report.verdict:<8} {report.reason}"]
     lines += [*_warnings(report), *map(_member_line, report.get("members", ()))]
+    if snapshot := _snapshot(report):
+        lines.append(f"snapshot {snapshot}")
+    if _has_no_archive(report):
+        lines[0] += ", no archive"
+        lines.append(f"archive  {reach}")
+    elif reach:
+        lines[0] += f"; if all are lost: {reach}"
     if archive.get("on"):
         lines.append(f"archive  through {output.count(archive['through'])}")
     if archive.get("on") and "backlog_segments" in archive:  # only the leader knows
@@ -192,6 +203,19 @@ def _status_text(report: Status) -> str:
     if report.remedy:
         lines.append(f"remedy: {report.remedy}")
     return "\n".join(map(output.one_line, lines))
+
+
+def _has_no_archive(report: Status) -> bool:
+    """Only the leader knows that, and only its report has `recoverable_until`."""
+    archive = report.get("archive") or {}
+    return "recoverable_until" in archive and not archive["on"] and not report.get("protection")
+
+
+def _snapshot(report: Status) -> str:
+    """Empty if the node does not report its snapshot, as 0.9.0 does not."""
+    if snapshot := report.get("snapshot"):
+        return f"{snapshot['id']}, published {output.duration(snapshot['age_s'])} ago"
+    return "none is published yet" if "snapshot" in report else ""
 
 
 def _reach(protection: ProtectionStatus) -> str:
@@ -237,7 +261,9 @@ def _archive_reach(report: Status) -> str:
     """What would be left without `protect` if all nodes were lost; "" from a node that knows no leader."""
     archive = report.get("archive") or {}
     if not archive.get("recoverable_until") or not archive["on"]:
-        text = "nothing is archived yet" if archive.get("on") else "no archive, only copies that you made"
+        # A leader with `protect` reports trouble until its protection has started.
+        is_configured = archive.get("on") or archive.get("command") or archive.get("trouble")
+        text = "nothing is archived yet" if is_configured else _NO_PROTECTION
         return text if "recoverable_until" in archive else ""
     age, repo = output.duration(max(0.0, archive["recoverable_age_s"])), archive.get("repo")
     if repo is None:

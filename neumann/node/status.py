@@ -264,6 +264,7 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[s
         "batch_rows_max": replica.config.limits.batch_rows_max if replica.leads else None,
         "voters_wanted": voters_configured(replica),
         "members": member_statuses(replica),
+        "snapshot": _published_snapshot(replica),
         "archive": {"on": state.archiving.on, "through": state.archiving.through}
         if archiver is None
         else archive_status(replica, archiver, protection),
@@ -275,6 +276,21 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[s
             "until": time_text(replica.duties.pause_until_ns(), 3),
             "reason": state.pause.reason,
         },
+    }
+
+
+def _published_snapshot(replica: Replica) -> dict[str, Any] | None:
+    """The newest snapshot in raft/snapshots/. It has its age, because a client's clock may differ."""
+    manifest = replica.snapshots.published
+    if manifest is None:
+        return None
+    # The first snapshot of a timeline has the time of the restored state, or none.
+    time_ns = max(manifest.time_ns, manifest.history.records[-1].time_ns)
+    return {
+        "id": manifest.snapshot_id,
+        "index": manifest.point.index,
+        "time": time_text(time_ns),
+        "age_s": round(max(0, replica.env.clock.wall_ns() - time_ns) / 1e9, 3),
     }
 
 

@@ -8,6 +8,7 @@ from neumann.cli import status
 from neumann.cli.http_client import Reply
 from neumann.format.status import Problem, assess, down
 from tests.cli.sole_node import write
+from tests.support.cluster import Cluster
 from tests.support.histories import segment_files
 
 pytestmark = pytest.mark.integration
@@ -58,3 +59,32 @@ def test_status_does_not_split_the_reason(admin, monkeypatch, report, cluster, c
     monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
     rows = dict(row.split(maxsplit=1) for row in admin("status").out.splitlines())
     assert (rows["cluster:"], rows.get("cause:")) == (cluster, cause)
+
+
+def test_a_node_without_an_archive_shows_that_and_its_published_snapshot(admin, tmp_path):
+    sections = {"snapshot": {"interval_entries": 10, "publish_interval_s": 3600}}
+    with Cluster(tmp_path, ["n1"], sections) as cluster:
+        cluster.start("--bootstrap")
+        node = cluster["n1"]
+        assert node.status()["snapshot"]["age_s"] < 3600
+        published = node.must_request("POST", "/admin/snapshot")["id"]
+
+        def has_newer_snapshot(_):
+            node.must_request("PUT", "/kv/t/k", 1)
+            return node.must_request("GET", "/admin/cluster")["snapshot"]["id"] != published
+
+        cluster.wait_for(has_newer_snapshot, "a snapshot that is not published")
+        for command in ("status", "cluster-status"):
+            ended = admin(command, "--admin", node.admin_url)
+            assert ended.code == 0 and ended.out.splitlines()[0].endswith(", no archive")
+            assert f" {published}, published " in ended.out and "[backup] protect" in ended.out
+        assert "archive" not in node.status()["reason"]
+
+
+@pytest.mark.parametrize("command", ["status", "cluster-status"])
+def test_what_a_node_does_not_report_is_not_called_absent(admin, monkeypatch, command):
+    """A node of 0.9.0 reports no snapshot. Without a leader, its view of the archive may be outdated."""
+    reply = Reply(200, {**down("no quorum", ""), "archive": {"on": False, "through": 0}}, {})
+    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
+    printed = admin(command).out
+    assert "DOWN" in printed and "snapshot" not in printed and "archive" not in printed

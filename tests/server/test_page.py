@@ -85,6 +85,7 @@ def test_a_failed_listing_is_not_shown_as_an_empty_one(browser, tmp_path):
         down.start("--bootstrap")
         browser.open(down["n1"].admin_url)
         browser.wait("document.getElementById('no-backups').innerText.includes('unmounted')")
+        browser.wait("reason.innerText.endsWith(', no archive')")
 
 
 def test_it_shows_the_off_site_copy(browser, tmp_path):
@@ -117,12 +118,28 @@ def test_its_buttons(browser: Browser, cluster: Cluster) -> None:
     browser.wait("done.innerText.startsWith('snapshot ')")
     snapshot_id = browser.run("return done.innerText").split()[1]
     assert snapshot_id in [one["id"] for one in member.must_request("GET", "/admin/snapshots")["snapshots"]]
+    browser.wait(f"published.checkVisibility() && published.innerText.includes('{snapshot_id}')")
+    assert "no archive" not in texts(browser, "#reason")[0]
     browser.type("#name", "before the upgrade\ue007")
     browser.wait("done.innerText.startsWith('restore point ')")
     points = member.must_request("GET", "/admin/restore-points")["restore_points"]
     assert [point["name"] for point in points] == ["before the upgrade"]
     browser.click("#flush")
     browser.wait("done.innerText.startsWith('the archive has everything')")
+
+
+def test_it_claims_nothing_about_the_snapshot_of_an_older_leader(browser, cluster):
+    show(browser, cluster.members[0].admin_url)
+    browser.wait("published.checkVisibility()")
+    browser.run("""
+        const original = fetch;
+        window.fetch = async (url, options) => {
+          const response = await original(url, options);
+          if (!String(url).includes("admin/status")) return response;
+          return new Response(JSON.stringify({ ...await response.json(), snapshot: undefined }), response);
+        };
+    """)
+    browser.wait("!published.checkVisibility() && recovery.checkVisibility()")
 
 
 def test_a_click_gives_the_command_that_restores(browser: Browser, tmp_path: Path) -> None:

@@ -35,7 +35,8 @@ function showVerdict(kind, verdict, reason, remedy = "") {
 
 function showStatus() {
   const { verdict, reason, remedy, cluster_id: cluster, paused, members = [] } = status;
-  showVerdict(verdict, verdict, reason, remedy ?? "");
+  const hasNoArchive = status.archive?.state === "off" && !status.protection; // only the leader reports a state
+  showVerdict(verdict, verdict, hasNoArchive ? `${reason}, no archive` : reason, remedy ?? "");
   put(at("cluster"), cluster ? `cluster ${cluster.slice(0, 8)}` : "");
   put(at("node"), status.served_by ? `node ${status.served_by}` : "");
   at("cluster").title = cluster ?? "";
@@ -90,12 +91,20 @@ function showRecovery() {
     until && archive.lag_entries && age >= 1 && `The writes of the last ${duration(age * 1000)} are not archived yet.`,
   ].filter(Boolean).join(" "));
   update(at("trouble"), problems.filter(Boolean).map((problem) => element("li", {}, problem)));
+  showSnapshot(status.snapshot);
   showCopy(protection?.copy);
   at("backup-now").disabled = !protection;
   at("backup-now").title = protection ? ""
     : `Needs [backup] protect. Without it, run ${forThisStore("neumann-admin backup")}.`;
   at("history").hidden = at("span").hidden = !listing?.lines.length;
   draw();
+}
+
+function showSnapshot(snapshot) {
+  at("published").hidden = snapshot === undefined; // a leader of 0.9.0 does not report it
+  put(at("published"), snapshot
+    ? `Newest snapshot: ${snapshot.id}, published ${duration(snapshot.age_s * 1000)} ago.`
+    : "No snapshot is published yet.");
 }
 
 function showCopy(copy) {
