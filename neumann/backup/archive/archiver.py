@@ -434,7 +434,10 @@ class Archiver:
         if other is not None:
             problem = "the archive has a different file with this name: move it away"
             return _Failure(end.reason, problem + _SEE_LOG, other) if other else None
-        problem = end.stderr_tail if end.reason == "timeout" else f"exit status {end.status}"
+        if end.reason == "timeout":
+            advice = "if the command is only slow, raise [wal] archive_command_timeout_s"
+            return _Failure(end.reason, f"{end.stderr_tail}; {advice}")
+        problem = f"exit status {end.status}"
         private = end.stderr_tail.splitlines()[-1] if end.stderr_tail else ""
         if private in ("", problem):
             return _Failure(end.reason, problem)

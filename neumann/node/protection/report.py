@@ -134,9 +134,8 @@ class Report:
         if archiver.failures_in_a_row >= _ARCHIVER_FAILURES_MAX and "upload" not in failing:
             yield Problem("archive", f"a segment cannot be uploaded: {archiver.last_error}", _CHECK_STORAGE)
         if lag_s is not None and lag_s > limit_s:
-            yield Problem(
-                "lag", f"{self._location} lacks the writes of the last {lag_s:.0f} s", _CHECK_STORAGE
-            )
+            remedy = f"after large writes on a slow link, wait; otherwise {_CHECK_STORAGE}"
+            yield Problem("lag", f"{self._location} lacks the writes of the last {lag_s:.0f} s", remedy)
         if view is None or lag_s is None or not self._stream.is_confirmed:
             if not failing:
                 yield Problem(

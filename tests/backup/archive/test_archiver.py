@@ -133,6 +133,7 @@ async def test_a_command_that_hangs_is_killed_with_all_it_started(world: World) 
     world.settings = Settings(f"sleep 600 & echo $! >> {started}; wait # %p", 0.5)
     async with world.leading():
         await world.until(lambda: world.archiver.status.failures["timeout"] >= 1)
+        assert "archive_command_timeout_s" in world.archiver.status.last_error
     await world.until(lambda: not any(command_line(int(pid)) for pid in started.read_text().split()))
 
 
