@@ -38,10 +38,14 @@ _FRAME_ENTRIES_AIM = 4096
 _FRAME_RANGE_CHECKS_AIM = 256
 """Each check looks at all earlier commands of the frame, so their cost is quadratic."""
 _FRAME_BYTES_MAX = limits.FRAME_BODY_BYTES_MAX - frame_format.ARRAY_HEADER_BYTES
-_FRAMES_OUTSTANDING_MAX = 1
-"""The next frame takes everything that queued until the last one was committed. Two outstanding frames would
-be smaller, and a frame costs the same at any size: on two cores, throughput fell by 10-40 % and p99
-doubled."""
+FRAME_WAIT_NS = 10_000_000
+"""How long the next frame waits for the commit of the last one. Without a wait, frames would be smaller, and
+a frame costs the same at any size. Without a limit, a write to distant members would take two round trips."""
+_TIMER_S_MIN = 0.001
+"""uvloop rounds a delay to milliseconds, so a shorter timer would fire before the wait is over."""
+_FRAMES_OUTSTANDING_MAX = 16
+_BYTES_OUTSTANDING_MAX = 1024 * 1024
+"""Reads, markers and lock renewals can overtake the queue, but not the frames that were already sent."""
 _COMMAND_BYTES = 256
 """Memory that an unanswered command takes besides its own bytes."""
 _LONE_FRAMES = 16
@@ -59,7 +63,8 @@ _Run = tuple[Sink, Sequence[int], Sequence[bytes]]
 class Proposer:
     """The leader's queue of writes. It checks the replica's `write_gate` before it frames client writes.
 
-    There is no timer: a frame takes what queued while the last one was replicated (group commit).
+    A frame takes what queued while the last one was replicated (group commit). If that takes longer than
+    FRAME_WAIT_NS, frames overlap. A write to an idle leader never waits.
 
     `[raft] proposal_bytes_max` limits the memory of unanswered commands. Commands above the limit are refused
     at once. Commands that come together are always taken if no others are unanswered.
@@ -87,8 +92,11 @@ class Proposer:
         self._specials: deque[tuple[Special, asyncio.Future[int] | None]] = deque()
         """Queued entries that are not client commands, such as markers. They are framed first."""
         self._flush_scheduled = False
-        self._outstanding: deque[int] = deque()
-        """The last index of each data frame that is proposed but not committed."""
+        self._outstanding: deque[tuple[int, int]] = deque()
+        """The last index and the size of each data frame that is proposed but not committed."""
+        self._overlap_ns = 0
+        """From this time on, the next frame need not wait for the outstanding ones."""
+        self._overlap_timer: asyncio.TimerHandle | None = None
         self._ended: NeumannError | None = None
         """Once the replica has stopped, the error with which every command is refused."""
         self._range_checks = 0
@@ -199,7 +207,7 @@ class Proposer:
         """Frames up to this index are committed, so the next one may be created. Returns whether that is
         scheduled for this turn of the event loop."""
         outstanding = self._outstanding
-        while outstanding and outstanding[0] <= index:
+        while outstanding and outstanding[0][0] <= index:
             outstanding.popleft()
         if self._queue or self._specials:
             self._schedule()
@@ -278,9 +286,26 @@ class Proposer:
                 self._create_special(entry, future)
         if self._queue and (refused := self._context.write_gate()) is not None:
             self._refuse_queue(refused, spared=None if self._context.expiry_gate() else self.expiry)
-        while self._queue and len(self._outstanding) < _FRAMES_OUTSTANDING_MAX and not self._holds_writes():
+        while self._queue and (not self._outstanding or self._may_overlap()) and not self._holds_writes():
             self._create_data()
         self._context.pump()
+
+    def _may_overlap(self) -> bool:
+        """Whether another frame may join the outstanding ones. If not, a timer or a commit tries again."""
+        if self._overlap_timer is not None:
+            return False
+        if (wait_ns := self._overlap_ns - self._clock.monotonic_ns()) > 0:
+            wait_s = max(wait_ns / 1e9, _TIMER_S_MIN)
+            self._overlap_timer = asyncio.get_running_loop().call_later(wait_s, self._wait_ended)
+            return False
+        return (
+            len(self._outstanding) < _FRAMES_OUTSTANDING_MAX
+            and sum(size for _, size in self._outstanding) < _BYTES_OUTSTANDING_MAX
+        )
+
+    def _wait_ended(self) -> None:
+        self._overlap_timer = None
+        self.wake()
 
     def _holds_writes(self) -> bool:
         """Whether client commands have to stay in the queue until `wake`."""
@@ -356,7 +381,8 @@ class Proposer:
             first = frame.header.first_index
             cost = size + _COMMAND_BYTES * len(entries)
             self.pending[first] = PendingFrame(frame.header.term, slices, commands, cost, now)
-            self._outstanding.append(frame.header.last_index)
+            self._outstanding.append((frame.header.last_index, size))
+            self._overlap_ns = now + FRAME_WAIT_NS
             self._raft.propose(frame)
 
     def _check_ranges(self, ranges: Ranges, earlier: ProposedWrites | None) -> None:

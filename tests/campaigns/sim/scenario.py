@@ -19,7 +19,7 @@ from typing import Any
 from neumann.config import NodeConfig
 from neumann.errors import OutcomeUnknown, RefusedByState, Unavailable
 from neumann.node.node import Node
-from tests.campaigns.sim import memtables, merges, replacing
+from tests.campaigns.sim import distance, memtables, merges, replacing
 from tests.campaigns.sim.callers import SHORT_PATHS
 from tests.campaigns.sim.clients import THINK_S, Client
 from tests.campaigns.sim.disaster import rejoin, restore_apart, strike
@@ -141,7 +141,7 @@ def simulate(
 ) -> Report:
     """Run the script of a seed. `options` are those of the command that repeats it."""
     began_s = world.loop.time()
-    with world:
+    with world, distance.scaled_down(world.random("distance")):
         try:
             world.loop.run(script, limit_s)
         except BaseException as caught:

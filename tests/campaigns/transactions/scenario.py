@@ -12,6 +12,7 @@ from random import Random
 from neumann.config import Config
 from neumann.errors import NeumannError
 from neumann.format import command
+from tests.campaigns.sim import distance
 from tests.campaigns.sim.checkers.replicas import compare_rows
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.keeping import form
@@ -60,7 +61,7 @@ def run_script(
     """Run one seed. Raises the error that broke the run, with the command that repeats it as a note."""
     world = World(f"{name}/{seed}", keep_trace=keep_trace, configure=configure)
     began_s = world.loop.time()
-    with world:
+    with world, distance.scaled_down(world.random("distance")):
         try:
             world.loop.run(script(world), 5 * LIMIT_S)
         except Exception as caught:
