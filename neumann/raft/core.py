@@ -134,7 +134,7 @@ class Raft:
 
     @property
     def holds_frames(self) -> bool:
-        """Whether some members wait for frames or a round until `send_held` (holdback.py)."""
+        """Whether some members wait for frames, a round or the commit index until `send_held` (holdback.py)."""
         return self._leadership is not None and self._leadership.holdback.is_holding
 
     @property
@@ -253,7 +253,7 @@ class Raft:
         self._reported_commit_index = state.commit_index = index
 
     def send_held(self) -> None:
-        """Send the frames that were held back."""
+        """Send what was held back."""
         if self._leadership is not None:
             self._leadership.send_held()
 

@@ -6,6 +6,8 @@ Suppose that a leads b and c, and that b's reply committed the last frames. Then
 immediately. c gets many frames in one message, when the driver calls `Raft.send_held` or with the next
 heartbeat. If b becomes slow, c replies first, and the two change places. A round of heartbeats that only
 confirms reads is held back in the same way.
+
+A new commit index waits for `send_held` too, for all members, because the next frame may carry it for free.
 """
 
 from __future__ import annotations
@@ -20,19 +22,22 @@ class Holdback:
 
     def __init__(self) -> None:
         self.is_holding = False
-        """Whether some member waits for frames or a heartbeat, so that `release` has to be called."""
+        """Whether some member waits for frames, a heartbeat or the commit index until `release`."""
         self._commit_quorum: list[str] = []
         """The voters whose acknowledgements committed the last frames."""
         self._round_quorum: list[str] = []
         """The members whose replies confirmed the last round."""
         self._held_heartbeats: list[str] = []
         """The members whose heartbeat of the current round is held back."""
+        self._holds_commit = False
+        """Whether the commit index has risen since the last round or release."""
         self._is_released = False
         """Whether the next flush sends everything that was held back."""
 
     def committed(self, voters: list[str]) -> None:
         """These voters were the first to store the last frames, so they get the next ones immediately."""
         self._commit_quorum = voters
+        self._holds_commit = self.is_holding = True
 
     def round_confirmed(self, members: list[str], *, is_current: bool) -> None:
         """These members were the first to acknowledge a round. It needs no further heartbeats."""
@@ -54,6 +59,7 @@ class Holdback:
         A member that lacks the commit index never waits, because its own reads may need that index.
         """
         self._held_heartbeats = []
+        self._holds_commit = False
         if self._round_quorum and not is_periodic:
             self._held_heartbeats = [
                 node_id
@@ -73,8 +79,8 @@ class Holdback:
         released: list[str] = []
         if self._is_released:
             released, self._held_heartbeats = self._held_heartbeats, []
-            self._is_released = False
-        self.is_holding = bool(self._held_heartbeats)
+            self._is_released = self._holds_commit = False
+        self.is_holding = self._holds_commit or bool(self._held_heartbeats)
         receivers = {}
         for node_id, progress in members.items():
             if may_hold_frames and node_id not in self._commit_quorum and progress.mode is Mode.REPLICATE:

@@ -19,7 +19,7 @@ How it works:
 * A leader steps down unless, in each election timeout, a majority acknowledges a new round or reports that
   data is arriving (NO_ROUND). On a slow link, a round may wait behind frames for much longer than that.
 * The next frames carry the commit index to the followers. If no frames follow, a message of its own does so
-  at the second tick after the commit; while frames flow there is no such message.
+  at `send_held`, or else at the second tick after the commit.
 * With `config.holds_back`, members that a quorum does not need get their messages in batches (holdback.py).
 * Proposals, reads, replies and ticks send nothing themselves. `flush`, called by `Raft.ready`, sends once for
   everything since the last call, so one message carries many frames and one round serves many reads.
@@ -74,7 +74,7 @@ class Leadership:
         self._commit_index_at_tick = 0
         """The commit index at the last tick. The next tick makes it overdue."""
         self._overdue_commit_index = 0
-        """A commit index that has waited a whole tick for frames to carry it, or 0. The next flush sends an
+        """A commit index that has waited long enough for frames to carry it, or 0. The next flush sends an
         empty Append to each member that still lacks it."""
         self._idle_index = 0
         """The commit index at the tick before the last. If the log still ends there, the leader is idle.
@@ -253,7 +253,7 @@ class Leadership:
         index = quorum.reached_by_majority(reached)
         if index >= self.first_index and index > state.commit_index:
             state.commit(index)
-            if state.config.holds_back:
+            if state.config.holds_back and progress:
                 self.holdback.committed([v for v, at in zip(voters, reached, strict=True) if at >= index])
 
     def read(self, token: int) -> None:
@@ -281,8 +281,9 @@ class Leadership:
             self._state.send(next_leader, TimeoutNow(self._state.term))
 
     def send_held(self) -> None:
-        """Send the frames and the round that were held back."""
+        """Send the frames, the round and the commit index that were held back."""
         self.holdback.release()
+        self._overdue_commit_index = self._state.commit_index
         self._needs_flush = True
 
     def flush(self) -> None:
