@@ -31,9 +31,9 @@ class Page(NamedTuple):
     cursor: str
 
 
-async def get(transport: Transport, table: str, key: str) -> Row | None:
-    """Read one row linearizably."""
-    return row_of(table, key, await transport.read(table, key, False))
+async def get(transport: Transport, table: str, key: str, *, stale: bool = False) -> Row | None:
+    """Read one row, by default linearizably."""
+    return row_of(table, key, await transport.read(table, key, stale))
 
 
 async def get_many(transport: Transport, table: str, keys: Iterable[str], stale: bool) -> list[Row | None]:

@@ -96,8 +96,10 @@ class Contender:
 
     async def _wait_in_queue(self, poll_s: float) -> int:
         self._since = await self._enqueue()
+        is_next = False
         while True:
-            before, onward, lock = await self._look()
+            before, onward, lock = await (self._look_after_release() if is_next else self._look())
+            is_next = not before and lock is not None
             keys = [row.key for row in onward]
             if before or lock is not None:
                 if len(keys) < 2 or keys[0] != self._ticket:  # the ticket or the flag is gone
@@ -149,16 +151,28 @@ class Contender:
         finally:
             self._renew_s = self._loop.time() + self._ttl / 3
 
-    async def _look(self) -> tuple[list[Row], list[Row], Row | None]:
+    async def _look_after_release(self) -> tuple[list[Row], list[Row], Row | None]:
+        """`_look` for the first waiter, usually without a round trip between the nodes.
+
+        A stale read may only lead to the write, whose conditions check the lock and the flag again. It is
+        never a reason to wait, because the watch may have passed the deletion of a row that it shows."""
+        before, onward, lock = await self._look(stale=True)
+        if not before and lock is None and onward and onward[0].revision == self._revision:
+            return before, onward, lock
+        return await self._look()
+
+    async def _look(self, *, stale: bool = False) -> tuple[list[Row], list[Row], Row | None]:
         """The ticket before this one, the two rows from this one on, and the lock."""
         before, onward, lock = await asyncio.gather(
-            self._scan(1, stop=self._ticket, reverse=True),
-            self._scan(2, start=self._ticket),
-            reads.get(self._transport, LOCK_TABLE, self._name),
+            self._scan(1, stop=self._ticket, reverse=True, stale=stale),
+            self._scan(2, start=self._ticket, stale=stale),
+            reads.get(self._transport, LOCK_TABLE, self._name, stale=stale),
         )
         return before, onward, lock
 
-    async def _scan(self, limit: int, *, start: str = "", stop: str = "", reverse: bool = False) -> list[Row]:
+    async def _scan(
+        self, limit: int, *, start: str = "", stop: str = "", reverse: bool = False, stale: bool = False
+    ) -> list[Row]:
         rows = reads.Scan(
             self._transport,
             LOCK_QUEUE_TABLE,
@@ -167,6 +181,7 @@ class Contender:
             stop=stop,
             limit=limit,
             reverse=reverse,
+            stale=stale,
         )
         return [row async for row in rows]
 

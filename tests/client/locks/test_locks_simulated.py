@@ -117,6 +117,33 @@ async def test_waiting_costs_no_scans(connect):
     assert len(scans) <= 6 * 10
 
 
+@pytest.mark.parametrize("shows_the_lock", [True, False])
+@simulated
+async def test_an_outdated_stale_read_does_not_mislead_the_first_waiter(connect, shows_the_lock):
+    """A lagging node may still have the released lock, or not even the waiter's ticket."""
+    db, waiter, stale_reads = connect(), connect(), []
+
+    async def read(real, table, key, stale):
+        if not stale:
+            return await real(table, key, stale)
+        stale_reads.append(key)
+        return held if shows_the_lock else None
+
+    async def scan(real, table, *arguments):
+        *_, stale = arguments
+        is_outdated = stale and not shows_the_lock
+        return await real("empty" if is_outdated else table, *arguments)
+
+    intercept(waiter, "read", read)
+    intercept(waiter, "scan", scan)
+    async with db.lock("job", ttl=LONG):
+        held = await db.transport.read(LOCK_TABLE, "job", False)
+        waiting = await queue_up(hold(waiter))
+        assert not stale_reads
+    await asyncio.wait_for(waiting, 1.0)
+    assert stale_reads == ["job"] and not await leftovers(db)
+
+
 @simulated
 async def test_a_holder_that_returns_at_once_does_not_overtake(connect):
     served = []
