@@ -1,0 +1,34 @@
+"""Puts distance between the members of a cluster. Clients still reach each member directly."""
+
+from __future__ import annotations
+
+import math
+from contextlib import ExitStack
+
+from tests.support.cluster import Cluster, Sections
+from tests.support.ports import free_ports
+from tests.support.relay import Relay
+
+
+class Links(ExitStack):
+    """A relay in front of each member, until the end of the `with` block."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._relays: list[Relay] = []
+
+    def add(self, port: int) -> str:
+        """The address at which the other members reach this port."""
+        self._relays.append(self.enter_context(Relay(port, port=free_ports(1)[0])))
+        return self._relays[-1].address
+
+    def connect(self, cluster: Cluster, sections: Sections) -> None:
+        """Rewrite the configuration of a cluster that has not started, so that it uses these links."""
+        peers = {member.id: self.add(int(member.address.rpartition(":")[2])) for member in cluster.members}
+        for member in cluster.members:
+            member.write_config(peers, sections)
+
+    def set(self, round_trip_s: float, bytes_per_s: float = math.inf) -> None:
+        for relay in self._relays:
+            for direction in (relay.up, relay.down):
+                direction.delay_s, direction.bytes_per_s = round_trip_s / 2, bytes_per_s
