@@ -149,7 +149,7 @@ async def test_a_learner_that_gives_up_its_state_is_not_promoted(tmp_path: Path)
         assert leading.node.replica is not None
         raft = leading.node.replica.raft
 
-        def can_vote() -> bool:
+        def votes() -> bool:
             named = raft.configuration.member(config.node.id)
             return named is not None and (named.role, named.storage_id) == ("voter", going.storage_id)
 
