@@ -134,7 +134,7 @@ class Raft:
 
     @property
     def holds_frames(self) -> bool:
-        """Whether some members wait for frames, a round or the commit index until `send_held` (holdback.py)."""
+        """Whether frames, a round or the commit index wait for `send_held` (holdback.py)."""
         return self._leadership is not None and self._leadership.holdback.is_holding
 
     @property
