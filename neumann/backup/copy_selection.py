@@ -9,12 +9,11 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.files.check_records import READ
 from neumann.backup.files.expired import Expired
 from neumann.backup.files.header_cache import open_log, with_histories
-from neumann.backup.files.repository import Backup, RepositoryFiles
+from neumann.backup.files.repository import Backup, RepositoryFiles, complete_on
 from neumann.backup.restore.path import latest_history
 from neumann.backup.retention import inventory
 from neumann.errors import Corrupt, NeumannError, RefusedByState
 from neumann.format import names
-from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.remedy import admin_command, repository_options
 
@@ -79,7 +78,7 @@ def select_backups(source: Site, target: Site) -> Selection:
     repository = source.repository
     latest = latest_history(source.catalog)
     taken = inventory.take(repository, str(latest.timeline), source.catalog, source.backups)
-    bases = _bases(source, latest)
+    bases = complete_on(latest, source.backups)
     rejected = _failed_restore_tests(repository, taken) | taken.foreign
     candidates = tuple(backup for backup in bases if backup.id not in rejected)
     if not bases:
@@ -143,9 +142,9 @@ def select_all(source: Site, target: Site, listed: list[str], expired: Expired) 
 
 def newest_data_ns(site: Site) -> int:
     """The time of the newest backup or log entry on the lineage of `latest`; 0 if there is none."""
-    if (history := _newest_history(site.catalog)) is None:
+    if (history := timelines.current(site.catalog)) is None:
         return 0
-    times = [inventory.state_ns(backup) for backup in _bases(site, history)]
+    times = [inventory.state_ns(backup) for backup in complete_on(history, site.backups)]
     if (segment := site.catalog.last_to_begin(history.timeline)) is not None:
         times.append(site.catalog.scan(segment, bodies=False).last_time_ns)
     return max(times, default=0)
@@ -153,8 +152,9 @@ def newest_data_ns(site: Site) -> int:
 
 def abandoned_latest(source: Site, target: Site) -> list[RefusedByState]:
     """An error if `latest` in a backups-only copy is a backup that a restore at the source has undone."""
-    latest, meant = latest_history(source.catalog), _newest_history(target.catalog)
-    if meant is None or not (bases := _bases(target, meant)) or bases[0] in _bases(target, latest):
+    latest, meant = latest_history(source.catalog), timelines.current(target.catalog)
+    bases = complete_on(meant, target.backups) if meant is not None else []
+    if not bases or bases[0] in complete_on(latest, target.backups):
         return []
     return [
         RefusedByState(
@@ -181,40 +181,16 @@ def _pinned(source: Site, newest_ns: int) -> set[str]:
 def _needed_by_latest(source: Site, listed: list[str]) -> set[str]:
     """The id of its base backup, and the names of the log after that and of all history files."""
     needed = {name for name in listed if names.parse_history(name)}
-    if (history := _newest_history(source.catalog)) is None:
+    if (history := timelines.current(source.catalog)) is None:
         return needed
     base_index = 0
-    if bases := _bases(source, history):
+    if bases := complete_on(history, source.backups):
         needed.add(bases[0].id)
         base_index = bases[0].published.index
-    ends = _last_indexes(history)
+    ends = timelines.last_indexes(history)
     for name in listed:
         if (parsed := names.parse_segment(name) or names.parse_part(name)) is not None:
             timeline, first_index = parsed
             if base_index < first_index <= ends.get(timeline, 0):
                 needed.add(name)
     return needed
-
-
-def _newest_history(catalog: Catalog) -> History | None:
-    """Unlike `latest_history`, this accepts a conflict of timelines, which must not stop a full copy."""
-    for lineage in reversed(timelines.lineages_in(catalog)):
-        if lineage.ended_ns is None and lineage.timeline not in catalog.retired:
-            return lineage.history
-    return None
-
-
-def _bases(site: Site, history: History) -> list[Backup]:
-    """The complete backups on this lineage, newest first."""
-    ends = _last_indexes(history)
-    return [
-        backup
-        for backup in site.backups
-        if backup.manifest is not None
-        and backup.is_complete
-        and backup.published.index <= ends.get(backup.manifest.history.timeline, -1)
-    ]
-
-
-def _last_indexes(history: History) -> dict[Timeline, int]:
-    return {stretch.timeline: stretch.fork_index for stretch in timelines.stretches(history)}

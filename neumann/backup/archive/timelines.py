@@ -5,7 +5,7 @@ higher index. A `Lineage` is a timeline with its ancestors, or a list of stretch
 position is (number of the stretch, index). Indexes and times never decrease along a lineage.
 
 Every restore numbers its timeline above all that it can see, so the highest timeline is the newest.
-`lineage_of` applies one rule:
+`meanings` applies one rule:
 
 - `latest`, an index and a name mean the highest timeline that has neither ended nor been retired.
 - A time T means the highest timeline that existed at T and had not ended: the one that the cluster was on.
@@ -38,7 +38,7 @@ from neumann.backends.router import key_file_of
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.conflict import Conflict
 from neumann.backup.archive.search import Query, search
-from neumann.backup.archive.targets import Target, TargetKind
+from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.archive.writes import FOREVER_NS, Span, Writes, last_time_ns, writes_in
 from neumann.errors import BadInput, WrongHistory
 from neumann.format import names
@@ -71,6 +71,11 @@ def stretches(history: History) -> list[Stretch]:
     parts = [history.prefix(count) for count in range(1, len(history.records) + 1)]
     forks = [*(record.fork_index for record in history.records[1:]), NO_FORK]
     return [Stretch(part, part.base, fork) for part, fork in zip(parts, forks, strict=True)]
+
+
+def last_indexes(history: History) -> dict[Timeline, int]:
+    """For each timeline of this lineage, the last index that belongs to the lineage."""
+    return {stretch.timeline: stretch.fork_index for stretch in stretches(history)}
 
 
 def position_of_index(lineage: list[Stretch], index: int) -> Position:
@@ -194,6 +199,19 @@ def meanings(catalog: Catalog, target: Target, running: str = "") -> list[Timeli
     if (branch := _yields_to(catalog, history, candidates, until_ns)) is not None:
         return [branch]
     return [*others, highest]
+
+
+def current(catalog: Catalog, running: str = "") -> History | None:
+    """The timeline that `latest` means, for work that a conflict must not stop: then it is the highest side.
+    None if no timeline is live."""
+    if not any(is_live(catalog, timeline) for timeline in sorted(catalog.histories, reverse=True)):
+        return None
+    return catalog.histories[meanings(catalog, LATEST, running)[-1]]
+
+
+def is_live(catalog: Catalog, timeline: Timeline) -> bool:
+    """Whether the timeline is neither retired nor fenced."""
+    return timeline not in catalog.retired and ended_ns(catalog, timeline) is None
 
 
 def next_run(catalog: Catalog, timeline: Timeline, target: Target) -> History | None:

@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from neumann.backends.location import resolve
-from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import backends_of, open_repository
+from neumann.backup.files.header_cache import open_log
 from neumann.backup.restore.bases import CANDIDATES, unlikely_backups
 from neumann.backup.restore.membership import Membership, Recorded, newest_membership
 from neumann.backup.restore.path import snapshots_in
@@ -21,7 +21,7 @@ from neumann.config import BackupConfig
 from neumann.env.interfaces import Env
 from neumann.errors import NeumannError
 from neumann.format.ids import Timeline, configuration_from_plain
-from neumann.format.names import SNAPSHOTS, WAL, Paths
+from neumann.format.names import Paths
 from neumann.runtime import EnvJob
 
 SEARCH_TIMEOUT_S = 10.0
@@ -64,9 +64,8 @@ def search_members(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
         for timeline, term, index, configuration in params["snapshots"]
     ]
     with contextlib.closing(backends_of(env)) as files:
-        root = open_repository(env, resolve(params["repo"]), params["key_file"]).location
-        catalog = Catalog(files, f"{root}/{WAL}")
-        directory = f"{root}/{SNAPSHOTS}"
+        repository = open_repository(env, resolve(params["repo"]), params["key_file"])
+        catalog, directory = open_log(repository), repository.snapshots
         listed = files.list(directory)
         skipped = unlikely_backups(catalog, listed, LATEST, CANDIDATES)
         backups, unusable = snapshots_in(files, directory, [name for name in listed if name not in skipped])

@@ -10,8 +10,8 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import NO_END, Catalog
-from neumann.backup.archive.timelines import ended_ns
 from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, NeumannError
 from neumann.format.ids import Configuration, Timeline
@@ -82,9 +82,15 @@ def _collecting(errors: list[str]) -> Iterator[None]:
 
 
 def _on_current_timeline(archive: Catalog, snapshots: list[Membership]) -> list[Membership]:
-    """The snapshots of the highest timeline that is neither retired nor fenced, or else its start."""
+    """The snapshots of the timeline that `latest` means, or else its start.
+
+    A higher timeline counts if the archive does not know it yet. If that of `latest` has neither log nor
+    snapshot, it records no members, so the live one below it counts.
+    """
+    latest = timelines.current(archive)
     for timeline in sorted({*archive.timelines, *(one.timeline for one in snapshots)}, reverse=True):
-        if timeline not in archive.retired and ended_ns(archive, timeline) is None:
+        has_yielded = latest is not None and timeline in archive.histories and timeline > latest.timeline
+        if not has_yielded and timelines.is_live(archive, timeline):
             start = Membership(timeline, 0, 0, Configuration())
             return [one for one in snapshots if one.timeline == timeline] or [start]
     return snapshots

@@ -8,9 +8,12 @@ from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.restore.execute import execute_automatic, execute_plan
+from neumann.backup.restore.membership import Membership, newest_membership
 from neumann.errors import WrongHistory
 from neumann.format import command, names
 from neumann.format.frame import Kind
+from neumann.format.ids import Configuration
+from neumann.format.names import Paths
 from neumann.format.special import Ended
 from tests.backup.restore.restoring import DISK, own, recover, request
 from tests.support.histories import SECOND, T0, Cluster, make_env
@@ -117,8 +120,14 @@ def test_of_two_siblings_the_one_with_writes_is_latest_and_two_writers_conflict(
     assert latest(first) == max(own(writer), own(other))
     write(writer)
     assert latest(first) == own(writer)
-    assert not timelines.competitors(Catalog(DISK, first.archive), writer.manifest.history.timeline)
+    catalog, history = Catalog(DISK, first.archive), writer.manifest.history
+    assert not timelines.competitors(catalog, history.timeline)
+    assert timelines.current(catalog) == history
+    idle = Membership.of(other.manifest)._replace(configuration=Configuration())
+    snapshots, paths = [Membership.of(writer.manifest), idle], Paths(f"{first.root}-none")
+    assert newest_membership(DISK, paths, history.cluster_id, snapshots, catalog).configuration.members
     write(other)
+    assert str(timelines.current(Catalog(DISK, first.archive)).timeline) == max(own(writer), own(other))
     assert set(refusal(first)["timelines"]) == {own(writer), own(other)}
 
 

@@ -1,0 +1,45 @@
+"""A check of the `latest` backup reads one on the timeline that a restore of `latest` follows."""
+
+import shutil
+
+import pytest
+
+from neumann.backup.verify import FULL, ONE_BACKUP, verify
+from tests.backup.months import Months
+
+
+@pytest.fixture
+def months(tmp_path):
+    made = Months(tmp_path)
+    made.pass_days(2)
+    return made
+
+
+def restore_without_a_backup(months, index):
+    months.restore(index)
+    shutil.rmtree(months.path / "snapshots" / months.cluster.manifest.snapshot_id)
+    months.cluster.put("after", 1)
+    months.cluster.seal()
+
+
+@pytest.mark.parametrize("scope", [FULL, ONE_BACKUP], ids=["verify", "backup-verify"])
+def test_an_abandoned_backup_with_a_higher_index_is_passed_over(months, scope):
+    _, kept = months.repository().backups()
+    restore_without_a_backup(months, kept.published.index)
+    report = verify(months.repository(), scope)
+    assert report.ok and report.backup.id == kept.id
+
+
+def test_the_newest_backup_is_checked_if_the_timeline_has_none(months):
+    newest, _ = months.repository().backups()
+    restore_without_a_backup(months, 1)
+    assert verify(months.repository(), ONE_BACKUP).backup.id == newest.id
+
+
+def test_a_backup_is_checked_although_the_log_is_unreadable(months):
+    skipped = verify(months.repository(), ONE_BACKUP).skipped
+    for segment in (months.path / "wal").glob("*.wal"):
+        segment.unlink()
+        segment.symlink_to(segment)
+    report = verify(months.repository(), ONE_BACKUP)
+    assert report.ok and report.contents and len(report.skipped) == len(skipped) + 1
