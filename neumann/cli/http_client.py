@@ -21,6 +21,7 @@ from neumann.format.rpc import error_from_wire
 DEFAULT_PORT = 9090
 _GRACE_S = 5.0
 _PARTIAL = 206
+_GATEWAY_ERRORS = (502, 503, 504)
 _RPC_RESPONSE = "\x94\x01"
 """The first bytes of a MessagePack-RPC response, as http.client decodes them."""
 _CERTIFICATE_EXPIRED = 10  # X509_V_ERR_CERT_HAS_EXPIRED
@@ -62,6 +63,11 @@ def is_unanswered(error: NeumannError) -> bool:
     """Whether a request timed out, was cut off, or was turned away by a busy node, which may be running."""
     causes = TimeoutError, BlockingIOError, ConnectionResetError, BrokenPipeError, http.client.HTTPException
     return isinstance(error.__cause__, causes) or bool(error.detail.get("busy"))
+
+
+def is_gateway_error(error: NeumannError) -> bool:
+    """Whether a proxy has responded that it reaches no node."""
+    return error.detail.get("http_status") in _GATEWAY_ERRORS
 
 
 class Endpoint:
@@ -213,10 +219,11 @@ class Endpoint:
         else:
             if 200 <= response.status < 300:
                 return Reply(response.status, body, {k.lower(): v for k, v in response.getheaders()})
-        if not isinstance(body, dict) or "code" not in body:
+        if not isinstance(body, dict) or not isinstance(body.get("code"), str):
             raise NeumannError(
                 f"{self.url} returned {response.status} {response.reason} without a neumann JSON body",
                 remedy="is that the admin port of a neumann node?",
+                detail={"http_status": response.status},
             )
         detail = {**(body.get("detail") or {}), "remedy": body.get("remedy", "")}
         raise error_from_wire([body["code"], body.get("error", ""), detail])

@@ -12,7 +12,7 @@ import click
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.make_latest import require_repeatable, upload_history
 from neumann.backup.planning import planned_restore
-from neumann.backup.restore.coverage import NO_CLUSTER, compare_restored
+from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, compare_restored
 from neumann.backup.restore.destination import Destination, RestorePlan
 from neumann.backup.restore.entries import EntrySummary, entries_around
 from neumann.backup.restore.execute import RestoreReport, execute_plan
@@ -159,7 +159,7 @@ def _run(
     yes: bool,
     make_latest: bool,
 ) -> tuple[dict[str, Any], RestoreReport | None]:
-    cluster = query_cluster(call) if dry_run or destination.is_restore_test else NO_CLUSTER
+    cluster = _query_cluster(call, dry_run) if dry_run or destination.is_restore_test else NO_CLUSTER
     with planned_restore(
         env, request, destination, repository, cluster=cluster, dry_run=dry_run, make_latest=make_latest
     ) as plan:
@@ -179,6 +179,20 @@ def _run(
             for line in plan_lines(summary):
                 call.note(line)
         return summary, report
+
+
+def _query_cluster(call: Call, dry_run: bool) -> ClusterView:
+    """A proxy that reaches no node counts as a cluster that is down, which must not prevent its restore."""
+    cluster = query_cluster(call)
+    if cluster.failure is None:
+        return cluster
+    from neumann.cli.http_client import is_gateway_error  # a restore that names no node does not load it
+
+    if not is_gateway_error(cluster.failure):
+        return cluster
+    if dry_run:  # After a restore, `_compare_rows` tries again, and reports the result.
+        call.note(f"not compared with the running cluster: {cluster.failure.message}")
+    return NO_CLUSTER
 
 
 def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) -> None:
