@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from neumann.backends import activity
 from neumann.backends.location import resolve
-from neumann.backup.archive.compressed import COMPRESSED
+from neumann.backup.archive.repairable import repairable_kind
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import opened_in
 from neumann.backup.planning import planned_restore
@@ -85,7 +85,7 @@ def restore_latest(
             error.remedy = f"two instances have written to this repository; {error.remedy}"
         raise
     except (NotFound, BeyondArchive) as error:  # without an unused claim, the repository has lost its files
-        if error.detail.get("file_kind") == COMPRESSED:
+        if repairable_kind(error) == "compressed":
             raise
         options = repository_options(location, key_file)
         error.remedy = _lost_files_remedy(config, options, error.detail.get("snapshot_index"))

@@ -15,6 +15,7 @@ from itertools import islice
 
 from neumann.backup.archive import backups_only
 from neumann.backup.archive.catalog import Catalog, restore_points
+from neumann.backup.archive.repairable import is_loss
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.files.header_cache import known_files, open_log, remember_read
 from neumann.backup.files.lost_timelines import lost_timelines
@@ -23,7 +24,7 @@ from neumann.backup.files.verdict import verdict_of
 from neumann.backup.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
 from neumann.backup.restore.destination import Destination, RestorePlan, with_destination
 from neumann.backup.restore.evidence import recorded_evidence
-from neumann.backup.restore.losses import is_loss, read_losses
+from neumann.backup.restore.losses import read_losses
 from neumann.backup.restore.lost_end import LOST_END
 from neumann.backup.restore.path import RESTORABLE_INDEX
 from neumann.backup.restore.plan import (

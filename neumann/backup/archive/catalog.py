@@ -21,6 +21,7 @@ from neumann.backup.archive import backups_only
 from neumann.backup.archive.compressed import refuse_compressed_content
 from neumann.backup.archive.parts import part_key
 from neumann.backup.archive.reader import KnownSegment, LogReader, SegmentFile, SegmentKey
+from neumann.backup.archive.repairable import mark_repairable
 from neumann.backup.archive.tail import reconcile
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk, Files
@@ -363,7 +364,7 @@ class Catalog:
             if history.timeline != timeline:
                 raise Corrupt(f"{path}: is the history of {history.timeline}")
         except (Corrupt, FormatTooNew, ColdObject) as error:  # a backup's manifest has the history too
-            error.detail["file_kind"] = "history"
+            mark_repairable(error, "history")
             self.problems.append(UnusableFile(path, timeline, 0, error))
         else:
             self.add_history(history)

@@ -6,11 +6,10 @@ import shlex
 from collections.abc import Collection
 from typing import NamedTuple
 
+from neumann.backup.archive.repairable import mark_repairable
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, NeumannError, NotFound
 from neumann.format import names
 
-COMPRESSED = "compressed"
-"""The `file_kind` in the detail of these errors."""
 MISSING_LOG = (ArchiveGap, BeyondArchive, NotFound)
 """The errors that compressed files cause, because no reader takes them for log."""
 
@@ -49,11 +48,11 @@ def compressed_error(directory: str, listed: Collection[str]) -> NotFound | None
     how, where = "unpack them", shlex.quote(f"{directory}/")
     if not directory.startswith("/"):
         how, where = "copy the archive to a local directory, and use that after running this in it", "."
-    return NotFound(
+    error = NotFound(
         f"{directory} has compressed log files, which neumann does not read, such as {name}.{suffix}",
         remedy=f"{how}: find {where} -name '*.{suffix}' -exec {_FORMATS[suffix].unpack} {{}} +",
-        detail={"file_kind": COMPRESSED},
     )
+    return mark_repairable(error, "compressed")
 
 
 def explain(directory: str, listed: Collection[str], problems: list[NeumannError]) -> list[NeumannError]:
@@ -68,8 +67,8 @@ def refuse_compressed_content(data: bytes, path: str) -> None:
     """Corrupt if a file that begins with these bytes was compressed without a change of its name."""
     for suffix, (magic, unpack) in _FORMATS.items():
         if data.startswith(magic):
-            raise Corrupt(
+            error = Corrupt(
                 f"{path} is compressed, and neumann does not read compressed log files",
                 remedy=f"add .{suffix} to the name of each such file, and unpack it with `{unpack}`",
-                detail={"file_kind": COMPRESSED},
             )
+            raise mark_repairable(error, "compressed")

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from neumann.backup.archive.catalog import NO_END, Catalog, gap
 from neumann.backup.archive.reader import SegmentFile
+from neumann.backup.archive.repairable import mark_repairable
 from neumann.errors import (
     ArchiveGap,
     BeyondArchive,
@@ -122,13 +123,11 @@ def _foreign_files(catalog: Catalog) -> list[NeumannError]:
     for timeline in sorted(
         {segment.timeline for segment in catalog.newest()} - catalog.histories.keys() - corrupt
     ):
-        problems.append(
-            ArchiveGap(
-                f"timeline {timeline}: its history file is missing from the archive",
-                remedy=f"copy raft/{names.history_name(timeline)} there, from the leader's data directory",
-                detail={"file_kind": "history"},
-            )
+        missing = ArchiveGap(
+            f"timeline {timeline}: its history file is missing from the archive",
+            remedy=f"copy raft/{names.history_name(timeline)} there, from the leader's data directory",
         )
+        problems.append(mark_repairable(missing, "history"))
     return problems
 
 

@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.repairable import is_loss
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.repository import LOG, Backup, RepositoryFiles
 from neumann.backup.restore.path import Snapshot, Survey, Window, all_windows, empty_snapshots, latest_refusal
@@ -98,12 +99,6 @@ def _write(repository: RepositoryFiles, losses: Losses) -> None:
         return
     record = {"losses": [loss._asdict() for loss in losses.messages], "errors": [*losses.messages.values()]}
     repository.write_record(LOG, _NAME, record | {"backups": sorted(losses.backups), "spans": losses.spans})
-
-
-def is_loss(problem: NeumannError) -> bool:
-    """Whether this is missing or corrupt log or backup data. An operator can repair the other problems: the
-    work of another cluster, and the files whose errors name a `file_kind`, such as a record or a key."""
-    return isinstance(problem, ArchiveGap | Corrupt) and "file_kind" not in problem.detail
 
 
 def rescan(catalog: Catalog, losses: Losses) -> None:

@@ -31,6 +31,7 @@ from neumann.backup.archive.catalog import Catalog, LogPart, describe_gap, descr
 from neumann.backup.archive.contradiction import contradiction
 from neumann.backup.archive.log_check import LogCheck, check_log
 from neumann.backup.archive.reader import SegmentFile
+from neumann.backup.archive.repairable import mark_repairable
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.archive.timelines import Lineage, Position, Stretch
@@ -235,11 +236,11 @@ def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> H
         corrupt = [p for p in catalog.problems if p.timeline in orphans and not p.first_index]
         if corrupt:
             raise corrupt[0].error
-        raise ArchiveGap(
+        error = ArchiveGap(
             f"the parent of timeline {min(orphans)} is unknown: its history file is missing",
             remedy="copy the .history files too, or name a --timeline that is known",
-            detail={"file_kind": "history"},
         )
+        raise mark_repairable(error, "history")
     if not catalog.histories:
         raise BeyondArchive("the source holds neither a log nor a snapshot", remedy="check its path")
     return timelines.lineage_of(catalog, target, running).history

@@ -1,0 +1,31 @@
+"""Tells damage that an operator can repair from a loss of data.
+
+A loss that a check has reported may stop failing later checks (restore/losses.py). Repairable damage must
+keep failing them, so every error about a file that is not lost log or backup data needs `mark_repairable`.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, TypeVar
+
+from neumann.errors import ArchiveGap, Corrupt, NeumannError
+
+FileKind = Literal["compressed", "history", "key", "record"]
+_Error = TypeVar("_Error", bound=NeumannError)
+_DETAIL = "file_kind"
+
+
+def mark_repairable(error: _Error, kind: FileKind) -> _Error:
+    """Note in the error that it concerns a file that can be unpacked, replaced or deleted. Returns it."""
+    error.detail[_DETAIL] = kind
+    return error
+
+
+def repairable_kind(error: NeumannError) -> FileKind | None:
+    """The kind with which the error was marked, if any."""
+    return error.detail.get(_DETAIL)
+
+
+def is_loss(problem: NeumannError) -> bool:
+    """Whether this is missing or corrupt log or backup data. The work of another cluster is not a loss."""
+    return isinstance(problem, ArchiveGap | Corrupt) and repairable_kind(problem) is None
