@@ -23,7 +23,7 @@ import neumann
 from neumann.cli.call import Call
 from neumann.cli.commands import ALIASES, COMMANDS, example_of, group
 from neumann.cli.server import parser
-from neumann.config import Config
+from neumann.config import SECTIONS
 from neumann.errors import NeumannError, all_error_classes
 from neumann.node.admin.inputs import Input
 from neumann.server import kv, query
@@ -209,8 +209,7 @@ def keys() -> Iterator[str]:
     yield "`NEUMANN_<SECTION>__<KEY>` in the environment wins over the file. An unknown key is refused, and"
     yield "the error names the nearest known one. A change takes effect at a restart. For a key with"
     yield "*reload*, `neumann-admin reload` or SIGHUP is enough."
-    for section in fields(Config):
-        section_type: Any = section.default_factory
+    for section_type in SECTIONS.values():
         yield from ("", f"## {(inspect.getdoc(section_type) or '').partition(':')[0]}", "")
         meaning = (inspect.getdoc(section_type) or "").partition(": ")[2]
         yield meaning[:1].upper() + meaning[1:]

@@ -6,14 +6,13 @@ import inspect
 import re
 from dataclasses import fields
 from pathlib import Path
-from typing import Any
 
 import click
 import pytest
 
 from neumann.cli.commands import group
 from neumann.cli.server import parser
-from neumann.config import Config
+from neumann.config import SECTIONS
 from neumann.errors import all_error_classes
 from neumann.node.admin.operations import OPERATIONS
 from neumann.server import admin
@@ -52,6 +51,5 @@ def test_everything_else_says_what_it_means() -> None:
     assert [name for name, spec in METRICS.items() if not spec.text] == []
     assert [cls for cls in all_error_classes().values() if not cls.__doc__] == []
     assert [route.name for route in ROUTES if not route.text] == []
-    for section in fields(Config):
-        made: Any = section.default_factory
+    for made in SECTIONS.values():
         assert [key.name for key in fields(made) if not re.sub(r"\bR$", "", key.metadata["text"])] == []

@@ -50,14 +50,6 @@ def read_config(path: str | None, overrides: Mapping[str, object]) -> Config:
     return replace(loaded, node=replace(loaded.node, data_dir=os.path.abspath(loaded.node.data_dir)))
 
 
-def explicit_keys(path: str | None, section: str) -> set[str]:
-    """The keys of a section that the file or the environment sets, even if to their defaults."""
-    given = config_path(path)
-    return config.explicit_keys(
-        section, _read_text(given) if given else "", given or DEFAULT_PATH, os.environ
-    )
-
-
 def find_node(path: str | None) -> tuple[str, str] | None:
     """(admin_listen, token_file), as far as a configuration with errors has them; None without a file."""
     try:

@@ -8,6 +8,7 @@ from neumann.config.changes import Changes, SettingChange, changes
 from neumann.config.keys import (
     NODE_ID,
     ROLES,
+    SECTIONS,
     BackupConfig,
     Config,
     LimitsConfig,
@@ -25,7 +26,6 @@ from neumann.config.keys import (
 )
 from neumann.config.reader import (
     decode,
-    explicit_keys,
     from_dict,
     from_names,
     load,
@@ -37,6 +37,7 @@ from neumann.config.reader import (
 __all__ = [
     "NODE_ID",
     "ROLES",
+    "SECTIONS",
     "BackupConfig",
     "Changes",
     "Config",
@@ -52,7 +53,6 @@ __all__ = [
     "changes",
     "check",
     "decode",
-    "explicit_keys",
     "from_dict",
     "from_names",
     "hide",

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import Field, fields, replace
 from typing import Any, NamedTuple
 
-from neumann.config.keys import Config, check, hide
+from neumann.config.keys import SECTIONS, Config, check, hide
 
 
 class SettingChange(NamedTuple):
@@ -42,13 +42,12 @@ def changes(running: Config, given: Config) -> Changes:
             sections[section] = replace(sections.get(section) or getattr(running, section), **{key.name: new})
         else:
             waiting.append(change)
-    config = replace(running, **sections)
+    config = replace(running, **sections, explicit_keys=given.explicit_keys)
     check(config, needs_ports=bool(config.node.listen and config.node.admin_listen))
     return Changes(config, tuple(taken), tuple(waiting))
 
 
 def _keys() -> Iterator[tuple[str, Field[Any]]]:
-    for section in fields(Config):
-        section_type: Any = section.default_factory
+    for section, section_type in SECTIONS.items():
         for key in fields(section_type):
-            yield section.name, key
+            yield section, key

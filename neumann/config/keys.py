@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from ipaddress import IPv6Address
 from typing import Any
 
@@ -364,6 +364,13 @@ class Config:
     security: SecurityConfig = field(default_factory=SecurityConfig)
     backup: BackupConfig = field(default_factory=BackupConfig)
     log: LogConfig = field(default_factory=LogConfig)
+    explicit_keys: frozenset[tuple[str, str]] = field(default=frozenset(), compare=False, repr=False)
+    """Each (section, key) that the user has named, even with its default. A helper process is not told."""
+
+    def is_set(self, section: str, key: str) -> bool:
+        """Whether the user has chosen this key's value, and has not just left it at its default."""
+        value, default = (getattr(keys, key) for keys in (getattr(self, section), SECTIONS[section]()))
+        return (section, key) in self.explicit_keys or value != default
 
     @property
     def archives(self) -> bool:
@@ -371,6 +378,10 @@ class Config:
         return bool(self.wal.archive_command or self.backup.protect)
 
 
+SECTIONS: Mapping[str, type[Any]] = {
+    one.name: one.default_factory for one in fields(Config) if isinstance(one.default_factory, type)
+}
+"""The name of each section -> its class."""
 _TLS_FILES = ("tls_cert_file", "tls_key_file", "tls_ca_file")
 _SECURITY_FILES = (*_TLS_FILES, "token_file", "tokens_file")
 

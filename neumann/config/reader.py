@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import MISSING, Field, fields
 from typing import Any, NamedTuple
 
-from neumann.config.keys import NODE_ID, Config, check, hide, refusal, split_address
+from neumann.config.keys import NODE_ID, SECTIONS, Config, check, hide, refusal, split_address
 from neumann.errors import BadInput, ConfigError
 from neumann.hints import hint
 from neumann.remedy import admin_command
@@ -25,9 +25,8 @@ _SIZE = re.compile(r"([0-9]+)\s*([A-Za-z]*)")
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
 _UNIT_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
-_SECTIONS: dict[str, type] = {f.name: f.default_factory for f in fields(Config)}  # type: ignore[misc]
 _KEYS: dict[str, dict[str, Field[Any]]] = {
-    name: {f.name: f for f in fields(section)} for name, section in _SECTIONS.items()
+    name: {f.name: f for f in fields(section)} for name, section in SECTIONS.items()
 }
 
 _OTHER_NAMES = frozenset({"NEUMANN_CONFIG", "NEUMANN_ADMIN", "NEUMANN_SSH"})
@@ -46,7 +45,7 @@ _KUBERNETES = re.compile(
 )
 """What Kubernetes tells each container about a service named `neumann` or `neumann-...`."""
 
-_OF_A_STORE = tuple(name for name in _SECTIONS if name != "log")
+_OF_A_STORE = tuple(name for name in SECTIONS if name != "log")
 """The sections whose keys `neumann.open` takes. No key is in two of them."""
 _ARGUMENTS = ("id", "data_dir")
 
@@ -80,11 +79,6 @@ def load(
         if value is not None:
             given[section, key] = _Given(value, "command line")
     return _build(given)
-
-
-def explicit_keys(section: str, text: str, where: str, environ: Mapping[str, str]) -> set[str]:
-    """The keys of a section that TOML `text` or the environment sets. Raises ConfigError."""
-    return {key for name, key in _from_text(text, where) | _from_environ(environ) if name == section}
 
 
 def _from_text(text: str, where: str) -> dict[_Key, _Given]:
@@ -252,14 +246,14 @@ def _key_lines(text: str) -> Iterator[tuple[_Key, list[int]]]:
 
 def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
     sections: dict[str, Any] = {}
-    for name, section in _SECTIONS.items():
+    for name, section in SECTIONS.items():
         values = {
             key: _convert(name, spec, given[name, key])
             for key, spec in _KEYS[name].items()
             if (name, key) in given
         }
         sections[name] = section(**values)
-    config = Config(**sections)
+    config = Config(**sections, explicit_keys=frozenset(given))
     origins = {key: value.origin for key, value in given.items()}
     check(config, origins, needs_ports=needs_ports)
     if config.backup.protect and config.wal.archive_command:

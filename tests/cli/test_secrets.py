@@ -8,7 +8,7 @@ from dataclasses import fields
 
 import pytest
 
-from neumann.config import Config
+from neumann.config import SECTIONS
 from neumann.server.admin import HANDLERS
 from neumann.server.routes import routes_of
 from tests.support.cli import Server
@@ -19,7 +19,7 @@ MARKER = "planted-xyzzy"
 
 
 def test_the_marker_covers_every_secret_setting():
-    keys = (key for section in fields(Config) for key in fields(section.default_factory))
+    keys = (key for section in SECTIONS.values() for key in fields(section))
     assert [key.name for key in keys if key.metadata["secret"]] == ["archive_command"]
 
 

@@ -401,8 +401,8 @@ def test_default_limits_are_those_of_a_command() -> None:
 
 
 def test_every_key_is_described() -> None:
-    for section in fields(Config):
-        for key in fields(section.default_factory):  # type: ignore[arg-type]
+    for section in config.SECTIONS.values():
+        for key in fields(section):
             assert key.metadata["text"] or key.metadata["choices"], key.name
 
 

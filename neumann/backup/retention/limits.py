@@ -2,22 +2,26 @@
 
 `expire` often runs on a machine without the store's configuration. So a limit that the caller does not set is
 the longer of the default and the one in the record `cluster/config`. Only the leader lowers a recorded limit:
-any other writer may have another configuration, or an outdated copy of the record.
+any other writer may have another configuration, or an outdated copy of the record. It does so only for a key
+that the user has set, because the configuration of a replacement machine may lack the others.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, NamedTuple
 
 from neumann.backup.files.repository import CLUSTER, RepositoryFiles
 from neumann.backup.retention.policy import Keep
-from neumann.config import BackupConfig, Config, hide
+from neumann.config import SECTIONS, BackupConfig, Config, hide
 from neumann.errors import Corrupt
 
+_log = logging.getLogger("neumann.protection")
 CONFIG = "config"
-KEYS = ("keep_full_days", "keep_snapshot_days", "keep_weekly_days", "keep_min", "backup_every")
+_KEEP_KEYS = ("keep_full_days", "keep_snapshot_days", "keep_weekly_days", "keep_min")
+KEYS = (*_KEEP_KEYS, "backup_every")
 """The keys of [backup] that retention reads. `backup_every` sets how long a gap between backups counts."""
 
 
@@ -32,6 +36,12 @@ def options(days: int | None, weekly_days: int | None, least: int | None) -> dic
     """The limits among the flags or arguments of `expire`."""
     values = {"keep_full_days": days, "keep_weekly_days": weekly_days, "keep_min": least}
     return {key: Limit(value, "option") for key, value in values.items() if value is not None}
+
+
+def configured(config: Config) -> dict[str, Limit]:
+    """The limits that the user has set in this configuration."""
+    keys = (key for key in KEYS if config.is_set("backup", key))
+    return {key: Limit(getattr(config.backup, key), "configuration") for key in keys}
 
 
 def for_expiry(repository: RepositoryFiles, explicit: Mapping[str, Limit]) -> dict[str, Limit]:
@@ -50,6 +60,26 @@ def for_expiry(repository: RepositoryFiles, explicit: Mapping[str, Limit]) -> di
 def for_listing(repository: RepositoryFiles, explicit: Mapping[str, Limit]) -> Keep:
     """A listing deletes nothing, and reports a corrupt record itself, so it continues with the defaults."""
     return as_keep(_complete(explicit, repository.read_cache(CLUSTER, CONFIG)))
+
+
+def for_leader_expiry(repository: RepositoryFiles, config: BackupConfig) -> Keep:
+    """The longer of each configured and recorded limit. A limit that the user has lowered takes effect
+    through the record. Raises Corrupt for a corrupt or unreadable record."""
+    return _longer_of(config, repository.read_record(CLUSTER, CONFIG))
+
+
+def for_leader_listing(repository: RepositoryFiles, config: BackupConfig) -> Keep:
+    """The same for a listing, which continues without a corrupt record."""
+    return _longer_of(config, repository.read_cache(CLUSTER, CONFIG))
+
+
+def _longer_of(config: BackupConfig, record: Mapping[str, Any]) -> Keep:
+    return Keep.of(replace(config, **_longer_in(record, asdict(config))))
+
+
+def _longer_in(record: Mapping[str, Any], limits: Mapping[str, float]) -> dict[str, Any]:
+    """The recorded limits that exceed these. A missing record has none."""
+    return {key: value for key, value in _limits_in(record).items() if record and value > limits[key]}
 
 
 def as_keep(limits: Mapping[str, Limit]) -> Keep:
@@ -75,19 +105,42 @@ def _limits_in(record: Mapping[str, Any]) -> dict[str, float]:
 
 def config_record(cluster_id: str, config: Config) -> dict[str, Any]:
     """The body of `cluster/config`: the configuration without secrets."""
-    sections = {section: keys for section, keys in asdict(config).items() if section != "security"}
+    sections = {section: asdict(getattr(config, section)) for section in SECTIONS if section != "security"}
     sections["wal"]["archive_command"] = hide(sections["wal"]["archive_command"])
     return {"cluster_id": cluster_id, **sections}
 
 
-def record_as_leader(repository: RepositoryFiles, record: Mapping[str, Any]) -> None:
-    """Replace the stored record if it has other limits, or cannot be read."""
+def record_as_leader(repository: RepositoryFiles, cluster_id: str, config: Config) -> None:
+    """Record the limits that the user has set, and for the others the longer of default and record.
+    Replaces a record that cannot be read."""
+    record, explicit = config_record(cluster_id, config), configured(config)
+    defaults = {key: record["backup"][key] for key in _KEEP_KEYS if key not in explicit}
     try:
-        is_current = _limits_in(repository.read_record(CLUSTER, CONFIG)) == _limits_in(record)
-    except Corrupt:
-        is_current = False
-    if not is_current:
+        stored = repository.read_record(CLUSTER, CONFIG)
+    except Corrupt as error:
         repository.write_record(CLUSTER, CONFIG, record)
+        if defaults:
+            _log.warning(
+                "the recorded retention limits are lost, and these defaults replace them: %s; if the "
+                "repository kept more, set those keys in [backup] before its backups expire (%s)",
+                ", ".join(f"{key} = {value}" for key, value in defaults.items()),
+                error.message,
+            )
+        return
+    before = _limits_in(stored)
+    record["backup"] |= {key: limit.value for key, limit in _complete(explicit, stored).items()}
+    if _limits_in(record) != before:
+        repository.write_record(CLUSTER, CONFIG, record)
+    for key, default in defaults.items():
+        if default > before[key]:
+            _log.warning(
+                "[backup] %s is not set, so its default raises the limit of %s from %s to %s; "
+                "set that key to keep the shorter limit",
+                key,
+                repository.location,
+                before[key],
+                default,
+            )
 
 
 def record_without_lowering(repository: RepositoryFiles, record: Mapping[str, Any]) -> None:
@@ -96,9 +149,7 @@ def record_without_lowering(repository: RepositoryFiles, record: Mapping[str, An
         stored = repository.read_record(CLUSTER, CONFIG)
     except Corrupt:  # Its limits may be longer, so it stays. Checks and `expire` report it.
         return
-    limits = _limits_in(record)
-    longer = {key: value for key, value in _limits_in(stored).items() if value > limits[key]}
-    if stored and longer:
+    if longer := _longer_in(stored, _limits_in(record)):
         record = {**record, "backup": record.get("backup", {}) | longer}
     if record != stored:
         repository.write_record(CLUSTER, CONFIG, record)

@@ -19,11 +19,11 @@ from neumann.backup.files import retire
 from neumann.backup.retention import limits
 from neumann.backup.retention.limits import Limit
 from neumann.backup.verify import QUICK
-from neumann.cli import output, settings
+from neumann.cli import output
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import local, open_repository, repo_option, running_timeline
-from neumann.config.keys import BackupConfig
+from neumann.config.keys import Config
 from neumann.errors import BadInput
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
@@ -35,13 +35,10 @@ def _configured_limits(call: Call, repo: str | None) -> dict[str, Limit]:
     """The limits that the configuration sets explicitly. An embedded store's retention applies to its own
     repository, and not to one that --repo names. That store reports only values, so a default counts as
     not set."""
-    section, keys = BackupConfig(), set[str]()
-    if call.config is not None:
-        section, keys = call.config.backup, settings.explicit_keys(call.config_path, "backup")
-    if not repo and call.backup != section:
-        section, defaults = call.backup, BackupConfig()
-        keys = {key for key in limits.KEYS if getattr(section, key) != getattr(defaults, key)}
-    return {key: Limit(getattr(section, key), "configuration") for key in limits.KEYS if key in keys}
+    config = call.config or Config()
+    if not repo and call.backup != config.backup:
+        config = Config(backup=call.backup)
+    return limits.configured(config)
 
 
 @subcommand("backup-list")

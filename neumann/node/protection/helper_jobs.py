@@ -18,11 +18,12 @@ from neumann.backup.files.access import backends_of, open_repository
 from neumann.backup.files.repository import BACKUP, CHECK, COPY, LOG, PIN, RECORDS, RepositoryFiles
 from neumann.backup.restore import downloaded
 from neumann.backup.restore.coverage import Archived, ClusterView
+from neumann.backup.retention import limits
 from neumann.backup.retention.policy import DAY_NS, Keep
 from neumann.config import BackupConfig, Config
 from neumann.config.by_name import decode_config, encode_config
 from neumann.env.interfaces import Disk, Env, Openable, ReadableFile
-from neumann.errors import NeumannError
+from neumann.errors import Corrupt, NeumannError
 from neumann.format import names
 from neumann.format.ids import LogPoint
 from neumann.node.protection import expiry_schedule
@@ -97,7 +98,12 @@ def expire_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
     """
     timeline = params["timeline"]
     with _opened(env, params) as (repository, config):
-        keep, now_ns = Keep.of(config.backup), env.clock.wall_ns()
+        try:
+            keep = limits.for_leader_expiry(repository, config.backup)
+        except Corrupt as error:
+            held = f"the retention limits are unknown until the next backup: {error.message}"
+            return {"confirmed": False, "held": held, "deleted": 0}
+        now_ns = env.clock.wall_ns()
         interval_ns = round(config.backup.backup_every * 1e9) or DAY_NS
         if not expiry_schedule.is_due(repository, keep, timeline, now_ns, interval_ns):
             return {"confirmed": False, "held": "", "deleted": 0}
@@ -133,7 +139,7 @@ def list_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
     own = Archived(params["cluster_id"], timeline, 0) if timeline else None
     cluster = ClusterView(own, is_running=own is not None)
     with _opened(env, params) as (repository, config):
-        keep = Keep.of(config.backup)
+        keep = limits.for_leader_listing(repository, config.backup)
         version, now_ns = _listing_version(repository, keep, timeline), env.clock.wall_ns()
         report = verify.verify(repository, verify.QUICK, env=env, cluster=cluster)
         document = listing.listing_json(repository, keep, now_ns, report)
@@ -148,7 +154,10 @@ def stored_listing(env: Env, config: BackupConfig, timeline: str) -> tuple[dict[
     """The cached document and its time, unless anything but the log has changed since. Blocks."""
     repository = open_repository(env, config.repo, config.encryption_key_file)
     record = repository.read_cache(LOG, _LISTING)
-    is_valid = record and record["version"] == _listing_version(repository, Keep.of(config), timeline)
+    if not record:
+        return None
+    keep = limits.for_leader_listing(repository, config)
+    is_valid = record["version"] == _listing_version(repository, keep, timeline)
     return (record["listing"], record["listed_ns"]) if is_valid else None
 
 

@@ -1,4 +1,4 @@
-"""Keeps the retention limits in the repository equal to the leader's, for an `expire` that runs elsewhere."""
+"""Records the leader's retention limits in the repository, where every `expire` reads them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.retention import limits
-from neumann.config import BackupConfig
 from neumann.errors import NeumannError
 from neumann.node.node import Node
 from neumann.node.protection.hedging import Calls
@@ -34,8 +33,8 @@ class RecordedLimits:
         self._repository = repository
         self._monitor = monitor
         self._calls = calls
-        self._compared: tuple[BackupConfig, str] | None = None
-        """The settings and the newest backup at the last comparison."""
+        self._compared: tuple[dict[str, limits.Limit], str] | None = None
+        """The configured limits and the newest backup at the last comparison."""
         self._retry_at_s = 0.0
 
     async def update(self) -> None:
@@ -44,12 +43,15 @@ class RecordedLimits:
         view = monitor.view
         if view is None or view.fault is not None or monitor.conflict is not None:
             return  # the repository may belong to another instance
-        current = config.backup, view.findings.base.backup if view.findings.base is not None else ""
+        base = view.findings.base
+        current = limits.configured(config), base.backup if base is not None else ""
         if current == self._compared or monitor.now_s < self._retry_at_s:
             return
-        record = limits.config_record(self._cluster_id.hex(), config)
         try:
-            await self._calls.run(lambda: limits.record_as_leader(self._repository(), record), _PATIENCE_S)
+            await self._calls.run(
+                lambda: limits.record_as_leader(self._repository(), self._cluster_id.hex(), config),
+                _PATIENCE_S,
+            )
         except NeumannError as error:
             self._retry_at_s = monitor.now_s + _RETRY_S
             _log.warning("the retention limits in the repository may be outdated until a retry: %s", error)

@@ -9,7 +9,9 @@ import neumann.sync
 from neumann import Repository
 from neumann.backup.copy import copy
 from neumann.backup.retention import limits
-from neumann.config import BackupConfig, Config
+from neumann.config import BackupConfig, Config, from_dict
+from neumann.config.by_name import encode_config
+from neumann.env.worker import run_here
 from neumann.errors import Corrupt
 from tests.backup.months import Months
 from tests.support.cli import run_admin
@@ -20,6 +22,22 @@ def record(months, **settings):
     return limits.config_record(cluster_id, Config(backup=BackupConfig(**settings)))
 
 
+def lead(months, **settings):
+    """Record the limits as a leader with these keys does."""
+    config = from_dict({"node": {"id": "n1"}, "backup": settings})
+    limits.record_as_leader(months.repository(), record(months)["cluster_id"], config)
+
+
+def expire_as_leader(months, **settings):
+    """Returns the job's result."""
+    params = {
+        "config": encode_config(Config(backup=BackupConfig(**settings))),
+        "location": str(months.path),
+        "timeline": str(months.cluster.manifest.history.timeline),
+    }
+    return run_here("expire_backups", params)
+
+
 def full_days(repository):
     return limits.for_expiry(repository, {})["keep_full_days"].value
 
@@ -28,7 +46,7 @@ def full_days(repository):
 def months(tmp_path):
     made = Months(tmp_path)
     made.pass_days(1)
-    limits.record_as_leader(made.repository(), record(made, keep_full_days=180, keep_weekly_days=10))
+    lead(made, keep_full_days=180, keep_weekly_days=10)
     return made
 
 
@@ -67,9 +85,30 @@ def test_only_the_leader_lowers_a_limit(months):
     limits.record_without_lowering(source, record(months))
     assert copy(source, target, lambda: 0).ok
     assert full_days(source) == full_days(target) == 180
-    limits.record_as_leader(source, record(months, keep_full_days=60))
+    lead(months, keep_full_days=60)
     assert copy(source, target, lambda: 0).ok
     assert (full_days(source), full_days(target)) == (60, 180)
+
+
+def test_a_default_lowers_no_limit_and_warns_if_it_raises_one(months, caplog):
+    lead(months)
+    keep = limits.for_leader_expiry(months.repository(), BackupConfig(keep_weekly_days=1))
+    assert (keep.full_days, keep.weekly_days) == (180, 365)
+    [warning] = caplog.messages
+    assert "keep_weekly_days" in warning
+
+
+def test_the_leader_expires_by_the_longer_of_its_limit_and_the_record(months):
+    for _ in range(5):
+        months.day += 7
+        months.pass_days(1)
+    unmarked = months.repository().marked()
+    assert expire_as_leader(months)["confirmed"]
+    lead(months, keep_full_days=30)
+    expire_as_leader(months, keep_full_days=180)
+    assert months.repository().marked() == unmarked
+    expire_as_leader(months)
+    assert months.repository().marked() != unmarked
 
 
 def test_a_corrupt_record_stops_expiry_but_not_a_listing(months):
@@ -77,15 +116,17 @@ def test_a_corrupt_record_stops_expiry_but_not_a_listing(months):
     with pytest.raises(Corrupt):
         Repository(months.path).expire(confirm=True)
     assert Repository(months.path).list().problems
+    assert expire_as_leader(months)["held"]
 
 
-def test_only_the_leader_replaces_a_corrupt_record(months):
+def test_only_the_leader_replaces_a_corrupt_record(months, caplog):
     (months.path / "records/cluster/config.json").write_text("{")
     limits.record_without_lowering(months.repository(), record(months))
     with pytest.raises(Corrupt):
         full_days(months.repository())
-    limits.record_as_leader(months.repository(), record(months, keep_full_days=180))
+    lead(months, keep_full_days=180)
     assert full_days(months.repository()) == 180
+    assert "keep_weekly_days" in caplog.text and "keep_full_days" not in caplog.text
 
 
 def test_a_copy_that_is_left_without_limits_reports_it(months):
@@ -98,11 +139,11 @@ def test_a_copy_that_is_left_without_limits_reports_it(months):
 @pytest.mark.integration
 def test_a_short_run_without_backups_records_its_limits(tmp_path, monkeypatch):
     (repo := tmp_path / "repo").mkdir()
-    for days in (180, 60):
+    for days, recorded in ((180, 180), (None, 180), (30, 30)):
         with neumann.sync.open(tmp_path / "data", protect=repo, backup_every=0, keep_full_days=days) as db:
-            db.put("t", "k", days)
+            db.put("t", "k", recorded)
         applied = run_admin(["expire", "--repo", repo, "--format", "json"], {}, monkeypatch).json["limits"]
-        assert applied["keep_full_days"]["value"] == days
+        assert applied["keep_full_days"]["value"] == recorded
 
 
 @pytest.mark.integration

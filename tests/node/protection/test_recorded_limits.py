@@ -1,9 +1,11 @@
-"""The leader keeps the retention limits in its repository equal to its own."""
+"""The leader records the retention limits that the user has set."""
 
 import asyncio
+from dataclasses import replace
 
 from neumann.backup.files.repository import CLUSTER
 from neumann.backup.retention import limits
+from neumann.config import changes
 from tests.node.protection.simulated import simulated
 
 
@@ -18,3 +20,15 @@ async def test_the_leader_corrects_the_limits_after_a_backup(it):
     await it.world.leader().process.call(it.world.leader().node.admin.run("backup_now"))
     await asyncio.sleep(20)
     assert limits.for_listing(repository, {}).full_days == 180
+
+
+@simulated
+async def test_a_reload_lowers_a_limit_only_if_it_names_the_key(it):
+    await it.start(backup_every=0, keep_full_days=180)
+    node = it.world.leader().node
+    removed = replace(node.config, backup=replace(node.config.backup, keep_full_days=30))
+    named = replace(removed, explicit_keys=frozenset({("backup", "keep_full_days")}))
+    for config, days in ((removed, 180), (named, 30)):
+        node.take_config(changes(node.config, config).config)
+        await asyncio.sleep(20)
+        assert limits.for_listing(it.world.direct()[1], {}).full_days == days
