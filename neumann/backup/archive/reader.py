@@ -58,7 +58,11 @@ class KnownSegment(NamedTuple):
 
 
 class LogReader:
-    """The files of one archive, by path. `names` is its listing. `Catalog` describes the arguments."""
+    """The files of one archive, by path. `names` is its listing. `Catalog` describes the arguments.
+
+    Of several scans of one file, `scanned` prefers one of every byte in `_scans`, then one of the headers in
+    `_scans`, and then that in `_downloaded`. The bytes of parts are in `parts`, and not in `_spool`.
+    """
 
     def __init__(
         self,
@@ -76,10 +80,18 @@ class LogReader:
         self._tail = tail
         self._prefetcher = prefetcher
         self._spool = Spool(spills=for_replay)
+        """The bytes of remote files. It may drop them, and they are then downloaded again."""
         self._known = {f"{directory}/{name}": one for name, one in known.items()}
+        """Header scans from the repository's header cache, which an earlier command wrote. One is valid while
+        the file has the same size. It takes effect when `load_known` copies it to `_scans`."""
         self._sizes: dict[str, int] = {}
+        """The first size seen of each file. It validates `_known`, and goes into the next header cache."""
         self._scans: dict[tuple[str, bool], SegmentScan] = {}
+        """By (path, bodies): a scan of every byte if `bodies` is true, otherwise of the frame headers. The
+        latter may come from `_known`, so it is dropped when the file itself is loaded."""
         self._downloaded: dict[str, SegmentScan] = {}
+        """The scan of every byte that `load` makes while it has a remote file. It serves as a header scan
+        only if it found the segment sealed, so that a corrupt body has the same effect as in a local file."""
         self.names, self.parts = list_with_parts(disk, directory, prefetcher, self._is_known_part)
 
     # --- scans -----------------------------------------------------------------------------------
@@ -150,7 +162,7 @@ class LogReader:
         if path in self.parts.data:
             data = self._read_part(path)
             return _decode_head(data, len(data), path, key)
-        self._scans.pop((path, False), None)  # it may be from the cache
+        self._scans.pop((path, False), None)  # the header scan may be from `_known`
         if not self.is_remote or not path.startswith(f"{self._directory}/"):
             return _decode_head(*_read_head(self._disk, path), path, key)
         data = self.read_path(path)
@@ -173,7 +185,7 @@ class LogReader:
             except Corrupt as error:
                 self.parts.unreadable[path] = error
             self.parts.unread.remove(path)
-            del self._scans[path, False]
+            del self._scans[path, False]  # the header scan from `_known`
         if path in self.parts.unreadable:
             raise self.parts.unreadable[path]
         return self.parts.data[path]
