@@ -19,7 +19,15 @@ WITH_AGAINST = (*_MAIN_LOADS, "aged_store", "busy_store", "index_memory", "sql_f
 
 GROUPS = {
     "main benchmarks": MAIN,
-    "compared with etcd": ("put_python_client", "transact", "transact_16", "queue", "lock", "failover"),
+    "compared with etcd": (
+        "put_python_client",
+        "transact",
+        "transact_16",
+        "queue",
+        "lock",
+        "failover",
+        "distant",
+    ),
     "a shared store, compared with sqlite3 and others": (
         "shared",
         "shared_calls",

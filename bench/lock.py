@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import statistics
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import aiohttp
@@ -42,6 +44,9 @@ def measure(stage: Stage) -> Measured:
 
     neumann's queue runs in the Python client. etcd's runs in its server, behind the JSON gateway, which is
     slower than gRPC. An etcd contender keeps one lease for the whole round.
+
+    An etcd waiter watches from a revision that has passed, and the server catches such watches up every
+    100 ms (`syncWatchersLoop`). So a contender that has to wait gets about ten turns a second at most.
     """
     rounds: list[dict[str, dict[str, float]]] = []
     with both_sides(stage, "lock") as sides:
@@ -49,15 +54,16 @@ def measure(stage: Stage) -> Measured:
             rounds.append({which: {} for which in sides})
             for count in _CONTENDERS:
                 for which, side in sides.items():
-                    figures = asyncio.run(_contend(side, count, stage.seconds))
+                    figures = asyncio.run(contend(side, count, stage.seconds))
                     rounds[-1][which] |= {f"of_{count}_{name}": value for name, value in figures.items()}
             tell("lock", number, stage.rounds, rounds[-1])
     meaning = "against etcd, holders a second with 10 contenders"
     return Measured("lock", meaning, tuple(rounds), rate_ratio("of_10_holders_per_s"), Etcd.name)
 
 
-async def _contend(side: Side, count: int, seconds: float) -> dict[str, float]:
+async def contend(side: Side, count: int, seconds: float) -> dict[str, float]:
     is_held = False
+    taken_s: list[float] = []
 
     async def take_turn(contender: Contender) -> None:
         nonlocal is_held
@@ -65,6 +71,7 @@ async def _contend(side: Side, count: int, seconds: float) -> dict[str, float]:
             if is_held:
                 raise LoadFailed(f"{side.name} gave the lock to two holders")
             is_held = True
+            taken_s.append(time.perf_counter())
             await asyncio.sleep(0)
             is_held = False
 
@@ -76,9 +83,10 @@ async def _contend(side: Side, count: int, seconds: float) -> dict[str, float]:
         return turns
 
     assert isinstance(side, Neumann | Etcd)
-    connect = (
-        partial(_ours, side.contact) if isinstance(side, Neumann) else partial(_etcds, _leader_url(side))
-    )
+    if isinstance(side, Neumann):
+        connect = partial(_ours, side.address(side.leader()))
+    else:
+        connect = partial(_etcds, _leader_url(side))
     async with AsyncExitStack() as stack:
         contenders = [await stack.enter_async_context(connect()) for _ in range(count)]
         await asyncio.gather(*map(take_turn, contenders))
@@ -86,6 +94,7 @@ async def _contend(side: Side, count: int, seconds: float) -> dict[str, float]:
         holders = sum(await asyncio.gather(*map(take_turns, contenders)))
         return {
             "holders_per_s": holders / (time.perf_counter() - start_s),
+            "median_handover_ms": 1000 * statistics.median(b - a for a, b in pairwise(taken_s[count:])),
             "server_cpu_ms_per_holder": (side.cpu_seconds() - cpu_s) * 1000 / holders,
             "entries_per_holder": (await contenders[0].log_index() - first_index) / holders,
         }

@@ -30,7 +30,7 @@ class Etcd(Server):
         binary = require("etcd", "etcd-server")
         ports = free_ports(6)
         self.client_ports = ports[:3]
-        peers = [f"http://127.0.0.1:{port}" for port in ports[3:]]
+        peers = [f"http://{self._advertised(port)}" for port in ports[3:]]
         members = ",".join(f"e{number}={url}" for number, url in enumerate(peers))
         self.processes: list[Process] = []
         self._commands: list[tuple[list[str | Path], Path]] = []
@@ -43,7 +43,7 @@ class Etcd(Server):
                 "data-dir": str(directory / "data"),
                 "listen-client-urls": client,
                 "advertise-client-urls": client,
-                "listen-peer-urls": peers[number],
+                "listen-peer-urls": f"http://127.0.0.1:{ports[3 + number]}",
                 "initial-advertise-peer-urls": peers[number],
                 "initial-cluster": members,
                 "log-level": "error",
@@ -52,6 +52,10 @@ class Etcd(Server):
             words = [word for name, value in flags.items() for word in (f"--{name}", value)]
             self._commands.append(([binary, *words], directory / "log"))
             self.processes.append(Process(f"e{number}", *self._commands[number]))
+
+    def _advertised(self, port: int) -> str:
+        """The address at which the other members reach this port."""
+        return f"127.0.0.1:{port}"
 
     def __enter__(self) -> Self:
         try:

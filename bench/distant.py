@@ -1,0 +1,161 @@
+"""Latencies of puts, gets, watches and locks, with round trips of 2 and 60 ms between the nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import random
+import statistics
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import aiohttp
+
+from bench import lock
+from bench.harness.compare import both_sides
+from bench.harness.etcd import Etcd
+from bench.harness.load import LoadFailed
+from bench.harness.measured import Measured, tell
+from bench.harness.neumann import Neumann
+from bench.harness.side import Side
+from bench.harness.stage import OURS, THEIRS, Stage
+from tests.support.distant import Links
+
+_ROUND_TRIPS_MS = (2, 60)
+_CLIENTS = 8
+_CONTENDERS = 4
+_KEY, _VALUE = "distant", "v" * 100
+_SHARE_OF_ROUND = 0.4
+"""Each figure takes this part of a round's time, because a round has ten of them."""
+_PAUSE_S = 0.12
+"""Before each request, a client waits for a random time up to this, so that the clients are independent."""
+_RATIOS = {
+    "put": "one client's put",
+    "concurrent_put": f"a put with {_CLIENTS} clients",
+    "get": "a linearizable get",
+    "watch": "from a put to its event on a follower",
+    "handover": f"a lock's handover among {_CONTENDERS}",
+}
+
+
+class Request(NamedTuple):
+    method: str
+    url: str
+    body: object = None
+
+
+class Api(NamedTuple):
+    """A put and a get on the leader, and a watch on a follower, whose events contain `event`."""
+
+    put: Request
+    get: Request
+    watch: Request
+    event: bytes
+
+
+def measure(stage: Stage) -> Measured:
+    """The nodes reach each other through a relay that delays their bytes. Clients have no distance, and use
+    HTTP, except for neumann's lock. The relay does not model TCP's slow start or packet loss."""
+    links = Links()
+
+    class DistantNeumann(Neumann):
+        def __init__(self, stage: Stage, root: Path) -> None:
+            super().__init__(stage, root)
+            links.connect(self._cluster, {})
+
+    class DistantEtcd(Etcd):
+        def _advertised(self, port: int) -> str:
+            return links.add(port)
+
+    rounds: list[dict[str, dict[str, float]]] = []
+    with links, both_sides(stage, "distant", DistantEtcd, DistantNeumann) as sides:
+        for number in range(1, stage.rounds + 1):
+            one: dict[str, dict[str, float]] = {which: {} for which in sides}
+            for ms in _ROUND_TRIPS_MS:
+                links.set(ms / 1000)
+                times = {which: asyncio.run(_times(side, stage)) for which, side in sides.items()}
+                for name in _RATIOS:
+                    for which in sides:
+                        one[which][f"at_{ms}_{name}_ms"] = 1000 * times[which][name]
+                    if sides.keys() == {OURS, THEIRS}:
+                        one[OURS][f"at_{ms}_{name}_ratio"] = times[THEIRS][name] / times[OURS][name]
+            rounds.append(one)
+            tell("distant", number, stage.rounds, one)
+    meanings = {
+        f"at_{ms}_{name}_ratio": f"against etcd at {ms} ms, {meaning}"
+        for ms in _ROUND_TRIPS_MS
+        for name, meaning in _RATIOS.items()
+    }
+    return Measured.of_ratios("distant", meanings, rounds, Etcd.name)
+
+
+async def _times(side: Side, stage: Stage) -> dict[str, float]:
+    """The median seconds of each operation."""
+    assert isinstance(side, Neumann | Etcd)
+    api = _our_api(side) if isinstance(side, Neumann) else _etcds_api(side)
+    seconds = stage.seconds * _SHARE_OF_ROUND
+
+    async def begin(request: Request) -> aiohttp.ClientResponse:
+        response = await session.request(request.method, request.url, json=request.body)
+        if response.status != 200:
+            raise LoadFailed(
+                f"{request.method} {request.url}: {response.status} {await response.text():.200}"
+            )
+        return response
+
+    async def call(request: Request) -> None:
+        await (await begin(request)).read()
+
+    async def put_and_watch() -> None:
+        await call(api.put)
+        async for line in events.content:
+            if api.event in line:
+                return
+        raise LoadFailed(f"{side.name} has ended the watch")
+
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(sock_read=30)) as session:
+        times = {
+            "put": await _median_s(lambda: call(api.put), seconds),
+            "concurrent_put": await _median_s(lambda: call(api.put), seconds, _CLIENTS),
+            "get": await _median_s(lambda: call(api.get), seconds),
+        }
+        async with await begin(api.watch) as events:
+            times["watch"] = await _median_s(put_and_watch, seconds)
+    return times | {"handover": (await lock.contend(side, _CONTENDERS, seconds))["median_handover_ms"] / 1000}
+
+
+async def _median_s(operation: Callable[[], Awaitable[None]], seconds: float, clients: int = 1) -> float:
+    times: list[float] = []
+    end_s = time.perf_counter() + seconds
+
+    async def client() -> None:
+        while not times or time.perf_counter() < end_s:
+            await asyncio.sleep(random.uniform(0, _PAUSE_S))
+            began_s = time.perf_counter()
+            await operation()
+            times.append(time.perf_counter() - began_s)
+
+    await asyncio.gather(*(client() for _ in range(clients)))
+    return statistics.median(times)
+
+
+def _our_api(side: Neumann) -> Api:
+    leader = side.leader()
+    follower = next(node_id for node_id in side.node_ids if node_id != leader)
+    row = f"http://{side.http_address(leader)}/kv/bench/{_KEY}"
+    watch = Request("GET", f"http://{side.http_address(follower)}/kv/bench?watch=true")
+    return Api(Request("PUT", row, _VALUE), Request("GET", row), watch, _KEY.encode())
+
+
+def _etcds_api(side: Etcd) -> Api:
+    number = side.leader_number()
+    leader, follower = (f"http://127.0.0.1:{side.client_ports[one]}/v3" for one in (number, number - 1))
+    key, value = (base64.b64encode(text.encode()).decode() for text in (_KEY, _VALUE))
+    return Api(
+        Request("POST", f"{leader}/kv/put", {"key": key, "value": value}),
+        Request("POST", f"{leader}/kv/range", {"key": key}),
+        Request("POST", f"{follower}/watch", {"create_request": {"key": key}}),
+        b'"events"',
+    )
