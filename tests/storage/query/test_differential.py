@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import random
+import re
 from collections import Counter
 from pathlib import Path
 
@@ -478,6 +479,12 @@ def report(rng):
     )
 
 
+def compares_text_with_number(peer, sql):
+    """For a statement of `report`."""
+    compared = re.search(r"x\.(\w) (?:[=<>]+ |IN \((?:'\w+', )?)\d", sql)
+    return bool(compared) and ("text",) in list(peer.execute(f"SELECT typeof({compared[1]}) FROM cities"))
+
+
 @pytest.mark.parametrize("seed", range(8))
 def test_aged_tables(tmp_path, seed):
     """If an odd text or float changes how the integers of its field compare, there is a warning."""
@@ -494,7 +501,7 @@ def test_aged_tables(tmp_path, seed):
         result = run_query(view, sql)
         assert Counter(result.rows) == Counter(peer.execute(sql)), sql
         if odd is None or "x.a" not in sql:
-            assert not warnings_of(result), sql
+            assert len(warnings_of(result)) == compares_text_with_number(peer, sql), sql
         elif Counter(result.rows) != Counter(numeric.execute(sql)):
             assert warnings_of(result), sql
 
