@@ -12,7 +12,6 @@ import http.client
 import os
 import shutil
 import socket
-import socketserver
 import threading
 import time
 import uuid
@@ -25,7 +24,7 @@ from typing import Any, NamedTuple
 
 from tests.support import remotes
 from tests.support.cluster import Cluster, Member
-from tests.support.ports import first_readable
+from tests.support.relay import Direction, Relay
 
 PLACES = ("directory", "host", "store")
 EVENTS = {
@@ -63,14 +62,12 @@ class Place(NamedTuple):
     outage: Callable[[Random], contextlib.AbstractContextManager[None]]
 
 
-class Link(socketserver.ThreadingTCPServer):
-    """A proxy on loopback that delays each response. In an outage it drops connections, or lets them hang."""
-
-    daemon_threads = True
+class Link(Relay):
+    """A relay that delays each response. In an outage it drops connections, or lets them hang."""
 
     def __init__(self, port: int) -> None:
-        super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
-        self._port = port
+        super().__init__(port, down=Direction(LATENCY_S))
+        self._hanging: set[socket.socket] = set()
         self._outage = ""
 
     @contextlib.contextmanager
@@ -79,20 +76,12 @@ class Link(socketserver.ThreadingTCPServer):
         yield
         self._outage = ""
 
-    def finish_request(self, client, _address) -> None:
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self._port)) as server:
-            for one in (client, server):
-                one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            last = client
-            while (source := first_readable(client, server)) and (data := source.recv(1 << 16)):
-                if outage := self._outage:
-                    while outage == "hang" and client.recv(1 << 16):
-                        pass  # also after the outage, until the client gives up
-                    return
-                if source is server and last is client:
-                    time.sleep(LATENCY_S)
-                (server if source is client else client).sendall(data)
-                last = source
+    def passes(self, source: socket.socket, direction: Direction) -> bool:
+        if self._outage == "hang":
+            self._hanging.add(source)  # also after the outage, until the client gives up
+        if self._outage == "drop" and source not in self._hanging:
+            raise ConnectionResetError
+        return source not in self._hanging
 
 
 @contextlib.contextmanager
@@ -114,12 +103,9 @@ def place(kind: str, root: Path) -> Iterator[Place]:
             yield Place(f"{remotes.ALIAS}:{root}/backups", host.environ, unmount)
     else:
         with remotes.store() as store, Link(store.port) as link:
-            threading.Thread(target=link.serve_forever, daemon=True).start()
-            environ = remotes.Store(link.server_address[1]).environ
-            try:
-                yield Place(f"s3://{remotes.BUCKET}/{uuid.uuid4()}", environ, link.outage)
-            finally:
-                link.shutdown()
+            yield Place(
+                f"s3://{remotes.BUCKET}/{uuid.uuid4()}", remotes.Store(link.port).environ, link.outage
+            )
 
 
 @contextlib.contextmanager
