@@ -47,7 +47,8 @@ class Storage:
     """The objects by key, and the faults. Change any field to act from outside.
 
     `is_down` is an outage. `is_mounted` False makes the location itself disappear. With `random`, each
-    request fails with the probability `fault_rate`. `on_request` is called before each request.
+    request fails with the probability `fault_rate`. `on_request` is called before each request, and
+    `on_transfer` with the size of the data that goes "up" or "down".
 
     Hard links are keys with the very same bytes object. `bad_sectors` has such objects, each with an offset
     that gives EIO. Reads of the `garbled` keys have a wrong bit, although the stored bytes are right. A write
@@ -66,6 +67,7 @@ class Storage:
     random: Random | None = None
     fault_rate: float = 0.0
     on_request: Callable[[Operation, str], None] | None = None
+    on_transfer: Callable[[str, int], None] | None = None
     requests: Counter[Operation] = field(default_factory=Counter)
     reads: Counter[str] = field(default_factory=Counter)
     late: list[Callable[[], object]] = field(default_factory=list)
@@ -180,19 +182,19 @@ class MemoryBackend(Backend):
         return self._get(key, slice(offset, offset + length))
 
     def create(self, key: str, data: bytes) -> None:
-        self._put(key, lambda held: data if held is None else taken(self.path(key)))
+        self._put(key, data, lambda held: data if held is None else taken(self.path(key)))
 
     def write(self, key: str, data: bytes) -> None:
-        self._put(key, lambda held: data)
+        self._put(key, data, lambda held: data)
 
     def replace(self, key: str, data: bytes, old: Stored) -> None:
         error = taken(self.path(key))
-        self._put(key, lambda held: data if held is not None and _tag(held) == old.tag else error)
+        self._put(key, data, lambda held: data if held is not None and _tag(held) == old.tag else error)
 
     def append(self, key: str, data: bytes, offset: int) -> None:
         assert self.capabilities.append or not offset
         size, error = offset or None, concurrent_writer(self.path(key))
-        self._put(key, lambda held: (held or b"") + data if (held and len(held)) == size else error)
+        self._put(key, data, lambda held: (held or b"") + data if (held and len(held)) == size else error)
 
     def upload(self, key: str) -> _Upload:
         return _Upload(self, key)
@@ -248,9 +250,12 @@ class MemoryBackend(Backend):
                 raise OSError(errno.EIO, "Input/output error", self.path(key))
             return (_flipped(data, len(data) // 2) if full in self.storage.garbled else data)[part]
 
-        return self.storage.request("get", full, content)
+        received = self.storage.request("get", full, content)
+        if self.storage.on_transfer is not None:
+            self.storage.on_transfer("down", len(received))
+        return received
 
-    def _put(self, key: str, change: Callable[[bytes | None], bytes | Exception]) -> None:
+    def _put(self, key: str, data: bytes, change: Callable[[bytes | None], bytes | Exception]) -> None:
         full = self._key(key)
 
         def put() -> None:
@@ -264,6 +269,8 @@ class MemoryBackend(Backend):
             self.storage.unreadable.discard(full)
             self.storage.cold.discard(full)
 
+        if self.storage.on_transfer is not None and all(data is not one for one in self._visible().values()):
+            self.storage.on_transfer("up", len(data))  # a hard link sends nothing
         self.storage.request("put", full, put)
 
 

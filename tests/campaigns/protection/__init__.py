@@ -7,5 +7,7 @@ no probe or check could have seen yet.
 
 Live: once faults stop, the cluster returns to SAFE. An operator acts only on a printed remedy.
 
+Patient: on a slow link, a node does not keep repeating a transfer that makes progress (`link.py`).
+
 `lasting.py` adds damage that stays, and judges everything that the repository lists: see `properties.py`.
 """

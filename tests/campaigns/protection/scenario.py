@@ -16,12 +16,14 @@ from neumann.format import names
 from neumann.format.status import Status
 from neumann.node import status as node_status
 from neumann.node.protection.report import LAG_S_MAX
-from tests.campaigns.protection.world import DAY_S, HANG_S, Host, World
+from tests.campaigns.protection.link import HANG_S
+from tests.campaigns.protection.world import DAY_S, Host, World
 from tests.campaigns.sim import merges
 from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sim.loop import ProcessDied, SimLoop, current_process
 from tests.campaigns.sim.net import Network
 from tests.campaigns.sim.trace import Trace
+from tests.support.relay import MBIT
 
 FAULTS = (
     *("errors", "outage", "blackout", "denied", "unmounted"),
@@ -76,6 +78,15 @@ class Scenario:
         for task in tasks:
             task.cancel()
 
+    def draw_bandwidth(self, random):
+        """Half of the links are slow. Large writes then join the faults, unless one is tested alone."""
+        if random.random() < 0.5:
+            up, down = random.choice(((1, 1), (1, 4), (2, 1), (5, 20)))
+            self.world.link.bytes_per_s = {"up": up * MBIT, "down": down * MBIT}
+            self.world.note("slow links", up, down)
+            if len(self.faults) > 1:
+                self.faults = [*self.faults, "bulk"]
+
     async def raising(self, tasks, work):
         """Wait for `work`, but fail as soon as one of the endless tasks does."""
         done, _ = await asyncio.wait([asyncio.ensure_future(work), *tasks], return_when="FIRST_COMPLETED")
@@ -115,6 +126,7 @@ class Scenario:
         reason = ""
         while True:
             await self.sleep(0.05, 1.0)
+            assert not self.world.link.needless_repeats, "a slow transfer was taken for a hung one"
             if (status := await self.status()) is None:
                 continue
             if reason != (reason := re.sub(r"\d+ s", "N s", status.reason)):
@@ -234,6 +246,11 @@ class Scenario:
         self.world.link.is_black = True
         await self.sleep(0.1, HANG_S / 2)
         self.world.link.is_black = False
+
+    async def bulk(self):
+        for _ in range(self.random.randint(1, 3)):
+            await self.world.write_large(self.random.randint(100_000, 1_000_000))
+        await self.sleep(0, 20)
 
     async def denied(self):
         self.world.storage.denied = {self.random.choice(("delete", "delete", "put", "list", "get"))}
@@ -378,12 +395,15 @@ def new_key_file(directory):
     return f"{directory}/key"
 
 
-def simulate(seed, key_file="", faults=None, kind=Scenario, *, with_merges=False):
+def simulate(seed, key_file="", faults=None, kind=Scenario, *, with_merges=False, with_bandwidth=False):
     """Run one seed and return its World. An AssertionError has the last events as a note.
 
-    `with_merges` is for runs that rely neither on the events of a certain seed nor on long-lived files."""
+    `with_merges` and `with_bandwidth` are for runs that rely neither on the events of a certain seed nor on
+    long-lived files."""
     with SimLoop() as loop:
         scenario = kind(loop, seed, key_file, faults)
+        if with_bandwidth:
+            scenario.draw_bandwidth(Random(f"{seed}/bandwidth"))
         try:
             loop.run(scenario.run_with_merges(seed) if with_merges else scenario.run())
         except Exception as error:
