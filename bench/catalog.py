@@ -62,6 +62,7 @@ GROUPS = {
     "the storage engine": ("scan", "merge", "write_amplification", "index_memory"),
     "repositories and repairs": (
         "s3_requests",
+        "slow_link",
         "delete_markers",
         "archive_lag",
         "rpo",

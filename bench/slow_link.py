@@ -1,0 +1,127 @@
+"""The time and the bytes that it takes to protect an import over a slow link, to S3 and over ssh."""
+
+# Each case has its own node, server and link. All run at the same time, because they wait for their links.
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import neumann.sync
+from bench.harness.load import LoadFailed
+from bench.harness.measured import Measured, growth, progress
+from bench.harness.s3_node import TIMEOUT_S, S3Node
+from bench.harness.stage import OURS, Stage
+from tests.support import remotes
+from tests.support.cluster import BIN, Cluster, CommandFailed, must
+from tests.support.relay import MBIT, Direction, Relay
+
+_DELAY_S = 0.015
+_ROW_BYTES, _ROWS_PER_MB = 10_000, 100
+
+
+class Case(NamedTuple):
+    """`restores`: a backup, its check, an off-site copy and a restore follow, on the same link."""
+
+    backend: str
+    up_mbit: int
+    down_mbit: int
+    megabytes: int
+    restores: bool = False
+
+
+_CASES = (
+    Case("s3", 5, 20, 70),
+    Case("ssh", 5, 20, 70),
+    Case("s3", 1, 1, 8, restores=True),
+    Case("ssh", 1, 1, 8, restores=True),
+)
+
+
+def measure(stage: Stage) -> Measured:
+    cases = [case._replace(megabytes=case.megabytes // 8) for case in _CASES] if stage.quick else _CASES
+    with ThreadPoolExecutor(len(cases)) as pool:
+        runs = [pool.submit(_run, stage.root / "slow_link", case) for case in cases]
+        figures = {name: value for run in runs for name, value in run.result().items()}
+    meaning = "the time that the rows alone need at 5 Mbit/s, until they are protected in S3"
+    ratio = growth("s3_5mbit_protect_s", "s3_5mbit_rows_alone_s")
+    return Measured("slow_link", meaning, ({OURS: figures},), ratio)
+
+
+def _run(root: Path, case: Case) -> dict[str, float]:
+    name = f"{case.backend}_{case.up_mbit}mbit"
+    up, down = Direction(_DELAY_S, case.up_mbit * MBIT), Direction(_DELAY_S, case.down_mbit * MBIT)
+    figures = {f"{name}_rows_alone_s": case.megabytes * 1e6 / up.bytes_per_s}
+
+    def counters() -> dict[str, float]:
+        return {"s": time.monotonic(), "up_mb": up.carried_bytes / 1e6, "down_mb": down.carried_bytes / 1e6}
+
+    def step(what: str, work: Callable[[], object]) -> None:
+        before = counters()
+        try:
+            work()
+        except (neumann.NeumannError, CommandFailed) as error:
+            raise LoadFailed(f"{name}, {what}: {error}") from error
+        spent = {f"{name}_{what}_{unit}": value - before[unit] for unit, value in counters().items()}
+        progress("slow_link: " + ", ".join(f"{figure} {value:.1f}" for figure, value in spent.items()))
+        figures.update(spent)
+
+    with (
+        _remote(case.backend, root / name / "remote", up, down) as (location, environ),
+        Cluster(root / name, ["n1"], {"backup": {"protect": f"{location}/repo"}}) as cluster,
+    ):
+        node = S3Node(cluster, environ)
+        node.start("--bootstrap")
+        node.back_up()  # Otherwise the first backup would copy a random part of the rows meanwhile.
+        step("protect", lambda: _protect(node, case.megabytes))
+        step("archive", lambda: _archive(node))
+        _protect(node, 1)  # A restarted node reads the end of its log from the repository.
+        step("restart", lambda: _restart(node))
+        if case.restores:
+            step("backup", node.back_up)
+            cluster.stop()
+            copy = [str(BIN / "neumann-admin"), "backup-copy", f"{location}/copy"]
+            step("copy", lambda: must(copy, {**environ, **cluster.members[0].environ}, TIMEOUT_S))
+            step("restore", lambda: node.restore(root / name / "restored"))
+    return figures
+
+
+def _protect(node: S3Node, megabytes: int) -> None:
+    """Write rows that do not compress, and wait until the repository has them."""
+    with neumann.sync.connect(node.cluster.contact, timeout_s=TIMEOUT_S, **node.cluster.access) as db:
+        for batch in range(megabytes):
+            db.batch([neumann.Put("t", f"{batch}/{n}", os.urandom(_ROW_BYTES)) for n in range(_ROWS_PER_MB)])
+        db.put("t", "last", megabytes)
+        db.wait_protected(TIMEOUT_S)
+
+
+def _archive(node: S3Node) -> None:
+    """Wait until the rest of the log is in sealed segments too, so that all its bytes are counted."""
+    path, inputs = "/admin/archive/flush", {"timeout_s": TIMEOUT_S}
+    response = node.cluster.members[0].request("POST", path, inputs, TIMEOUT_S)
+    if response.status != 200:
+        raise CommandFailed(f"POST {path}: {response.body}")
+
+
+def _restart(node: S3Node) -> None:
+    node.cluster.members[0].kill()
+    node.start()
+    _protect(node, 0)
+
+
+@contextmanager
+def _remote(kind: str, root: Path, up: Direction, down: Direction) -> Iterator[tuple[str, Mapping[str, str]]]:
+    """A location for repositories, and the environment in which this link leads there."""
+    root.mkdir(parents=True)
+    if kind == "s3":
+        with remotes.store() as store, Relay(store.port, up, down) as relay:
+            yield f"s3://{remotes.BUCKET}", remotes.Store(relay.port).environ
+    else:
+        with remotes.ssh_host(root) as host, Relay(host.port, up, down) as relay:
+            command = f"ssh -F {host.config} -p {relay.port} -o HostKeyAlias=[127.0.0.1]:{host.port}"
+            yield f"{remotes.ALIAS}:{root}", {"NEUMANN_SSH": command}
