@@ -18,6 +18,7 @@ from bench.harness.compare import Result
 from bench.harness.load import LoadFailed, Missing
 from bench.harness.machine import describe
 from bench.harness.measured import Measured
+from bench.harness.peak_memory import COMBINATIONS
 from bench.harness.stage import OURS, THEIRS, Stage
 from tests.released.releases import RELEASED
 from tests.support.environment import isolate
@@ -48,7 +49,13 @@ def arguments(known: dict[str, Benchmark]) -> argparse.Namespace:
     )
     parser.add_argument("--large", action="store_true", help="the largest stores too: minutes more, and disk")
     parser.add_argument(
-        "--megabytes", type=int, metavar="N", help="the size of store_size, aged_store and small_volume"
+        "--megabytes",
+        type=int,
+        metavar="N",
+        help="the size of store_size, aged_store, small_volume and memory",
+    )
+    parser.add_argument(
+        "--combination", choices=COMBINATIONS, help="for memory: only these values and this repository"
     )
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep and reuse busy_store's repositories")
     parser.add_argument("--prepare", action="store_true", help="with --keep: only create them")
@@ -104,6 +111,7 @@ def main() -> int:
         options.keep and options.keep.resolve(),
         options.prepare,
         options.against,
+        options.combination,
     )
     try:
         machine = describe(root)

@@ -1,4 +1,4 @@
-"""Resident size of a server with 100,000 and with 5,000,000 rows under the same load: it should be flat."""
+"""Peak memory of a protected server and its helpers, and resident size by the number of rows."""
 
 from __future__ import annotations
 
@@ -7,27 +7,43 @@ import random
 from pathlib import Path
 
 import neumann
-from bench.harness import filled
-from bench.harness.measured import Measured, Round, growth, progress, tell
+from bench.harness import filled, peak_memory
+from bench.harness.measured import Measured, progress
 from bench.harness.stage import OURS, Stage
 from tests.support.cluster import Cluster
 
+_PEAK_MIB_MAX = 480
+"""It leaves some of the 512 MiB in docs/guides/sizing.md for code and the page cache."""
+_MEGABYTES, _QUICK_MEGABYTES = (100, 1000), (100,)
 _SIZES = (100_000, 5_000_000)
 _QUICK_SIZES = (100_000, 500_000)
 _GETS, _PUTS, _SCANNED_ROWS, _IN_FLIGHT = 100_000, 50_000, 500_000, 64
 
 
 def measure(stage: Stage) -> Measured:
-    """One round is enough: memory does not depend on the speed of the moment."""
-    sizes = _QUICK_SIZES if stage.quick else _SIZES
-    ours: dict[str, float] = {}
-    for size in sizes:
-        ours |= {f"{name}_at_{size}": mib for name, mib in _load(stage.root / f"memory-{size}", size).items()}
-    one: Round = {OURS: ours}
-    tell("memory", 1, 1, one)
-    ratio = growth(*(f"resident_mib_at_{size}" for size in reversed(sizes)))
-    meaning = f"resident size at {sizes[-1]:,} rows over that at {sizes[0]:,}"
-    return Measured("memory", meaning, (one,), ratio)
+    """One round. The peaks vary with the background jobs that happen to overlap."""
+    ours = _peaks(stage)
+    ours["peak_ratio"] = max(ours.values()) / _PEAK_MIB_MAX
+    meanings = {"peak_ratio": f"the highest peak over the limit of {_PEAK_MIB_MAX} MiB"}
+    if not stage.combination:
+        small, large = _QUICK_SIZES if stage.quick else _SIZES
+        for rows in (small, large):
+            figures = _load(stage.root / f"memory-{rows}", rows)
+            ours |= {f"{name}_at_{rows}": figure for name, figure in figures.items()}
+        ours["growth_ratio"] = ours[f"resident_mib_at_{large}"] / ours[f"resident_mib_at_{small}"]
+        meanings["growth_ratio"] = f"resident size at {large:,} rows over that at {small:,}"
+    return Measured.of_ratios("memory", meanings, [{OURS: ours}], "")
+
+
+def _peaks(stage: Stage) -> dict[str, float]:
+    default_sizes = _QUICK_MEGABYTES if stage.quick else _MEGABYTES
+    figures: dict[str, float] = {}
+    for megabytes in (stage.megabytes,) if stage.megabytes else default_sizes:
+        for combination in (stage.combination,) if stage.combination else peak_memory.COMBINATIONS:
+            name = f"{combination}_{megabytes}".replace("-", "_")
+            peaks = peak_memory.peaks_mib(stage.root / name, combination, megabytes)
+            figures |= {f"{name}_{phase}_mib": peak for phase, peak in peaks.items()}
+    return figures
 
 
 def _load(root: Path, rows: int) -> dict[str, float]:

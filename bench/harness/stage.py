@@ -27,10 +27,12 @@ class Stage:
     large: bool = False
     """Also use the largest stores."""
     megabytes: int | None = None
-    """The size of the store of `store_size`, `aged_store` or `small_volume`, in place of its default."""
+    """The size of `store_size`, `aged_store`, `small_volume` or `memory`, in place of its default."""
     keep: Path | None = None
     """The directory in which `busy_store` keeps its repositories for later runs."""
     prepare: bool = False
     """Only create those repositories."""
     against: str | None = None
     """An earlier release to measure too. In a load on a cluster, it replaces the usual peer."""
+    combination: str | None = None
+    """The only size of values and kind of repository that `memory` measures."""
