@@ -48,6 +48,7 @@ def main() -> None:
         if arguments.explain_start:
             sys.stdout.write(uvloop.run(explain_start(config, bootstrap=arguments.bootstrap)))
         else:
+            daemon.tune_allocator()
             uvloop.run(_serve(config, source, arguments.bootstrap))
     except NeumannError as error:
         _end(error)

@@ -23,7 +23,7 @@ from typing import IO, Any
 import msgpack
 
 from neumann import __version__
-from neumann.env import priority
+from neumann.env import allocator, priority
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Disk
 from neumann.env.parent_death import exit_with_parent
@@ -104,6 +104,9 @@ def main(channel: int, *, is_idle: bool = False) -> None:
     """Serve the socket with the descriptor `channel` until the end of its input.
 
     With `is_idle`, the jobs run at a low priority."""
+    allocator.share_one_heap()
+    if is_idle:  # For the other jobs, speed matters more.
+        allocator.release_large_buffers()
     exit_with_parent(channel)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.disable()

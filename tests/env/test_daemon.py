@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import platform
 import subprocess
 import sys
+
+import pytest
 
 _OLD_CYCLES = """
 import asyncio, gc, weakref
@@ -31,3 +34,29 @@ asyncio.run(asyncio.wait_for(main(), 30))
 def test_reference_cycles_are_collected_without_new_allocations() -> None:
     """Bug: a long-lived connection that closed kept its buffers, because no threshold was ever reached."""
     subprocess.run([sys.executable, "-c", _OLD_CYCLES], check=True)
+
+
+_FREED_BUFFERS = """
+from neumann.env import allocator, daemon
+
+def resident_mib():
+    return int(open("/proc/self/status").read().split("RssAnon:")[1].split()[0]) / 1024
+
+def growth_mib(buffer_bytes, then):
+    before = resident_mib()
+    pairs = [(b"x" * buffer_bytes, b"x" * 100_000) for _ in range(2**25 // buffer_bytes)]
+    cached = [row for _, row in pairs]
+    del pairs
+    then()
+    return resident_mib() - before
+
+daemon.tune_allocator()
+bytes(2**24)  # By default, glibc would take all smaller buffers from its heap after this.
+assert growth_mib(2**23, then=lambda: None) < 16
+assert growth_mib(2**20, then=allocator.trim) < 16
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is tuned")
+def test_freed_buffers_between_cached_rows_return_to_the_kernel() -> None:
+    subprocess.run([sys.executable, "-c", _FREED_BUFFERS], check=True)
