@@ -7,17 +7,19 @@ replaces. A full disk raises DiskFull, any other disk error OSError.
 
 from __future__ import annotations
 
+import contextlib
 import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from neumann.env import Disk
 from neumann.env.files import is_full
+from neumann.env.interfaces import ReadableFile
 from neumann.errors import Corrupt, DiskFull
 from neumann.format import frame as frame_format
 from neumann.format import names
 from neumann.format.command import decode_body
-from neumann.format.frame import Frame, FrameHeader, Kind
+from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
 from neumann.format.manifest import TableRef
 from neumann.storage.machine.apply import Rows, derive_rows
 from neumann.storage.store.memtable import sorted_runs
@@ -30,6 +32,7 @@ FLUSH = "flush"
 FLUSH_FRAMES = "flush_frames"
 MERGE = "merge"
 VERIFY = "verify_tables"
+_READ_BYTES = 1024 * 1024
 
 
 def flush(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
@@ -119,22 +122,31 @@ def _frames(disk: Disk, pieces: Iterable[tuple[str, int, int]], first: int) -> I
     corruption raises Corrupt, with the path."""
     before: FrameHeader | None = None
     for path, offset, length in pieces:
-        file = disk.open(path)
-        try:
-            data = file.pread(length, offset)
-        finally:
-            file.close()
-        position = 0
-        while position < length:
+        position = offset
+        with contextlib.closing(disk.open(path)) as file:
             try:
-                frame = frame_format.decode(data, position)
-                _check_position(before, frame.header, first)
+                for frame in _read_frames(file, offset, offset + length):
+                    _check_position(before, frame.header, first)
+                    yield frame
+                    before = frame.header
+                    position += len(frame.data)
             except Corrupt as error:
-                where = f"{path}, offset {offset + position}"
-                raise Corrupt(f"{where}: {error.message}", detail={"path": path}) from error
-            yield frame
-            before = frame.header
+                raise Corrupt(f"{path}, offset {position}: {error.message}", detail={"path": path}) from error
+
+
+def _read_frames(file: ReadableFile, offset: int, end: int) -> Iterator[Frame]:
+    """In small reads, because the whole log of a flush would take as much memory again as its rows."""
+    data, position = b"", 0
+    while position < len(data) or offset < end:
+        try:
+            frame = frame_format.decode(data, position)
+        except CorruptFrame as error:
+            if error.what != "short" or not (more := file.pread(min(_READ_BYTES, end - offset), offset)):
+                raise
+            data, position, offset = data[position:] + more, 0, offset + len(more)
+        else:
             position += len(frame.data)
+            yield frame
 
 
 def _check_position(before: FrameHeader | None, header: FrameHeader, first: int) -> None:

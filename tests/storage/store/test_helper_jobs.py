@@ -21,6 +21,7 @@ from neumann.format.frame import Kind
 from neumann.format.manifest import TableRef
 from neumann.format.special import Noop
 from neumann.format.table import Columns, encode_block, encode_content
+from neumann.storage.store import helper_jobs
 from neumann.storage.store.helper_jobs import FLUSH, MERGE
 from neumann.storage.store.table_reader import Table
 from neumann.storage.store.table_writer import write_runs
@@ -70,6 +71,22 @@ async def test_flush(tmp_path: Path, jobs: RealJobs) -> None:
         ("t\0b", (b"\x01", 5, 1002)),
         ("t\0c", (b"\x01", 4, 1002)),
     ]
+
+
+@pytest.mark.parametrize("read_bytes", [1, 50, 100])
+def test_frames_may_span_the_reads_of_a_flush(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, read_bytes: int
+) -> None:
+    log = Log(HISTORY.base)
+    for key in "abcde":
+        puts(log, key)
+    params = flush_params(tmp_path, log)
+    expected = helper_jobs.flush(DISK, params)
+    monkeypatch.setattr(helper_jobs, "_READ_BYTES", read_bytes)
+    assert helper_jobs.flush(DISK, params) == expected
+    (tmp_path / "log").write_bytes((tmp_path / "log").read_bytes()[:-1])
+    with pytest.raises(Corrupt):
+        helper_jobs.flush(DISK, params)
 
 
 async def test_a_flush_of_nothing_makes_no_table(tmp_path: Path, jobs: RealJobs) -> None:
