@@ -12,7 +12,7 @@ from typing import IO
 
 from neumann.env.parent_death import on_parent_death
 
-_MEMORY_BYTES = 64 * 1024 * 1024
+_MEMORY_BYTES = 32 * 1024 * 1024
 _PIECE_BYTES = 4 * 1024 * 1024
 _SPILLING_MEMORY_BYTES = 8 * 1024 * 1024
 """A replay needs the memory, and reading the temporary file costs little."""
@@ -55,13 +55,14 @@ def _root() -> str:
 
 
 class Spool:
-    """Keeps downloaded files by name, so that a second read costs no request. It is only a cache.
+    """Keeps downloaded files by name, so that a second read costs no request.
 
     The newest files are in memory. With `spills`, older ones move to an unlinked temporary file while that
-    leaves half of the disk space free. Otherwise they are dropped.
+    leaves half of the disk space free. Otherwise they are dropped, or with `keeps_all` stay in memory.
     """
 
-    def __init__(self, *, spills: bool) -> None:
+    def __init__(self, *, spills: bool, keeps_all: bool = False) -> None:
+        self._keeps_all = keeps_all
         self._spills = spills
         self._memory: dict[str, bytes] = {}
         self._memory_bytes = 0
@@ -99,7 +100,7 @@ class Spool:
     def _is_full(self) -> bool:
         if self._spills:
             return self._memory_bytes > _SPILLING_MEMORY_BYTES
-        return self._memory_bytes > _MEMORY_BYTES and len(self._memory) > 1
+        return not self._keeps_all and self._memory_bytes > _MEMORY_BYTES and len(self._memory) > 1
 
     def _spill(self, name: str, data: bytes) -> None:
         if not self._spills:

@@ -1,19 +1,19 @@
 """Lists an archive and reads its parts, which hold the committed entries of segments that are still open.
 
 The archive may be in use, and a part is removed as soon as its segment is complete. So a catalog first reads
-the parts into memory, and lists the segments after that. If a listed part has vanished, it reads the parts of
+all the parts, and lists the segments after that. If a listed part has vanished, it reads the parts of
 the new listing too. One that stays listed and missing is an error, unless a segment replaces it.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher
-from neumann.env.files import read_file
 from neumann.env.interfaces import Files
+from neumann.env.scratch import Spool
 from neumann.errors import (
     Corrupt,
     NeumannError,
@@ -25,10 +25,45 @@ from neumann.format.ids import Timeline
 _LISTINGS = 3
 
 
+class PartBytes(Mapping[str, bytes]):
+    """The content of parts, by path. Most of it is in a temporary file, because after an import or an outage
+    the parts can be hundreds of megabytes ahead of the segments."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[str, int] = {}
+        self._spool = Spool(spills=True, keeps_all=True)
+
+    def __setitem__(self, path: str, data: bytes) -> None:
+        self._sizes[path] = len(data)
+        if data:
+            self._spool.put(path, data)
+
+    def __getitem__(self, path: str) -> bytes:
+        data = self._spool.get(path) if self._sizes[path] else b""
+        assert data is not None, "this spool drops nothing"
+        return data
+
+    def __contains__(self, path: object) -> bool:
+        return path in self._sizes
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._sizes)
+
+    def __len__(self) -> int:
+        return len(self._sizes)
+
+    def keep_longest(self, vanished: list[str]) -> None:
+        """Several shutdowns may have archived the same open segment. The longest part includes the others,
+        and that may be one which has vanished."""
+        by_size = sorted(self._sizes, key=self._sizes.__getitem__)
+        longest = {part_key(path): path for path in (*by_size, *vanished)}
+        self._sizes = {path: self._sizes.get(path, 0) for path in sorted(longest.values())}
+
+
 class Parts(NamedTuple):
     """The parts of an archive, by path. `data` has b"" for those that are `unread` or `unreadable`."""
 
-    data: dict[str, bytes]
+    data: PartBytes
     unread: set[str]
     """Their headers are known from a cache, so they are read only when their entries are needed."""
     unreadable: dict[str, NeumannError]
@@ -40,8 +75,8 @@ def list_with_parts(
 ) -> tuple[list[str], Parts]:
     """The names in the directory, as listed after its parts were read, and those parts."""
     listed = disk.list(directory) if directory else []
-    parts = Parts({}, set(), {})
-    read: dict[str, bytes] = {}
+    read = PartBytes()
+    parts = Parts(read, set(), {})
     vanished: list[str] = []
     for _ in range(_LISTINGS):
         paths = [f"{directory}/{name}" for name in listed if names.parse_part(name)]
@@ -52,23 +87,20 @@ def list_with_parts(
                 parts.unread.add(path)
                 read[path] = b""
         wanted, vanished = [path for path in paths if path not in read], []
-        for path, data in zip(wanted, prefetcher.each(_read_part, wanted), strict=True):
-            if data is None:
+        prefetcher.announce((path, _listed_bytes(disk, path)) for path in wanted)
+        for path in wanted:
+            try:
+                read[path] = prefetcher.read(path)
+            except FileNotFoundError:  # Usually it has become a segment since the listing.
                 vanished.append(path)
-            elif isinstance(data, Corrupt):
-                parts.unreadable[path], read[path] = data, b""
-            else:
-                read[path] = data
+            except Corrupt as error:
+                parts.unreadable[path], read[path] = error, b""
         if wanted:
             listed = disk.list(directory)
         if not vanished:
             break
-    # Several shutdowns may have archived the same open segment. The longest part includes the others.
-    longest = {part_key(path): (path, data) for path, data in sorted(read.items(), key=lambda p: len(p[1]))}
-    for path in vanished:
-        parts.unreadable[path] = vanished_error(path)
-        longest[part_key(path)] = path, b""
-    parts.data.update(sorted(longest.values()))
+    read.keep_longest(vanished)
+    parts.unreadable.update((path, vanished_error(path)) for path in vanished)
     return listed, parts
 
 
@@ -84,11 +116,8 @@ def vanished_error(path: str) -> Unavailable:
     return Unavailable(f"{path} is listed, but was not found", remedy=remedy)
 
 
-def _read_part(disk: Files, path: str) -> bytes | Corrupt | None:
-    """None if it is missing. Usually it has become a segment since the listing."""
+def _listed_bytes(disk: Files, path: str) -> int:
     try:
-        return read_file(disk, path)
-    except FileNotFoundError:
-        return None
-    except Corrupt as error:
-        return error
+        return disk.stat(path).size_bytes
+    except FileNotFoundError:  # The attempt to read it reports that.
+        return 0
