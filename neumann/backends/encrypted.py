@@ -13,7 +13,7 @@ from __future__ import annotations
 import io
 import os
 import posixpath
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 
 import lz4.frame
@@ -36,7 +36,8 @@ _MAGIC = b"NMNENC01"
 _HEADER_BYTES = len(_MAGIC) + 32
 _TAG_BYTES = 16
 _SEALED_BYTES = CHUNK_BYTES + _TAG_BYTES
-_PIECE_BYTES = 128 * CHUNK_BYTES
+_PIECE_BYTES = 64 * CHUNK_BYTES
+_UNPACKED_BYTES_MAX = 8 * CHUNK_BYTES
 _FIRST_READ_CHUNKS = 4
 """The first read of an object fetches this many chunks, so a typical segment takes one request."""
 
@@ -180,7 +181,7 @@ class EncryptedBackend(Backend):
 
     def _seal(self, key: str, data: bytes) -> bytes:
         sealer = _Sealer(self.keyring.for_writing(), self._identity(key))
-        return sealer.update(self._packed(key, data)) + sealer.finish()
+        return sealer.seal(self._packed(key, data), is_last=True)
 
     def _reader(self, key: str, stored: ReadableFile) -> ReadableFile:
         try:
@@ -209,16 +210,18 @@ class _Sealer:
         self._held = b""
         self._count = 0
 
-    def update(self, data: bytes) -> bytes:
+    def seal(self, data: bytes, *, is_last: bool = False) -> bytes:
+        """The next bytes of the stored object."""
         data = self._held + data
         end = len(data) - len(data) % CHUNK_BYTES
         self._held = data[end:]
-        return b"".join(self._seal(data[at : at + CHUNK_BYTES]) for at in range(0, end, CHUNK_BYTES))
+        sealed = io.BytesIO()  # Joining a list of chunks would need twice the memory.
+        sealed.writelines(self._seal_chunk(data[at : at + CHUNK_BYTES]) for at in range(0, end, CHUNK_BYTES))
+        if is_last:
+            sealed.write(self._seal_chunk(self._held))
+        return sealed.getvalue()
 
-    def finish(self) -> bytes:
-        return self._seal(self._held)
-
-    def _seal(self, chunk: bytes) -> bytes:
+    def _seal_chunk(self, chunk: bytes) -> bytes:
         sealed = self._cipher.encrypt(_nonce(self._count, len(chunk) < CHUNK_BYTES), chunk, None)
         self._count += 1
         return self._header + sealed if self._count == 1 else sealed
@@ -231,11 +234,11 @@ class _SealedUpload:
         self._reader = reader
 
     def write(self, data: bytes) -> None:
-        if sealed := self._sealer.update(data):
+        if sealed := self._sealer.seal(data):
             self._upload.write(sealed)
 
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
-        self._upload.write(self._sealer.finish())
+        self._upload.write(self._sealer.seal(b"", is_last=True))
         self._upload.commit(lambda stored: verify(self._reader(stored)))
 
     def abort(self) -> None:
@@ -272,7 +275,9 @@ class _Decrypted:
                 self._fetch(number, last)
             chunks.append(self._held[number])
         self._held = self._held if len(self._held) <= _FIRST_READ_CHUNKS else {last: chunks[-1]}
-        return b"".join(chunks)[offset - first * CHUNK_BYTES : end - first * CHUNK_BYTES]
+        chunks[-1] = chunks[-1][: end - last * CHUNK_BYTES]  # A slice of the result would copy all of it.
+        chunks[0] = chunks[0][offset - first * CHUNK_BYTES :]
+        return b"".join(chunks)
 
     def close(self) -> None:
         self._stored.close()
@@ -317,21 +322,31 @@ class _Decompressed:
 
     def pread(self, length: int, offset: int) -> bytes:
         if min(offset + length, self.size()) > len(self._data):
-            self._data = self._decompress()
+            if offset and offset + length >= self.size():  # Many threads may read the ends of segments.
+                return self._decompress(offset)
+            self._data = self._decompress(0)
         return self._data[offset : offset + length]
 
-    def _decompress(self) -> bytes:
-        """In pieces, because downloading, decrypting and decompressing each make copies."""
+    def _decompress(self, skipped: int) -> bytes:
+        """All after the first `skipped` bytes. In pieces, because downloading and decrypting make copies."""
         decompressor, plain = lz4.frame.LZ4FrameDecompressor(), io.BytesIO()
         for offset in range(0, self._file.size(), _PIECE_BYTES):
-            plain.write(decompressor.decompress(self._file.pread(_PIECE_BYTES, offset), _PIECE_BYTES))
-            while not (decompressor.eof or decompressor.needs_input):
-                plain.write(decompressor.decompress(b"", _PIECE_BYTES))
+            for piece in _unpack(decompressor, self._file.pread(_PIECE_BYTES, offset)):
+                plain.write(piece[skipped:])
+                skipped = max(0, skipped - len(piece))
         assert decompressor.eof, "an authenticated file is complete"
         return plain.getvalue()
 
     def close(self) -> None:
         self._file.close()
+
+
+def _unpack(decompressor: lz4.frame.LZ4FrameDecompressor, packed: bytes) -> Iterator[bytes]:
+    """In small steps, because the decompressor copies both its input and its output."""
+    for offset in range(0, len(packed), CHUNK_BYTES):
+        yield decompressor.decompress(packed[offset : offset + CHUNK_BYTES], _UNPACKED_BYTES_MAX)
+        while not (decompressor.eof or decompressor.needs_input):
+            yield decompressor.decompress(b"", _UNPACKED_BYTES_MAX)
 
 
 class _Bytes:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, TypeVar
 from neumann.backends.activity import note_received
 from neumann.backends.outages import abandoned
 from neumann.backends.router import parallel_reads
+from neumann.env import priority
 from neumann.env.files import read_file
 from neumann.env.interfaces import Files, ReadableFile
 
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
     from concurrent.futures import Future, ThreadPoolExecutor
 
 BYTES_MAX = 64 * 1024 * 1024
-"""Downloading a file takes up to twice its size."""
 _RESULTS_A_JOB = 16
 """For small work: the first connected threads can continue while the others still connect."""
 T = TypeVar("T")
@@ -36,6 +36,11 @@ def read_each(files: Files, location: str, work: Callable[[Item], T], names: Ite
     """The results of small reads at a location, in order, with as many threads as its backend needs."""
     with contextlib.closing(Prefetcher(files, parallel_reads(files, location))) as prefetcher:
         return list(prefetcher.each(lambda _, name: work(name), names))
+
+
+def _bytes_max() -> int:
+    """Background work shares its memory with a running node, and a restore has all of it."""
+    return BYTES_MAX // 2 if priority.is_lowered() else BYTES_MAX
 
 
 class _NoMemory(Exception):
@@ -56,7 +61,7 @@ class _Allowance:
             file = on_error.enter_context(contextlib.closing(self._files.open(path)))
             size = file.size()
             with self._lock:
-                if self._sizes and sum(self._sizes.values()) + size > BYTES_MAX:
+                if self._sizes and sum(self._sizes.values()) + size > _bytes_max():
                     raise _NoMemory
                 self._sizes[path] = size
             on_error.pop_all()
@@ -136,7 +141,7 @@ class Prefetcher:
         while self._waiting and len(self._fetched) < self._jobs:
             path, size = self._waiting[0]
             held = sum(bytes_ for _, bytes_ in self._fetched.values())
-            if self._fetched and held + size > BYTES_MAX:
+            if self._fetched and held + size > _bytes_max():
                 return
             self._waiting.popleft()
             self._fetched[path] = self._begin(lambda _, one: read_file(self._allowance, one), path), size

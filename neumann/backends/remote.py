@@ -7,7 +7,7 @@ from typing import Any, Protocol
 from neumann.env.interfaces import ReadableFile
 from neumann.errors import Unavailable
 
-_AHEAD_BYTES = 4 * 1024 * 1024
+AHEAD_BYTES = 4 * 1024 * 1024
 
 
 class Ranges(Protocol):
@@ -48,8 +48,9 @@ class RemoteFile:
 class ReadAhead:
     """A remote file. A read that continues the last one also fetches what follows."""
 
-    def __init__(self, file: ReadableFile) -> None:
+    def __init__(self, file: ReadableFile, ahead_bytes: int = AHEAD_BYTES) -> None:
         self._file = file
+        self._ahead_bytes = ahead_bytes
         self._end = -1
         self._held = b""
         self._held_from = 0
@@ -59,7 +60,7 @@ class ReadAhead:
         if begin >= 0 and begin + length <= len(self._held):
             self._end = offset + length
             return self._held[begin : begin + length]
-        more = max(length, _AHEAD_BYTES) if offset == self._end else length
+        more = max(length, self._ahead_bytes) if offset == self._end else length
         self._held, self._held_from = self._file.pread(more, offset), offset
         self._end = offset + length
         return self._held[:length]

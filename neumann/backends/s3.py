@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import io
 import itertools
 import logging
 import re
@@ -488,23 +489,26 @@ class _MultipartUpload:
         self._backend = backend
         self._key = key
         self._part_bytes = part_bytes
-        self._held = bytearray()
+        self._held = io.BytesIO()  # Unlike a bytearray, it becomes bytes without a copy.
         self._id = ""
         self._parts: list[dict[str, Any]] = []
 
     def write(self, data: bytes) -> None:
-        self._held += data
-        while len(self._held) >= self._part_bytes:
-            self._send_part()
+        rest = memoryview(data)
+        while rest:
+            taken = self._held.write(rest[: self._part_bytes - self._held.tell()])
+            rest = rest[taken:]
+            if self._held.tell() == self._part_bytes:
+                self._send_part()
 
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
         if self._id:
-            if self._held:
+            if self._held.tell():
                 self._send_part()
             self._object_request("complete_multipart_upload", MultipartUpload={"Parts": self._parts})
             self._id = ""
         else:
-            self._backend.write(self._key, bytes(self._held))
+            self._backend.write(self._key, self._take_held())
         try:
             verify(self._backend.open(self._key))
         except FileNotFoundError as error:
@@ -514,10 +518,13 @@ class _MultipartUpload:
         if self._id:
             self._object_request("abort_multipart_upload")
 
+    def _take_held(self) -> bytes:
+        held, self._held = self._held, io.BytesIO()
+        return held.getvalue()
+
     def _send_part(self) -> None:
         self._id = self._id or self._backend._object_request("create_multipart_upload", self._key)["UploadId"]
-        data, number = bytes(self._held[: self._part_bytes]), len(self._parts) + 1
-        del self._held[: self._part_bytes]
+        data, number = self._take_held(), len(self._parts) + 1
         sent = self._object_request("upload_part", Body=data, ContentMD5=_md5(data), PartNumber=number)
         self._parts.append({"PartNumber": number, "ETag": sent["ETag"]})
 
@@ -543,13 +550,13 @@ def _kind_of(operation: str, status: int, code: str) -> type[Unavailable]:
 def _receive(body: Any) -> bytes:
     """The body of a response. It is read in pieces, so that a slow download shows its progress. A read waits
     for its whole piece, and small ones cost CPU time, so their size follows the rate."""
-    pieces, received, size, started_s = [], 0, 0, time.monotonic()
+    received = io.BytesIO()  # Joining a list of pieces would need twice the memory.
+    size, started_s = 0, time.monotonic()
     while piece := body.read(min(max(size, _PIECE_BYTES_MIN), _PIECE_BYTES_MAX)):
-        pieces.append(piece)
+        received.write(piece)
         note_received()
-        received += len(piece)
-        size = int(received * _PIECE_S / max(_PIECE_S, time.monotonic() - started_s))
-    return b"".join(pieces)
+        size = int(received.tell() * _PIECE_S / max(_PIECE_S, time.monotonic() - started_s))
+    return received.getvalue()
 
 
 def _entry(listed: dict[str, Any]) -> Entry:

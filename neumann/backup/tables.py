@@ -21,7 +21,7 @@ from neumann.format.manifest import TableRef
 from neumann.storage.snapshot.publish import table_path
 from neumann.storage.store.table_reader import BorrowedFile, Table
 
-PART_BYTES = 16 * 1024 * 1024
+PART_BYTES = 4 * 1024 * 1024
 _READ_BACK_TRIES = 3
 """Another writer may replace the object while it is read, and with encryption its bytes differ."""
 Moved = Callable[[int], None]

@@ -9,8 +9,10 @@ from itertools import islice
 from operator import ge
 from typing import Any, NamedTuple
 
+from neumann.backends.remote import AHEAD_BYTES, ReadAhead
+from neumann.backends.router import is_plain_file, open_exact
 from neumann.env import helpers
-from neumann.env.interfaces import Disk, Files
+from neumann.env.interfaces import Disk, Files, ReadableFile
 from neumann.errors import Corrupt
 from neumann.format import table as table_format
 from neumann.format.checksum import DIGEST_BYTES
@@ -22,6 +24,8 @@ from neumann.storage.store.merge import BLOCKS_PER_READ, merge
 from neumann.storage.store.table_reader import Table
 
 _SMALL_BLOCK_BYTES = 128 * 1024
+_AHEAD_BYTES_TOTAL = 32 * 1024 * 1024
+"""All table files are read at once, and a backup during an import can have a hundred of them."""
 HELPED_ROWS = 200_000
 """A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
 COUNT = "count_content"
@@ -34,14 +38,28 @@ class ContentSummary(NamedTuple):
     digest: bytes
 
 
+class _SharedReadAhead(NamedTuple):
+    """Opens `file_count` files. Remote ones divide the memory for reading ahead among them."""
+
+    files: Files
+    file_count: int
+
+    def open(self, path: str) -> ReadableFile:
+        if is_plain_file(self.files, path):
+            return self.files.open(path)
+        ahead_bytes = min(AHEAD_BYTES, _AHEAD_BYTES_TOTAL // self.file_count)
+        return ReadAhead(open_exact(self.files, path), ahead_bytes)
+
+
 def read_content(
     disk: Files, directory: str, manifest: Manifest, copies: Mapping[TableRef, str] | None = None
 ) -> ContentSummary:
     """Read every row of a stopped state, and verify every byte of its tables. `copies` has other paths at
     which to read some of them."""
     elsewhere = copies or {}
+    opener = _SharedReadAhead(disk, len(manifest.tables))
     tables = [
-        Table(disk, elsewhere.get(ref) or table_path(disk, directory, ref.digest), ref)
+        Table(opener, elsewhere.get(ref) or table_path(disk, directory, ref.digest), ref)
         for ref in manifest.tables
     ]
     if sum(ref.rows for ref in manifest.tables) < HELPED_ROWS or not helpers.useful_count(disk):

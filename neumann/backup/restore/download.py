@@ -24,9 +24,9 @@ from neumann.progress import Progress, no_progress
 from neumann.storage.snapshot.publish import table_path
 from neumann.storage.store.table_reader import BorrowedFile, Table
 
-RANGE_BYTES = 8 * 1024 * 1024
+RANGE_BYTES = 4 * 1024 * 1024
 _RANGES_IN_FLIGHT = 8
-_RANGES_PER_SYNC = 8
+_RANGES_PER_SYNC = 16
 """The disk writes during the download, which leaves little for the last fsync."""
 _INDEX_SHARE = 100
 """The index at the end of a table file is normally smaller than this fraction of it."""
