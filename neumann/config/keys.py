@@ -112,7 +112,7 @@ class WalConfig:
     """[wal]: the log and its archive. An archive_timeout of 0 seals on size only."""
 
     segment_bytes_max: int = setting(
-        64 * MIB,
+        16 * MIB,
         "size of a log segment; its space is reserved in growing steps",
         size=True,
         least=4 * KIB,
@@ -170,7 +170,7 @@ class SnapshotConfig:
     """[snapshot]: when snapshots are made, published and pruned."""
 
     interval_entries: int = setting(10_000, "entries between two snapshots; a batch counts its rows")
-    interval_bytes: int = setting(64 * MIB, "bytes of log between two snapshots", size=True, least=4 * KIB)
+    interval_bytes: int = setting(16 * MIB, "bytes of log between two snapshots", size=True, least=4 * KIB)
     interval_s: float = setting(3600.0, "seconds until the next snapshot, if there are new entries")
     publish_interval_s: float = setting(
         60.0,

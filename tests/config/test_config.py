@@ -20,7 +20,7 @@ def test_defaults_are_those_of_the_interface() -> None:
     assert loaded.node.data_dir == "/var/lib/neumann"
     assert (loaded.node.listen, loaded.node.admin_listen) == ("127.0.0.1:7878", "127.0.0.1:9090")
     assert loaded.node.advertise == loaded.node.listen
-    assert loaded.wal.segment_bytes_max == 64 * 1024 * 1024
+    assert loaded.wal.segment_bytes_max == 16 * 1024 * 1024
     assert loaded.wal.archive_timeout == 60
     assert loaded.snapshot.interval_entries == 10_000
     assert loaded.store.block_bytes == 32 * 1024

@@ -27,6 +27,11 @@ Fact = str | dict[str, str]
 _NEEDED = "needed"
 _NOT_SAMPLED = ("/metrics", "/openapi.json", "/admin/changes")
 """The first two are read separately. The last needs a repository, which this node does not have."""
+_CHANGED_DEFAULTS = {
+    ("config [wal] segment_bytes_max", repr(64 * 2**20), repr(16 * 2**20)),
+    ("config [snapshot] interval_bytes", repr(64 * 2**20), repr(16 * 2**20)),
+}
+"""(fact, earlier value, present value). 0.10.0 lowered these to keep a node within its stated memory."""
 
 
 def facts(node: Member) -> dict[str, Fact]:
@@ -40,7 +45,7 @@ def broken(earlier: Mapping[str, Fact], now: Mapping[str, Fact]) -> list[str]:
     for name, fact in earlier.items():
         current = now.get(name, "gone")
         if isinstance(fact, str) or isinstance(current, str):
-            if fact != current:
+            if fact != current and (name, str(fact), str(current)) not in _CHANGED_DEFAULTS:
                 found.append(f"{name}: was {fact}, is {current}")
             continue
         found += [

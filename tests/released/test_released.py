@@ -112,3 +112,16 @@ def current_surface(tmp_path_factory):
 @pytest.mark.parametrize("file", SURFACES, ids=lambda path: path.name)
 def test_the_public_surface_is_still_there(file, current_surface):
     assert surface.broken(json.loads(file.read_text()), current_surface) == []
+
+
+@pytest.mark.parametrize(
+    ("key", "earlier_mib", "now_mib"),
+    [
+        ("[wal] segment_bytes_max", 64, 8),
+        ("[wal] segment_bytes_max", 16, 64),
+        ("[store] cache_bytes_max", 64, 16),
+    ],
+)
+def test_any_other_change_of_a_default_is_a_break(key, earlier_mib, now_mib):
+    earlier, now = ({f"config {key}": repr(mib * 2**20)} for mib in (earlier_mib, now_mib))
+    assert surface.broken(earlier, now)
