@@ -207,7 +207,7 @@ def keys() -> Iterator[str]:
     yield 'The file is TOML, in UTF-8 or UTF-16. A size is an integer or text such as `"64 MiB"`.'
     yield 'A time in seconds is a number or text such as `"90s"`, `"5m"`, `"12h"` or `"1d"`.'
     yield "`NEUMANN_<SECTION>__<KEY>` in the environment wins over the file. An unknown key is refused, and"
-    yield "the error names the nearest known one. A change takes effect at a restart. For a key with"
+    yield "the error helps to find the valid one. A change takes effect at a restart. For a key with"
     yield "*reload*, `neumann-admin reload` or SIGHUP is enough."
     for section_type in SECTIONS.values():
         yield from ("", f"## {(inspect.getdoc(section_type) or '').partition(':')[0]}", "")
