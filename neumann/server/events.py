@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -65,20 +66,28 @@ async def stream_changes(
         await request.begin(response)
         if request.method == "HEAD":
             return response
-        try:
-            if changes:
-                await _write(response, f"id: {since}\n\n")
-            while True:
-                for part in _parts(changes) if changes else [f"id: {through}\n\n"]:
-                    await _write(response, part)
-                changes, through = await _read(node, selection, through, _ALIVE_S)
-        except NeumannError as error:
-            body = {"error": error.message, "code": error.code, "remedy": error.remedy}
-            await _write(response, f"event: error\ndata: {json.dumps(body, ensure_ascii=False)}\n\n")
-        except (ConnectionError, TimeoutError):
-            if (transport := request.connection.transport) is not None:
-                transport.abort()  # to close it would wait until the client has read everything
+        with _until_client_leaves(request):
+            try:
+                if changes:
+                    await _write(response, f"id: {since}\n\n")
+                while True:
+                    for part in _parts(changes) if changes else [f"id: {through}\n\n"]:
+                        await _write(response, part)
+                    changes, through = await _read(node, selection, through, _ALIVE_S)
+            except NeumannError as error:
+                body = {"error": error.message, "code": error.code, "remedy": error.remedy}
+                await _write(response, f"event: error\ndata: {json.dumps(body, ensure_ascii=False)}\n\n")
         return response
+
+
+@contextmanager
+def _until_client_leaves(request: AiohttpRequest) -> Iterator[None]:
+    """End the block and the connection if a write finds that the client has left, or no longer reads."""
+    try:
+        yield
+    except (ConnectionError, TimeoutError):
+        if (transport := request.connection.transport) is not None:
+            transport.abort()  # to close it would wait until the client has read everything
 
 
 async def _read(node: Node, selection: Selection, since: int | None, wait_s: float) -> Page:

@@ -20,6 +20,7 @@ from neumann.format import command
 from tests.server.conftest import Web, serving
 from tests.support.nginx import nginx
 from tests.support.nodes import config_of, one_node
+from tests.support.polling import until
 from tests.support.ports import free_ports
 from tests.support.programs import require
 
@@ -124,6 +125,21 @@ async def test_a_new_watcher_starts_over_if_it_stops_early(tmp_path: Path) -> No
         await db.batch([Put("t", key, 0) for key in "abc"])
         async with aclosing(db.watch("t", with_rows=True)) as changes:
             assert [change.since > 0 for change in await take(changes, 3)] == [False, False, True]
+
+
+async def test_a_stop_logs_no_error_for_a_watcher_that_has_left(
+    node_config: Config, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with serving(node_config) as web:
+        others = set(web.server.connections.living())
+        reader, writer = await asyncio.open_connection(*node_config.node.admin_listen.split(":"))
+        writer.write(b"GET /kv/t?watch=true HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+        await reader.readuntil(b"\nid: ")
+        [connection] = set(web.server.connections.living()) - others
+        writer.close()
+        await until(lambda: connection.transport is None)
+        await web.node.stop()
+    assert [record for record in caplog.records if record.exc_info] == []
 
 
 @pytest.mark.integration
