@@ -14,7 +14,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING
 
-from neumann import old_names, release_check
+from neumann import at_exit, old_names, release_check  # noqa: F401 - at_exit must be loaded this early
 from neumann.opening import connect, open
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ ignored, as under nohup, stays ignored.
 
 from __future__ import annotations
 
-import atexit
 import signal
 import sys
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
@@ -41,13 +41,14 @@ def unwinding() -> Iterator[None]:
             signal.raise_signal(received)
 
     _fatal.update(_SIGNALS)
-    atexit.register(die)  # now, so that it runs after the command's finalizers
+    # At exit, the newest finalizer runs first. So this one follows those of the command.
+    last_finalizer = weakref.finalize(sys, die)
     handled = [number for number in _SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
     previous = {number: signal.signal(number, interrupt) for number in handled}
     try:
         yield
     finally:
         if not received:
-            atexit.unregister(die)
+            last_finalizer.detach()
             for number, handler in previous.items():
                 signal.signal(number, handler)

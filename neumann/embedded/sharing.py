@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import logging
 import os
 import threading
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
 import neumann.upgrade_guard_legacy  # noqa: F401
+from neumann import at_exit
 from neumann.client import Client
 from neumann.env import local
 from neumann.errors import NeumannError
@@ -170,9 +170,11 @@ def _mutex(path: str) -> threading.RLock:
         return _mutexes.setdefault((os.getpid(), path), threading.RLock())
 
 
-@atexit.register
 def _close_in_process_stores() -> None:
     with ExitStack() as closing:
         for store in _stores.copy():
             if not isinstance(store.store, Client):
                 closing.callback(store.close)
+
+
+at_exit.register(_close_in_process_stores)

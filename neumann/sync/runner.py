@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import atexit
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from neumann import at_exit
 from neumann.client import Client
 from neumann.client.lifetime import store_closed
 from neumann.client.row_cache import NO_CACHE, Cached
@@ -66,7 +66,7 @@ class Runner:
 
     def close(self) -> None:
         """Close the store, and end its thread."""
-        atexit.unregister(self.close)
+        at_exit.unregister(self.close)
         with self._opening:
             thread = self.thread
             self.thread = None
@@ -95,7 +95,7 @@ class Runner:
         if self._data_dir:
             self.files = sharing.file_ids(self._data_dir)
         if isinstance(self.store, Client):  # It may serve peers or a port, even without a reference.
-            atexit.register(self.close)
+            at_exit.register(self.close)
         return thread
 
     def _use(self, thread: LoopThread) -> LoopThread:

@@ -1,0 +1,36 @@
+"""Closes the stores that are still open when the program exits, after the application's `atexit` handlers.
+
+Handlers run in the reverse order of their registration. So `import neumann` registers the only one, and a
+store that is opened later just adds a step to it.
+"""
+
+from __future__ import annotations
+
+import atexit
+import weakref
+from collections.abc import Callable
+from contextlib import ExitStack
+
+_steps: dict[Callable[[], None], None] = {}
+
+
+def register(step: Callable[[], None]) -> None:
+    """Run `step` at exit, before those that were registered earlier, and even if another one fails."""
+    _steps[step] = None
+
+
+def unregister(step: Callable[[], None]) -> None:
+    """Forget `step`, if it is registered."""
+    _steps.pop(step, None)
+
+
+def _run_steps() -> None:
+    with ExitStack() as steps:
+        for step in _steps.copy():
+            steps.callback(step)
+
+
+# The first finalizer registers the handler for all of them. That one must run after the stores are closed,
+# because it closes their sockets, and deletes a TemporaryDirectory that may hold their files.
+weakref.finalize(_run_steps, lambda: None).detach()
+atexit.register(_run_steps)

@@ -1,0 +1,57 @@
+"""A store that is never closed stays open for the program's `atexit` handlers, and closes after them."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pytest
+
+import neumann.sync
+from tests.support.cluster import run
+
+pytestmark = pytest.mark.integration
+
+SYNC = """
+import atexit, json, sys, neumann
+atexit.register(lambda: db.put("t", "k", "finished"))
+db = neumann.sync.open(sys.argv[1], timeout_s=60, **json.loads(sys.argv[2]))
+db.put("t", "k", "started")
+"""
+ASYNC = """
+import asyncio, atexit, json, sys, neumann
+wait = asyncio.new_event_loop().run_until_complete
+atexit.register(lambda: wait(db.put("t", "k", "finished")))
+db = wait(neumann.open(sys.argv[1], timeout_s=60, **json.loads(sys.argv[2])))
+"""
+TEMPORARY = """
+import sys, tempfile, neumann.sync
+directory = tempfile.TemporaryDirectory(dir=sys.argv[1])
+neumann.sync.open(directory.name, timeout_s=60, shared=True).put("t", "k", 1)
+"""
+
+
+def run_cleanly(program, *arguments):
+    ended = run([sys.executable, "-c", program, *arguments])
+    assert ended.code == 0 and "Traceback" not in ended.err, ended.err
+
+
+@pytest.mark.parametrize(
+    ("program", "shared"), [(SYNC, False), (ASYNC, True)], ids=["sync in process", "async shared"]
+)
+def test_a_handler_from_before_the_open_can_write(tmp_path, program, shared):
+    run_cleanly(program, tmp_path, json.dumps({"shared": shared}))
+    with neumann.sync.open(tmp_path, shared=False) as db:
+        assert db.get("t", "k").value == "finished"
+
+
+def test_the_write_of_a_handler_reaches_the_repository(tmp_path):
+    repository = str(tmp_path / "repository")
+    run_cleanly(SYNC, tmp_path / "data", json.dumps({"protect": repository}))
+    with neumann.sync.open(tmp_path / "restored", protect=repository, restore_if_missing=True) as db:
+        assert db.get("t", "k").value == "finished"
+
+
+def test_a_store_closes_before_its_temporary_directory_is_deleted(tmp_path):
+    run_cleanly(TEMPORARY, tmp_path)
+    assert list(tmp_path.iterdir()) == []
