@@ -8,13 +8,16 @@ died fails, and may run again, because jobs write only to temporary names.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import signal
 import socket
 import subprocess
 from collections.abc import Mapping
 from typing import Any
 
-from neumann.env.child import exit_status, start_helper
+from neumann.env.child import STATUS_LOST, exit_status, start_helper
+from neumann.env.deaths import KILLED_REMEDY, describe_death
 from neumann.env.io_thread import RealIoThread
 from neumann.env.worker import (
     BACKGROUND_PROGRAM,
@@ -33,6 +36,8 @@ _AWAITED_JOBS = frozenset(
 )
 """These keep the normal priority, because writes, a start, a command or the console wait for them."""
 _AGAIN_S = 1.0
+_EXIT_S = 5.0
+"""How long a helper that has closed its channel may take to exit."""
 log = logging.getLogger(__name__)
 
 
@@ -89,9 +94,12 @@ class _Helper:
         self._program = program
         self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None  # only while the process waits for a job
+        self._is_stopped = False
 
     async def call(self, request: bytes, job: str) -> bytes:
-        if self._channel is None or self._process is None or self._process.poll() is not None:
+        if self._channel is not None and self._process is not None and self._process.poll() is not None:
+            await self._report_death(job)
+        if self._channel is None:
             await self._restart()
         channel, self._channel = self._channel, None  # so that `stop` does not close it under this job
         assert channel is not None
@@ -101,14 +109,31 @@ class _Helper:
             response = await _receive(channel, int.from_bytes(head, "little"))
         except BaseException as error:
             channel.close()
-            await self.stop()
             if isinstance(error, ConnectionError):
-                raise _died(job) from error
+                raise await self._report_death(job) from error
+            await self.stop()
             raise
         self._channel = channel
         return response
 
+    async def _report_death(self, job: str) -> StorageFailed:
+        """Reap the process, and return the error. It is logged here, because some callers just retry."""
+        assert self._process is not None
+        if self._is_stopped:
+            return StorageFailed(f"the helper process for {job} was stopped", detail={"transient": True})
+        status = None
+        try:
+            with contextlib.suppress(TimeoutError):  # After `stop`, every death would look like a kill.
+                async with asyncio.timeout(_EXIT_S):
+                    status = await exit_status(self._process)
+        finally:
+            await self.stop()
+        error = _died(job, None if status == STATUS_LOST else status)
+        log.warning("%s", error)
+        return error
+
     async def stop(self) -> None:
+        self._is_stopped = True
         if self._channel is not None:
             self._channel.close()
             self._channel = None
@@ -130,14 +155,16 @@ class _Helper:
     def _start(self) -> None:
         self._process, self._channel = start_helper(self._program)
         self._channel.setblocking(False)
+        self._is_stopped = False
 
 
-def _died(job: str) -> StorageFailed:
+def _died(job: str, status: int | None) -> StorageFailed:
     """A helper can't start while pip has removed the files, and 0.5.0 and older do not know the jobs."""
-    message = f"the helper process died in {job}"
+    message = f"the helper process for {job} {describe_death(status)}"
+    remedy = KILLED_REMEDY if status == -signal.SIGKILL else "see the standard error of the node"
     if are_files_replaced():  # a node that stops reports only the message, and not the remedy
         message += "; neumann was replaced or removed while this process was running, so restart it"
-    return StorageFailed(message, detail={"transient": True})
+    return StorageFailed(message, remedy=remedy, detail={"transient": True})
 
 
 async def _receive(channel: socket.socket, size: int) -> bytes:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from neumann.env import priority, worker
 from neumann.env.child import is_frozen, start_helper
+from neumann.env.deaths import describe_death
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Files
 from neumann.errors import StorageFailed
@@ -53,6 +54,8 @@ class Helpers:
         try:
             process = next((one for one in self._channels if one not in self._busy), None) or self._start()
             self._channels[process].sendall(request)
+        except ConnectionError:
+            pass  # It has died, and `_collect_oldest` reports how.
         except OSError as error:
             raise StorageFailed(f"can't send a job to a helper process: {error}", remedy=_REMEDY) from error
         self._busy.append(process)
@@ -76,7 +79,7 @@ class Helpers:
         with self._channels[process].makefile("rb") as source:
             response = worker.read_message(source)
         if response is None:
-            raise StorageFailed(f"a helper process died with status {process.wait()}", remedy=_REMEDY)
+            raise StorageFailed(f"a helper process {describe_death(process.wait())}", remedy=_REMEDY)
         self._results.append(worker.decode_result(response))
 
     def _start(self) -> Popen[bytes]:
