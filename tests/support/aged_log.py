@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
-from neumann.format import command, frame, names, segment, special
+from neumann.env.disk import RealDisk
+from neumann.format import command, frame, names, node_files, segment, special
 from neumann.format.ids import LogPoint
+from neumann.storage.wal import TwoSlotFile
 from neumann.storage.wal.segment_file import headers_of, intact_frames
 
 TABLE = "t"
@@ -36,6 +39,17 @@ def add_segments(data_dir: Path, repository: Path, count: int) -> None:
     (wal / names.segment_name(header.timeline, header.first_index)).write_bytes(content)
     for part in archive.glob(f"*{names.PART}"):
         part.unlink()
+    _mark_synced(data_dir, header.first_index, len(content), last.end)
+
+
+def _mark_synced(data_dir: Path, segment_first: int, offset: int, end: LogPoint) -> None:
+    """Otherwise the next start would sync each of the segments."""
+    path = names.Paths(str(data_dir)).sync_mark
+    with closing(TwoSlotFile(RealDisk(), path, node_files.encode_mark_slot, node_files.decode_mark)) as file:
+        _, mark = file.read()
+        file.write(
+            mark._replace(segment_first=segment_first, offset=offset, index=end.index, chain=end.chain)
+        )
 
 
 def _content(path: Path) -> bytes:

@@ -303,7 +303,7 @@ class Stream:
         replica, history = self._replica, self._history
         after = replica.wal.end_at(self.index)
         assert after is not None
-        segment = next(one for one in reversed(replica.wal.segments()) if one.first_index <= after.index + 1)
+        segment = replica.wal.segment_at(after.index + 1)
         run = replica.raft.log.run_after(after.index, _BYTES_MAX, _FRAMES_MAX)
         last = min(reached, segment.last_index, run.last_index)
         size = replica.raft.log.bytes_between(after.index, last)

@@ -176,7 +176,7 @@ class Duties:
     def _unpublished_bytes(self) -> int:
         """The log after the newest published snapshot. No node can drop it before another is published."""
         published = self._snapshots.published_index
-        return sum(one.bytes for one in self._context.wal.segments() if one.first_index > published)
+        return sum(one.bytes for one in self._context.wal.segments(published) if one.first_index > published)
 
     def _feature_level(self, level_max: int) -> int:
         """The cluster's feature level. It rises as far as all members support, but not above `level_max`."""

@@ -35,6 +35,7 @@ FIRST_PASS_S = 60.0
 PASS_S = 3600.0
 PASS_AFTER_CORRUPTION_S = 60.0
 _STEP_BYTES = 256 * 1024
+_STEP_FILES = 64
 _LISTED_MAX = 20
 DROPPED, SET_ASIDE, NEEDED = "dropped", "set_aside", ""
 
@@ -101,6 +102,7 @@ class Scrub:
         self.halt()
         if self._task is not None:
             await asyncio.wait([self._task])
+        self._task = None  # The traceback of a cancelled pass would keep its table file open.
         self._io_thread.close()
 
     def request(self) -> None:
@@ -175,13 +177,7 @@ class Scrub:
         if not self.progress.running:
             self._begin()
         self.progress.expected_bytes = await self._io_thread.run(self._expected_bytes)
-        # The newest first: for a file before the log's base, only the next file shows where it must end.
-        for name in reversed(await self._list(self._paths.wal)):
-            path = f"{self._paths.wal}/{name}"
-            if await self._io_thread.run(partial(self._segments.is_final, name)):
-                await self._check("log", path, partial(self._read_segment, path))
-            elif not self._segments.was_dropped(name):
-                self.progress.not_read.append(f"{path}: not sealed and committed yet")
+        await self._check_log()
         await self._extend_log()
         manifests: list[str] = []
         intact: set[_FileId] = set()
@@ -198,6 +194,46 @@ class Scrub:
         for snapshot in filter(names.parse_snapshot, await self._list(self._paths.snapshots)):
             await self._check_snapshot(f"{self._paths.snapshots}/{snapshot}", intact)
         await self._refresh_old_files()
+
+    async def _check_log(self) -> None:
+        """The newest first: for a file before the log's base, only the next file shows where it must end."""
+        unread = await self._list(self._paths.wal)
+        while unread:
+            sizes = await self._io_thread.run(partial(self._read_intact_segments, unread[-_STEP_FILES:]))
+            if not sizes:
+                await self._check_segment(unread.pop())
+                continue
+            scope = self.progress.scope.setdefault("log", [0, 0])
+            scope[0] += len(sizes)
+            scope[1] += sum(sizes)
+            del unread[-len(sizes) :]
+            await self._throttle(sum(sizes))
+
+    def _read_intact_segments(self, segment_names: list[str]) -> list[int]:
+        """Read one step of segments from the end of this list, and return their sizes. It stops before one
+        that needs `_check_segment`. A quiet store has so many small ones that a switch of threads for each
+        would cost more than reading it."""
+        sizes: list[int] = []
+        for name in reversed(segment_names):
+            path = f"{self._paths.wal}/{name}"
+            if (
+                sum(sizes) >= _STEP_BYTES
+                or path in self._repair.unrepaired
+                or not self._segments.is_final(name)
+            ):
+                break
+            try:
+                sizes.append(self._segments.read(name, path).bytes)
+            except (OSError, Corrupt, FormatTooNew):
+                break
+        return sizes
+
+    async def _check_segment(self, name: str) -> None:
+        path = f"{self._paths.wal}/{name}"
+        if await self._io_thread.run(partial(self._segments.is_final, name)):
+            await self._check("log", path, partial(self._read_segment, path))
+        elif not self._segments.was_dropped(name):
+            self.progress.not_read.append(f"{path}: not sealed and committed yet")
 
     async def _refresh_after_start(self) -> None:
         """Files have aged while the node was down, so do not wait for the first pass unless it is due."""
@@ -398,13 +434,16 @@ class Scrub:
         while True:
             size, is_done = await self._io_thread.run(partial(_step, steps))
             scope[1] += size
-            rate = self._bytes_per_s()
-            if rate and size:
-                await asyncio.sleep(size / rate)
+            await self._throttle(size)
             if is_done:
                 return
             # Raises if the file was deleted. A slow pass would otherwise keep its disk space for hours.
             await self._io_thread.run(partial(self._disk.stat, path))
+
+    async def _throttle(self, read_bytes: int) -> None:
+        rate = self._bytes_per_s()
+        if rate and read_bytes:
+            await asyncio.sleep(read_bytes / rate)
 
     def _read_table(self, path: str) -> Iterator[int]:
         table = Table(self._disk, path, None)
