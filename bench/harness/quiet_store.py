@@ -15,6 +15,7 @@ from bench.harness.measured import progress
 from bench.harness.stage import Stage
 from tests.support.aged_log import TABLE, add_segments
 from tests.support.cluster import Cluster, Member
+from tests.support.polling import wait_until
 
 SEGMENTS, QUICK_SEGMENTS = 30_000, 1000
 COSTS = {
@@ -90,6 +91,10 @@ def _server(root: Path, segments: int) -> Iterator[Member]:
 
 
 def _back_up(member: Member) -> None:
+    def has_applied_log() -> bool:
+        return member.request("GET", f"/kv/{TABLE}?limit=1").status == 200
+
+    wait_until(has_applied_log, "the log is applied", _TIMEOUT_S)
     member.must_admin("backup", timeout_s=_TIMEOUT_S)
     member.must_admin("status", "--wait", str(_TIMEOUT_S), timeout_s=2 * _TIMEOUT_S)
 

@@ -37,7 +37,7 @@ def counting_calls():
 
 
 async def calls_after(it, segments):
-    """Add segments and a backup. Return the calls of a scrub, and those of a minute with a write and a seal."""
+    """Add segments and a backup. Return the calls of a scrub, and of a minute with a write and a seal."""
     host = it.world.leader()
     replica = host.node.replica
     await it.segments(segments)

@@ -1,0 +1,41 @@
+"""Lists a directory, and reads a large one again only if it has changed.
+
+A leader lists `wal/` of its repository a dozen times a minute, and that may have tens of thousands of files.
+An outdated listing could hide a lost segment or a second writer, so one is reused only if the directory's
+change time proves that it is current.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from functools import lru_cache
+
+_LARGE_BYTES = 64 * 1024
+"""The size of a directory with about a thousand segments."""
+_SETTLED_NS = 3_000_000_000
+"""Timestamps are as coarse as two seconds, so a change soon after another one may not get a new one."""
+_KEPT_MAX = 2
+
+
+def sorted_names(path: str) -> list[str]:
+    """The names in a directory. Raises what `os.listdir` raises."""
+    stat = os.stat(path)
+    if stat.st_size >= _LARGE_BYTES and _shows_next_change(stat):
+        return list(_names_at(path, (stat.st_dev, stat.st_ino, stat.st_ctime_ns, stat.st_mtime_ns)))
+    return sorted(os.listdir(path))
+
+
+def _shows_next_change(stat: os.stat_result) -> bool:
+    """Only a file system on a block device is trusted. A network mount, which Linux gives the major number 0,
+    may cache the times of a directory, take them from another clock, or never update them."""
+    if sys.platform != "linux" or not os.major(stat.st_dev):
+        return False
+    now_ns = time.clock_gettime_ns(time.CLOCK_REALTIME)  # An application's tests may replace time.time_ns.
+    return now_ns - max(stat.st_ctime_ns, stat.st_mtime_ns) > _SETTLED_NS
+
+
+@lru_cache(_KEPT_MAX)
+def _names_at(path: str, _version: tuple[int, ...]) -> tuple[str, ...]:
+    return tuple(sorted(os.listdir(path)))
