@@ -171,9 +171,12 @@ class Index:
         self._release()
 
     def _release(self) -> None:
-        """Freeing millions of objects at once would block the event loop."""
-        if self.entries.release_some():
-            asyncio.get_running_loop().call_soon(self._release)
+        """Freeing millions of objects at once would block the event loop. But the loop of a replica that
+        has ended may not run again."""
+        while self.entries.release_some():
+            if not self._context.has_ended:
+                asyncio.get_running_loop().call_soon(self._release)
+                return
 
     def _start_rounds(self) -> None:
         if self._task is None:

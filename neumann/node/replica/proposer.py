@@ -251,6 +251,7 @@ class Proposer:
         """The replica stops. Refuse all queued and later commands with this error."""
         self._ended = error
         self.lost_leadership(error, error.message)
+        self._run = ([], [])  # It still has the commands of the last write.
 
     # --- framing ---------------------------------------------------------------------------------
 

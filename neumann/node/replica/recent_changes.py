@@ -142,6 +142,14 @@ class RecentChanges:
         for each in self._waiting:
             each.wake()
 
+    def release(self) -> None:
+        """After `close`, forget all frames."""
+        self.begin = self.known_after = self.applied
+        for kept in (self._frames, self._last_indexes, self._skipped, self._taken_apart, self._writes):
+            kept.clear()
+        self._bytes = self._remembered = 0
+        self._last_read = None, Page((), self.applied)
+
     def read(self, table: str, prefix: str, after: int) -> Page:
         """The changes after that index. The page ends below `applied` if there is more to look at. Compacted
         if some of them are no longer kept."""

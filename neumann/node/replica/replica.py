@@ -333,6 +333,14 @@ class Replica(Context):
             *(held.close for held in (self.io_threads.wal, self.wal, *self._files)),
         )
 
+    def release(self) -> None:
+        """After `stop`, free the rows, the caches and the table files. The parts of a replica refer to each
+        other, so these would otherwise wait for a full garbage collection, which may be rare."""
+        self.store.release()
+        self.wal.release()
+        self.raft.log.reset(self.raft.last)
+        self.applier.changes.release()
+
     async def _write_last_mark(self) -> None:
         """Only if nothing failed and no batch is being written: otherwise the end of the log is unknown."""
         if self.failure is None and self.durability.batch is None:

@@ -227,6 +227,8 @@ class Checkpointer:
         self.stop()
         if running := self._running():
             await asyncio.wait(running)
+        self._waiting.clear()
+        self._pipeline = None  # The traceback of a cancelled task refers to its memtable and its tables.
 
     def _running(self) -> list[asyncio.Task[Any]]:
         tasks = [self._pipeline, self._merge.task if self._merge else None]

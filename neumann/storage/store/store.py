@@ -15,10 +15,10 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Collection, Sequence
 from itertools import accumulate
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 from neumann.env import Disk
-from neumann.errors import Corrupt
+from neumann.errors import Corrupt, Unavailable
 from neumann.format import names
 from neumann.format.ids import LogPoint
 from neumann.format.manifest import Manifest
@@ -34,6 +34,14 @@ class _Levels(NamedTuple):
     active: Memtable
     frozen: tuple[FrozenMemtable, ...]
     tables: tuple[Table, ...]
+
+
+class _Released(Memtable):
+    """Every read begins at the active memtable, so none can mistake a released tree for an empty one."""
+
+    @property
+    def rows(self) -> NoReturn:
+        raise Unavailable("this store is closed", remedy="open it again")
 
 
 class LsmTree:
@@ -263,6 +271,13 @@ class LsmTree:
         known = dict(zip(self.manifest.tables, self._table_ends, strict=True))
         ends = (known.get(ref, before_flush if older else index) for older, ref in enumerate(manifest.tables))
         return tuple(accumulate(ends, min))
+
+    def release(self) -> None:
+        """Drop the memtables, the caches and the tables. A later read raises Unavailable. One that another
+        thread has begun keeps its levels, and their files close when it ends."""
+        self._levels = _Levels(_Released(self.manifest.point), (), ())
+        self.cache = BlockCache(0)
+        self.rows.forget(None)
 
     def collect(self, keep: Collection[bytes]) -> list[str]:
         """Unlink the table files that are not in the manifest or in `keep` (digests); return their names.

@@ -236,6 +236,12 @@ class Log:
         synced."""
         self._writer.close()
 
+    def release(self) -> None:
+        """After `close`, forget all frames. A later read raises Unavailable."""
+        self._replace_segments([Segment(self._segments[-1].path, self.last)])
+        self._newest = (0, 0, b"")
+        self._cache = TailCache(self.last.index, 0)
+
     def _take(self) -> list[Operation]:
         self._end_append()
         operations, self._operations = self._operations, []
