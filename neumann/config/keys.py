@@ -174,7 +174,8 @@ class SnapshotConfig:
     interval_s: float = setting(3600.0, "seconds until the next snapshot, if there are new entries")
     publish_interval_s: float = setting(
         60.0,
-        "seconds between automatic published snapshots; less once the log exceeds retain_bytes_max",
+        "minimum seconds between automatic published snapshots, unless the log exceeds retain_bytes_max; "
+        "after a skipped one, the leader publishes if none follows for this long",
         least=0,
     )
     keep_newest: int = setting(
@@ -189,14 +190,15 @@ class SnapshotConfig:
     )
     keep_age_min_s: float = setting(
         900.0,
-        "seconds for which every published snapshot is kept, unless disk space is short",
+        "seconds for which every published snapshot is kept, unless disk space is short; "
+        "above 0, those that a request leaves also stay for up to an hour",
         reload=True,
         least=0,
     )
     keep_hourly_ratio_max: float = setting(
         2.0,
         "disk space for hourly snapshots beyond the daily ones, as a multiple of the table files, "
-        "but at least 32 MiB; 0: no limit",
+        "but at least 32 MiB; one that archive_command has passed counts with its whole size; 0: no limit",
         ratio=True,
         reload=True,
         least=0,
