@@ -10,9 +10,6 @@ manage.py     pins, unpins and deletes one backup
 expire.py     deletes what the retention policy does not keep
 copy.py       copies a repository to a second site; copy_selection.py chooses the files
 copy_lag.py   finds the oldest write that no copy has
-planning.py   plans a restore from a repository
-make_latest.py         records a restore in its repository
-automatic_restore.py   the restore of `restore_if_missing`
 standing.py   what a restore of `latest` would do with a running cluster's timeline, or with a directory
 
 retention/  the retention policy

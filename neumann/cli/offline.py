@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from neumann.backup.planning import planned
 from neumann.backup.restore.plan import Request
+from neumann.backup.restore.prepare import planned
 from neumann.cli import output, settings
 from neumann.cli.call import Call
 from neumann.cli.options import (

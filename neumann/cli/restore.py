@@ -10,14 +10,14 @@ from typing import Any
 import click
 
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.make_latest import require_repeatable, upload_history
-from neumann.backup.planning import planned_restore
 from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, compare_restored
 from neumann.backup.restore.destination import Destination, RestorePlan
 from neumann.backup.restore.entries import EntrySummary, entries_around
 from neumann.backup.restore.execute import RestoreReport, execute_plan
+from neumann.backup.restore.make_latest import require_repeatable, upload_history
 from neumann.backup.restore.peers import PeerReplies, query_peers
 from neumann.backup.restore.plan import Request
+from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.restore.roster import Roster, roster_of_restore
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand

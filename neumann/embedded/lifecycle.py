@@ -12,8 +12,8 @@ from contextlib import AbstractAsyncContextManager, closing
 from functools import partial
 from typing import Protocol, TypeVar
 
-from neumann.backup.automatic_restore import SLOW_REPLAY_NOTE, restore_latest
 from neumann.backup.files.access import backends_of
+from neumann.backup.restore.automatic_restore import SLOW_REPLAY_NOTE, restore_latest
 from neumann.backup.restore.lost_end import LOST_END
 from neumann.backup.standing import Leftover
 from neumann.config import Config

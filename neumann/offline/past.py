@@ -11,7 +11,6 @@ from neumann.backup.files.access import backends_of
 from neumann.backup.restore.adopt import read_identity
 from neumann.backup.restore.destination import bytes_to_replay
 from neumann.backup.restore.execute import copy_base, replay_into
-from neumann.backup.restore.in_place import BackupRows, InPlaceReader
 from neumann.backup.restore.plan import Plan
 from neumann.client.arguments import text
 from neumann.client.results import SyncRows
@@ -24,6 +23,7 @@ from neumann.errors import BadInput, DiskFull, NotFound, StorageFailed, WrongHis
 from neumann.format.command import row_key, split_row_key, unpack_value
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
+from neumann.offline.in_place import BackupRows, InPlaceReader
 from neumann.offline.tools.export_sources import ViewSource
 from neumann.progress import Progress
 from neumann.storage.query import statement

@@ -13,11 +13,11 @@ from neumann.backends.location import resolve
 from neumann.backup import copy, expire, listing, manage, verify
 from neumann.backup.archive.targets import Target, TargetKind, datetime_text, parse_target, parse_time
 from neumann.backup.files.access import opened
-from neumann.backup.planning import planned, planned_restore
 from neumann.backup.restore.adopt import stored_node_id
 from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.plan import Plan, Request, locate_base
+from neumann.backup.restore.prepare import planned, planned_restore
 from neumann.backup.retention import limits
 from neumann.config import Config, NodeConfig
 from neumann.env.interfaces import Env

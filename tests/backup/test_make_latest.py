@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from neumann import Repository
-from neumann.backup.automatic_restore import restore_latest
+from neumann.backup.restore.automatic_restore import restore_latest
 from neumann.config import Config, NodeConfig
 from neumann.config.keys import BackupConfig
 from neumann.errors import ArchiveGap, Corrupt, RefusedByState

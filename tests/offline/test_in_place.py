@@ -11,12 +11,12 @@ import neumann
 from neumann import errors
 from neumann.backends.keys import create_key_file
 from neumann.backends.remote import RemoteFile
-from neumann.backup.restore import adjacent, replay
+from neumann.backup.restore import replay
 from neumann.env.disk import RealDisk
 from neumann.format import command
 from neumann.format import table as table_format
 from neumann.format.frame import Kind
-from neumann.offline.changes import compare
+from neumann.offline.changes import adjacent, compare
 from tests.embedded.driving import admin
 from tests.support.bucket import LOCATION, serving
 from tests.support.histories import Cluster

@@ -42,7 +42,7 @@ class TargetKind(Enum):
     NAME = "name"
     LATEST = "latest"
     BACKUP = "backup"
-    """By name or id. backup/planning.py turns it into an index before a plan is made."""
+    """By name or id. backup/restore/prepare.py turns it into an index before a plan is made."""
 
 
 class Target(NamedTuple):

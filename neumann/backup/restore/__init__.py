@@ -2,7 +2,18 @@
 
 One engine serves point-in-time recovery, full restore and disaster recovery. It never starts a node.
 
-path.py           finds the snapshot and the log that lead to a target, and the restorable windows
+Entry points:
+
+prepare.py        `planned_restore` turns a request into a checked plan, and changes nothing
+execute.py        `execute_plan` executes that plan
+automatic_restore.py  does both for `restore_if_missing`
+make_latest.py    records a finished restore in its repository
+init_cluster.py   bootstraps a cluster from one node
+
+Planning, in which prepare.py calls plan.py, and that calls path.py:
+
+plan.py           `Request` and `Plan`; lists the source, and tries its snapshots until one is usable
+path.py           follows the log from a snapshot to the target; finds the restorable windows
 bases.py          preselects backups by their names
 newest_backup.py  `latest` in a backups-only copy
 lost_end.py       refuses `latest` if the end of the log is known to be missing
@@ -10,11 +21,12 @@ evidence.py       how far the log went, according to a repository's records
 losses.py         known losses, which a restore of `latest` does not need
 clock_errors.py   unreliable timestamps
 entries.py        describes the entries around a target
-plan.py           the request, and the way to its target
 sibling_snapshots.py  uses the snapshots/ beside a --wal-dir
 notes.py          what a plan tells the operator
 destination.py    the directory and node of a restore, and what it will do to them
-execute.py        executes a plan
+
+Execution:
+
 membership.py     the newest membership in a data directory or an archive
 archived_members.py  the same search with a time limit, for init-cluster and rejoin
 roster.py         the nodes to query: `peers`, and the recorded members
@@ -25,12 +37,12 @@ downloaded.py     remembers them for the check of the next backup
 replay.py         replays the log into table files
 log_frames.py     reads the frames for a replay
 content.py        counts the rows of a state
-trace.py          a replay that reports what each entry writes
-in_place.py       reads a backup's rows where they are, for `diff`, `history` and past states
 merging.py        finishes a backup's compaction during an automatic restore
 adopt.py          makes a directory a member, on a new timeline
 swap.py           replaces the old state, which goes to aside/
-init_cluster.py   bootstraps a cluster from one node
+
+Checks:
+
 tarball.py        recognizes a tarball that was unpacked inside the data directory
 consistency.py    checks that store/ and raft/ belong together
 coverage.py       compares an archive with the running cluster

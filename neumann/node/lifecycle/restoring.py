@@ -14,11 +14,10 @@ from functools import partial
 from typing import Any
 
 from neumann.backends.location import resolve
-from neumann.backup import automatic_restore
 from neumann.backup.archive import claim
 from neumann.backup.files.access import open_repository
 from neumann.backup.files.repository import BACKUP, CHECK, LOG, RECORDS
-from neumann.backup.restore import downloaded, swap
+from neumann.backup.restore import automatic_restore, downloaded, swap
 from neumann.config import Config
 from neumann.config.by_name import decode_config, encode_config
 from neumann.env import Disk, Env

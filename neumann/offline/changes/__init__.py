@@ -8,6 +8,8 @@ names.py          finds the writer of a session
 runs.py           counts what each run tried to write, and selects runs
 writer_list.py    folds those counts to one screen
 spans.py          replays the log between two states
+trace.py          a replay that reports what each entry writes
+adjacent.py       reads many adjacent rows with one scan
 skipping.py       leaves out the log in which a row did not change
 dependencies.py   finds the conditions that a small question depends on
 states.py         reads a row with its expiry

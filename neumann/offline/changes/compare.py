@@ -6,23 +6,23 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore.adjacent import GROUP_ROWS, Wanted, lookup_for
-from neumann.backup.restore.in_place import InPlaceReader
 from neumann.backup.restore.plan import Plan
-from neumann.backup.restore.trace import AppliedEntry, Observer
 from neumann.client.arguments import text
 from neumann.client.undo.change import ABSENT, Change, kind_between
 from neumann.client.undo.source import TransientRows
 from neumann.client.undo.spool import Spool, SpooledList, scratch_errors
 from neumann.env.interfaces import Env
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
+from neumann.offline.changes.adjacent import GROUP_ROWS, Wanted, lookup_for
 from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
 from neumann.offline.changes.jobs import jobs_in
 from neumann.offline.changes.result import Extent, RowChanges
 from neumann.offline.changes.selection import RowName, Selection, Write, written_rows
 from neumann.offline.changes.spans import Span, replay_spans
 from neumann.offline.changes.states import read_state
+from neumann.offline.changes.trace import AppliedEntry, Observer
 from neumann.offline.changes.transactions import Transactions
+from neumann.offline.in_place import InPlaceReader
 from neumann.progress import Progress
 
 _KEYS_LISTED = 5

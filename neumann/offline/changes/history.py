@@ -6,10 +6,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore.adjacent import Wanted
-from neumann.backup.restore.in_place import InPlaceReader
 from neumann.backup.restore.plan import Plan
-from neumann.backup.restore.trace import AppliedEntry, Observer
 from neumann.client.arguments import text
 from neumann.client.undo.change import Change, RowState, kind_between
 from neumann.client.undo.fields import changed_fields
@@ -18,6 +15,7 @@ from neumann.client.undo.spool import SpooledList
 from neumann.env.interfaces import Env
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
 from neumann.format.naming import WITHOUT_SESSION
+from neumann.offline.changes.adjacent import Wanted
 from neumann.offline.changes.bounds import Planner, bound_of
 from neumann.offline.changes.compare import Comparison
 from neumann.offline.changes.earlier import EarlierLog
@@ -37,7 +35,9 @@ from neumann.offline.changes.skipping import spans_of_row
 from neumann.offline.changes.spans import Span, replay_spans
 from neumann.offline.changes.states import read_state
 from neumann.offline.changes.steps import NO_STEPS, Steps
+from neumann.offline.changes.trace import AppliedEntry, Observer
 from neumann.offline.changes.transactions import Transactions
+from neumann.offline.in_place import InPlaceReader
 from neumann.storage.store.view import View
 
 Consumer = Callable[[list[Change], list[str]], None]

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import Enum
 
-from neumann.backup.restore.trace import AppliedEntry
 from neumann.client.arguments import text
 from neumann.errors import BadInput
 from neumann.format import command, tuple_keys
 from neumann.format.command import EXPIRY_TABLE, is_internal_table, row_key, split_row_key
 from neumann.hints import hint
 from neumann.offline.changes.states import read_state, record_address
+from neumann.offline.changes.trace import AppliedEntry
 from neumann.storage.machine.apply import Rows
 from neumann.storage.store.view import View, scan_range
 

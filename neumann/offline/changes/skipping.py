@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.contradiction import contradiction
-from neumann.backup.restore.in_place import InPlaceReader
 from neumann.backup.restore.path import Snapshot, on_lineage
 from neumann.backup.restore.plan import Plan
 from neumann.errors import ColdObject, Corrupt
 from neumann.format.command import row_key
 from neumann.offline.changes.spans import Span, position_of
 from neumann.offline.changes.states import record_address
+from neumann.offline.in_place import InPlaceReader
 from neumann.storage.store.view import View
 
 _log = logging.getLogger("neumann.restore")

@@ -8,14 +8,14 @@ from typing import Self
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import describe_gap
 from neumann.backup.archive.timelines import Position
-from neumann.backup.restore.in_place import BackupRows, InPlaceReader
 from neumann.backup.restore.path import Snapshot, Stop, follow_log, on_lineage
 from neumann.backup.restore.plan import Plan
-from neumann.backup.restore.trace import Observer, TracedReplay
 from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap
 from neumann.offline.changes.dependencies import needed_entries
 from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.trace import Observer, TracedReplay
+from neumann.offline.in_place import BackupRows, InPlaceReader
 from neumann.progress import Progress
 from neumann.storage.store.view import View
 

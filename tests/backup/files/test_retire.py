@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 import neumann
-from neumann.backup.automatic_restore import restore_latest
 from neumann.backup.files import retire
 from neumann.backup.files.access import opened
+from neumann.backup.restore.automatic_restore import restore_latest
 from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.disk import RealDisk
 from neumann.errors import BeyondArchive, RefusedByState, WrongHistory

@@ -13,8 +13,8 @@ import neumann
 import neumann.sync
 from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
-from neumann.backup.automatic_restore import restore_latest
 from neumann.backup.restore import download
+from neumann.backup.restore.automatic_restore import restore_latest
 from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.config.by_name import encode_config
 from neumann.env.disk import RealDisk

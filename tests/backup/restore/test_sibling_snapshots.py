@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from neumann.backup.archive.targets import LATEST
-from neumann.backup.planning import planned_restore
 from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.restore.sibling_snapshots import sibling_of
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt
 from tests.backup.restore.restoring import DISK, by_time, request

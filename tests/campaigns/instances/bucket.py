@@ -9,10 +9,10 @@ from neumann.backends.router import Backends
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import open_repository
 from neumann.backup.files.retire import retire
-from neumann.backup.planning import planned_restore
 from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.plan import Request
+from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.verify import QUICK, verify
 from neumann.embedded.options import NODE_ID, config_of
 from neumann.errors import NeumannError

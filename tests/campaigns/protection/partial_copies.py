@@ -7,16 +7,17 @@ fails and the start is refused. Files that `latest` does not need refuse no star
 import posixpath
 import shlex
 
-from neumann.backup import make_latest, verify
+from neumann.backup import verify
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.automatic_restore import restore_latest
 from neumann.backup.files.check_records import read_checks
 from neumann.backup.files.extent import EXTENT
 from neumann.backup.files.header_cache import known_files
 from neumann.backup.files.probe_cache import ProbeCache
 from neumann.backup.files.repository import BACKUP, LOG, RepositoryFiles
-from neumann.backup.planning import planned_restore
+from neumann.backup.restore import make_latest
+from neumann.backup.restore.automatic_restore import restore_latest
 from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.prepare import planned_restore
 from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.ids import Timeline

@@ -12,8 +12,8 @@ from neumann.backup.archive.targets import LATEST
 from neumann.backup.copy import copy as copy_repository
 from neumann.backup.files import access
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.planning import planned_restore
 from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.retention.policy import DAY_NS
 from tests.campaigns.protection.scenario import new_key_file
 from tests.campaigns.sim.disk import SimDisk

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from neumann.backup.automatic_restore import restore_latest
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restore.automatic_restore import restore_latest
 from neumann.backup.upload import check_owner
 from neumann.errors import ColdObject
 from neumann.format.names import Paths

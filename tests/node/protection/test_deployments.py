@@ -5,8 +5,7 @@ from collections import Counter
 
 import pytest
 
-from neumann.backup import automatic_restore
-from neumann.backup.restore import execute
+from neumann.backup.restore import automatic_restore, execute
 from neumann.backup.restore.merging import OVERDUE_FILES
 from neumann.embedded import lifecycle
 from neumann.errors import AccessDenied, WrongHistory

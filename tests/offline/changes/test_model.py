@@ -7,10 +7,10 @@ from itertools import islice
 import pytest
 
 import neumann.sync
-from neumann.backup.restore import adjacent, replay
+from neumann.backup.restore import replay
 from neumann.client.undo.revert import Revert
 from neumann.errors import BadInput, ConditionFailed
-from neumann.offline.changes import compare
+from neumann.offline.changes import adjacent, compare
 from neumann.offline.changes.lines import change_line, read_changes
 from tests.offline.changes.model import ROWS, World
 from tests.offline.changes.revert_model import CONFLICT, KEYS, Model, Table, exact

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from neumann.backup.archive.timelines import Stretch
-from neumann.backup.restore.adjacent import Wanted, lookup_for
 from neumann.backup.restore.replay import Replay
 from neumann.env.interfaces import Disk
 from neumann.format.command import BATCH, CHECK, PUT, session_in
@@ -14,6 +13,7 @@ from neumann.format.frame import FrameHeader
 from neumann.format.history import History
 from neumann.format.manifest import Manifest
 from neumann.format.table import Version
+from neumann.offline.changes.adjacent import Wanted, lookup_for
 from neumann.storage.machine.apply import Lookup, Rows, apply_data, derive_rows, has_conditions, steps_of
 from neumann.storage.store.cache import BlockCache
 from neumann.storage.store.view import SortedRows, View

@@ -1,7 +1,7 @@
-"""Plans a restore from a repository: backups as recovery targets, and the comparison with the cluster.
+"""The entry point of a restore: turns a request into a checked plan, which `execute.py` can execute.
 
-`restore/` finds the path through the log and the snapshots. This module supplies what a repository's records
-add: the names of backups, which of them are corrupt, and the evidence of lost log.
+`plan.py` needs only log and snapshots. This module adds what a repository's records know: the names of
+backups, which of them are corrupt, and the evidence of lost log. It also compares the plan with the cluster.
 """
 
 from __future__ import annotations

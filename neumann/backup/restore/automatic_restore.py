@@ -9,10 +9,10 @@ from neumann.backends.location import resolve
 from neumann.backup.archive.repairable import repairable_kind
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import opened_in
-from neumann.backup.planning import planned_restore
 from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_automatic
 from neumann.backup.restore.plan import Request
+from neumann.backup.restore.prepare import planned_restore
 from neumann.config import Config
 from neumann.env.interfaces import Clock, Env
 from neumann.env.mutex import Mutex
