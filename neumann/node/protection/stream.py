@@ -37,6 +37,7 @@ _RETRY_S = 0.5
 _CONFLICT_RETRY_S = 15.0
 _PATIENCE_S = 3.0
 _SEGMENT_PATIENCE_S = 10.0
+_LAGGING_S = 1.0
 _BYTES_MAX, _FRAMES_MAX = 4 * 1024 * 1024, 8192
 _PARTS_MAX = 900
 """More parts would not fit in one page of a listing, so the segment is sealed."""
@@ -73,8 +74,9 @@ class Stream:
         self._unconfirmed_index = 0
         """Until this index is archived, a part may be missing."""
         self._writes = 0
-        self._is_writing = False
+        self._is_running = False
         self._is_retry_wanted = False
+        self._is_writing = False
         """It stays set if a write is cancelled, because that write may still take effect."""
         self._is_attached = self.is_hurried = False
         self._parts: dict[str, int] = {}
@@ -166,6 +168,13 @@ class Stream:
 
     async def run(self) -> None:
         """Upload until cancelled."""
+        self._is_running = True
+        try:
+            await self._run()
+        finally:
+            self._is_running = False
+
+    async def _run(self) -> None:
         while True:
             started_ns = self._clock.monotonic_ns()
             self._is_retry_wanted = False
@@ -361,7 +370,7 @@ class Stream:
                 raise Unavailable(error.message, remedy=error.remedy)
             return False
 
-        await replica.waiters.until(is_only_writer)
+        await replica.waiters.until(lambda: is_only_writer() and not (own and self._goes_first(own.index)))
 
         def upload() -> log_files.Sealed:
             data = read_file(replica.env.disk, path)
@@ -371,6 +380,14 @@ class Stream:
         self._segments.append((first_index, done.last))
         self._uploaded[name] = done
         self.uploaded_ns = self._clock.wall_ns()
+
+    def _goes_first(self, seal_index: int) -> bool:
+        """Whether a segment should wait for the stream, which lags within it. Beside each other, both would
+        send the same frames at half the rate. Only the newest segment waits, so that no backlog builds up."""
+        replica = self._replica
+        is_lagging = (self.lag_s or 0.0) > replica.config.backup.upload_interval + _LAGGING_S
+        is_within = self.index < seal_index == replica.wal.sealed_through
+        return self._is_running and self._wrote_last and is_lagging and is_within
 
     async def clean(self) -> None:
         """Delete the parts that segments have replaced. Runs until cancelled."""

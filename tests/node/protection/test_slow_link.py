@@ -1,6 +1,7 @@
 """A simulated node behind a link of 1 Mbit/s repeats no transfer that is only slow."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -23,6 +24,44 @@ async def test_the_log_is_sent_at_most_twice(it, kind):
     await asyncio.sleep(6 * SIZE / MBIT + 5)
     assert it.is_uploaded() and (await it.ask()).verdict == "SAFE"
     assert 3 * SIZE < link.carried_bytes["up"] < 6.1 * SIZE
+
+
+async def seal_during_an_upload(it):
+    """The timer seals the segment while its rows are on their way. Returns the node and their last index."""
+    await it.start(backup_every=0)
+    [host] = it.world.hosts
+    await host.stop()
+    host.config = replace(host.config, wal=replace(host.config.wal, segment_bytes_max=16 * SIZE))
+    await host.boot()
+    await asyncio.sleep(10)
+    it.world.link.bytes_per_s["up"] = MBIT
+    for _ in range(3):
+        await it.world.write_large(SIZE)
+    index = host.node.replica.raft.commit_index
+    await asyncio.sleep(2)
+    host.config = replace(host.config, wal=replace(host.config.wal, archive_timeout=1.0))
+    host.process.run(host.node.take_config, host.config)
+    await asyncio.sleep(2)
+    assert host.node.replica.wal.sealed_through > index
+    return host, index
+
+
+@simulated
+async def test_a_segment_does_not_slow_down_the_first_upload_of_its_rows(it):
+    host, index = await seal_during_an_upload(it)
+    await asyncio.sleep(3 * SIZE / MBIT)
+    assert host.node.host.protector.uploaded_index(host.node.replica) >= index
+    await asyncio.sleep(3 * SIZE / MBIT)
+    assert host.node.replica.state.archiving.through > index
+
+
+@simulated
+async def test_a_segment_does_not_wait_for_the_stream_to_a_former_repository(it):
+    host, index = await seal_during_an_upload(it)
+    backup = replace(host.config.backup, protect=it.spare, repo=it.spare)
+    host.process.run(host.node.take_config, replace(host.config, backup=backup))
+    await asyncio.sleep(12 * SIZE / MBIT)
+    assert host.node.replica.state.archiving.through > index
 
 
 @simulated
