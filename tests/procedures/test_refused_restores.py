@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from neumann.env.disk import RealDisk
-from tests.backup.test_lost_timeline import partial_copy
+from tests.backup.months import Months
 from tests.support import cluster as processes
 from tests.support.cli import Ended, flip, run_admin
 from tests.support.histories import Cluster
@@ -77,8 +77,16 @@ def test_a_damaged_log(cluster: Cluster, restore: Restore) -> None:
 
 
 def test_an_interrupted_copy(restore: Restore, tmp_path: Path) -> None:
-    partial_copy(tmp_path, "extent")
-    assert_listed(restore("--repo", tmp_path / "copy", *LATEST), 4)
+    """It has the first timeline, and only a manifest of the second."""
+    months = Months(tmp_path)
+    months.pass_days(1)
+    copy = shutil.copytree(months.path, tmp_path / "copy", symlinks=True)
+    months.restore(months.cluster.archived_end.last)
+    months.pass_days(1)
+    backup = Path("snapshots", months.cluster.manifest.snapshot_id)
+    (copy / backup).mkdir()
+    shutil.copy(months.path / backup / "manifest", copy / backup)
+    assert_listed(restore("--repo", copy, *LATEST), 4)
 
 
 def test_a_repository_that_is_not_mounted(restore: Restore, tmp_path: Path) -> None:
