@@ -20,8 +20,8 @@ from neumann.format.status import CopyStatus, Problem, ProtectionStatus, Status,
 from neumann.format.times import time_text
 from neumann.node.discovery import diagnosis
 from neumann.node.peers_note import peers_notes
+from neumann.node.replica import flush_limits
 from neumann.node.replica.metrics import Metrics
-from neumann.node.replica.proposer import BACKLOG_HOLDS_PROPOSALS
 from neumann.node.replica.replica import Replica
 from neumann.raft.quorum import majority
 from neumann.remedy import admin_command, restart_safely
@@ -220,7 +220,7 @@ def own_problems(replica: Replica) -> list[Problem]:
     if replica.space.is_short and own in replica.raft.configuration.voters:
         cause = f"too little disk space on {own}, which has {replica.metrics.usage.describe()}"
         problems.append(Problem("disk-space", cause, _FREE_SPACE.format(own)))
-    holds_writes = replica.store.backlog >= BACKLOG_HOLDS_PROPOSALS
+    holds_writes = flush_limits.holds_writes(replica.store)
     if (stalled_s := replica.snapshots.stalled_s) > (_HELD_WRITES_S if holds_writes else _STALLED_FLUSH_S):
         remedy = f"check the disk, the CPU load and the helper processes of {own}, or {restart_safely(own)}"
         problems.append(Problem("flush", f"a flush on {own} has not finished for {stalled_s:.0f} s", remedy))

@@ -8,6 +8,7 @@ leader_traffic.py  counts the bytes from the leader as heartbeats
 reported_members.py  the members that only other nodes have reported so far
 durability.py  writes and syncs the vote and the log; sync_mark.py records how far the log is durable
 applier.py     applies committed frames and replies to clients
+flush_limits.py  when writes and applying wait for a slow flush
 reader.py      linearizable reads
 commit_note.py notes the commit index at a stop, so that stale reads do not go back after a start
 leader.py      what a leader starts automatically: markers, seals, membership changes

@@ -32,7 +32,6 @@ from neumann.node.replica.recent_changes import RecentChanges
 from neumann.node.replica.responses import FutureSink, Sink
 from neumann.node.replica.written import ProposedWrites
 
-BACKLOG_HOLDS_PROPOSALS = flush_limits.BACKLOG_HOLDS_WRITES
 _FRAME_BYTES_AIM = 1024 * 1024
 _FRAME_ENTRIES_AIM = 4096
 _FRAME_RANGE_CHECKS_AIM = 256

@@ -35,6 +35,7 @@ from neumann.format.message import MemberReport, Message, SnapshotOffer
 from neumann.format.names import Paths
 from neumann.format.node_files import Diverged, SyncMark
 from neumann.format.special import Archived, Ended, Marker, Noop, Pause, Special
+from neumann.node.replica import flush_limits
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.archiving import LeaderArchiving, Protector, ReplicaLog
 from neumann.node.replica.context import Context, IoThreads
@@ -47,7 +48,7 @@ from neumann.node.replica.log_time import LogTime
 from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.opening import DurableState
 from neumann.node.replica.peers import Peers
-from neumann.node.replica.proposer import BACKLOG_HOLDS_PROPOSALS, Proposer
+from neumann.node.replica.proposer import Proposer
 from neumann.node.replica.reader import Reader
 from neumann.node.replica.reclaimer import Reclaimer
 from neumann.node.replica.repair import ReplicaRepair, SealedSegments
@@ -692,7 +693,7 @@ class Stalls:
 
     def _flush_position(self) -> int | None:
         store = self._context.store
-        return store.manifest.point.index if store.backlog >= BACKLOG_HOLDS_PROPOSALS else None
+        return store.manifest.point.index if flush_limits.holds_writes(store) else None
 
     def _full_disk(self) -> bool | None:
         """True if this disk is full and a majority's are not. A silent voter counts as having disk space,

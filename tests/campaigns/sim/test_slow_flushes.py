@@ -74,3 +74,12 @@ async def test_a_memtable_above_the_limit_fills_and_its_flush_holds_no_writes(wo
     await world.until(lambda: store.memtable_bytes > 1.5 * LIVE_BYTES, SETTLE_S, "writes during the flush")
     released.set()
     await writing
+
+
+@simulated
+async def test_a_leader_that_holds_writes_for_long_steps_down(world):
+    leader, released = world.leading(), stall_flushes(world.leading())
+    writing = asyncio.create_task(write(world, SIX_MEMTABLES))
+    await world.until(lambda: world.leading() not in (None, leader), SETTLE_S, "another leader")
+    released.set()
+    await asyncio.gather(writing, return_exceptions=True)  # The election may fail the held write.
