@@ -143,7 +143,7 @@ def test_the_frames_behind_a_lost_one_are_sent_again_only_once(is_cached):
         replica, slow, count, size = world.leader(), followers[0], 12, 60 * KIB
         if not is_cached:
             replica.wal._cache.bytes_max = size
-        world.network.local_weather[leader.name, slow.name] = Weather(bytes_per_s=300 * KIB)
+        world.network.local_weather[leader.name, slow.name] = Weather(0.15, 0.15, bytes_per_s=300 * KIB)
         send, sizes = replica.env.net.send, []
 
         def lose_the_first(address, payload):
@@ -156,7 +156,7 @@ def test_the_frames_behind_a_lost_one_are_sent_again_only_once(is_cached):
         with patch.object(replica.env.net, "send", lose_the_first):
             await asyncio.gather(*(put(leader, size, 0.011 * number) for number in range(count)))
             await world.until(world.is_converged, 10, "the follower has caught up")
-        assert sum(sizes) < 2.1 * count * size
+        assert 1.5 < sum(sizes) / (count * size) < 2.1
 
     simulate(script)
 
