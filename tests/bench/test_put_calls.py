@@ -11,11 +11,11 @@ from bench.put_calls import Counted
 
 pytestmark = pytest.mark.integration
 
-LEADER_CALLS_MAX = 480
-"""Some 400, and more if every put lasts longer than the 5 ms for which the other follower waits for its
-frames."""
+LEADER_CALLS_MAX = 500
+"""Some 415, and more if every put lasts longer than the 5 ms for which the other follower waits for its
+frames, and both wait for the commit index."""
 FOLLOWER_CALLS_MAX = 270
-"""Some 220, and more if the machine is so busy that a tick wakes the event loop during most puts."""
+"""Some 235, and more if the machine is so busy that a tick wakes the event loop during most puts."""
 
 
 def test_a_put_makes_no_more_calls_than_before(tmp_path: Path) -> None:
