@@ -83,7 +83,7 @@ def test_the_old_leader_need_not_respond(world, attempts, fault):
             world.crash(old)
         else:
             old.process.stall()
-        assert (await request)["durable_on"] == [one.name for one in world.machines if one is not old]
+        assert list((await request)["durable_on"]) == [one.name for one in world.machines if one is not old]
         if fault == "freeze":
             old.process.resume()
 
