@@ -15,6 +15,7 @@ import queue
 import socket
 import threading
 import time
+from collections.abc import Callable
 from typing import Self
 
 MBIT = 125_000
@@ -124,7 +125,9 @@ class Relay:
         _shut_down(target, how=ending)
 
 
-def _deliver(pieces: queue.Queue, source: socket.socket, target: socket.socket) -> None:
+def _deliver(
+    pieces: queue.Queue[tuple[float, bytes] | None], source: socket.socket, target: socket.socket
+) -> None:
     for due_s, piece in iter(pieces.get, None):
         _sleep_until(due_s)
         try:
@@ -153,7 +156,7 @@ def _sleep_until(due_s: float) -> None:
         time.sleep(wait_s)
 
 
-def _start(work, *arguments) -> threading.Thread:
+def _start(work: Callable[..., None], *arguments: object) -> threading.Thread:
     thread = threading.Thread(target=work, args=arguments, name="relay", daemon=True)
     thread.start()
     return thread
