@@ -16,6 +16,7 @@ from bench.harness.stage import Stage
 from tests.support.aged_log import TABLE, add_segments
 from tests.support.cluster import Cluster, Member
 from tests.support.polling import wait_until
+from tests.support.process import cpu_seconds, process_tree
 
 SEGMENTS, QUICK_SEGMENTS = 30_000, 1000
 COSTS = {
@@ -58,7 +59,7 @@ def _costs(members: dict[str, Member], time_scale: float) -> dict[str, float]:
             time.sleep(pause_s)
 
     scrape_pause_s = 60 * time_scale / _SCRAPES_A_MINUTE
-    time.sleep(_SETTLE_S * time_scale)
+    _wait_for_helpers(list(members.values()), _SETTLE_S * time_scale)
     with counting("scrub", 1):  # This also postpones the next pass by an hour.
         repeat(_scrub)
     with counting("idle_minute", time_scale):
@@ -97,6 +98,21 @@ def _back_up(member: Member) -> None:
     wait_until(has_applied_log, "the log is applied", _TIMEOUT_S)
     member.must_admin("backup", timeout_s=_TIMEOUT_S)
     member.must_admin("status", "--wait", str(_TIMEOUT_S), timeout_s=2 * _TIMEOUT_S)
+
+
+def _wait_for_helpers(members: list[Member], quiet_s: float) -> None:
+    """A backup is followed by a check, `expire` and a listing. They run once a day, and are not measured."""
+
+    def helpers_cpu_s() -> dict[int, float]:
+        servers = [member.process.pid for member in members if member.process]
+        return {pid: cpu_seconds(pid) for server in servers for pid in process_tree(server)[1:]}
+
+    def are_idle() -> bool:
+        before = helpers_cpu_s()
+        time.sleep(quiet_s)
+        return helpers_cpu_s() == before
+
+    wait_until(are_idle, "the helpers are idle", _TIMEOUT_S)
 
 
 def _cpu_s(member: Member) -> float:
