@@ -42,6 +42,8 @@ def _normal(name: str) -> str:
 
 
 def _is_typo(given: str, name: str) -> bool:
+    if len(given) <= 1:  # `-o` does not mean `--to`
+        return False
     stem, _, suffix = name.rpartition("_")
     if suffix in _SUFFIXES and (
         given == stem or (len(stem) >= _STEM_CHARS_MIN and _is_one_edit(given, stem))

@@ -8,6 +8,7 @@ import pytest
 import neumann
 from neumann.config import from_dict
 from neumann.errors import BadInput, ConfigError
+from neumann.hints import hint
 from neumann.node.admin.inputs import Flag, check_map
 
 FOREIGN = [
@@ -65,3 +66,7 @@ def test_a_typo_gets_the_name(tmp_path, typo, meant):
 
 def test_a_typo_in_a_request_gets_the_name():
     assert remedy_of(check_map, {"stael": 1}, PARAMETERS) == "did you mean stale?"
+
+
+def test_a_short_option_is_not_a_typo_of_a_long_one():
+    assert "--to" not in hint("-o", ["--to", "--output"], see="--help")
