@@ -7,17 +7,27 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import pairwise, repeat
+from itertools import groupby, pairwise, repeat
 
 from neumann.format.command import row_key, table_end
 from neumann.storage.query.columns import Interrupt, fold
 from neumann.storage.query.comparisons import comparisons_in
 from neumann.storage.query.ordering import aliases_of, is_select
-from neumann.storage.query.tokens import ANY_NUMBER, BEFORE_OPERAND, Token, groups_of, operand, tokens_of
+from neumann.storage.query.tokens import (
+    ANY_NUMBER,
+    ANY_TEXT,
+    BEFORE_OPERAND,
+    Token,
+    groups_of,
+    operand,
+    tokens_of,
+)
 from neumann.storage.store.view import View
 
 _RANGES = ("<", ">", "between")
 _EXTREMES = ("min", "max")
+_COMPOUNDS = ("union", "intersect", "except")
+_PAGING = re.compile(r'order\s+by\s+(?:[\w"]+\.)?"?key"?\s+(?:(?:asc|desc)\s+)?limit\b')
 _OF_JSON_EACH = ("key", "value", "atom", "id", "parent")
 """The columns of json_each and json_tree that can hold numbers."""
 _NUMBER = Token("0", frozenset({ANY_NUMBER}))
@@ -49,24 +59,32 @@ class NumericUse:
         if not self._has_number:
             return set()
         groups, reused = self._parse(table)
-        return {name for group in groups for _, names in _beside_numbers(group) for name in names} - reused
+        sides = (names for group in groups for _, names in _beside(group, ANY_NUMBER))
+        return {name for names in sides for name in names} - reused
 
-    def orders_key(self, table: str) -> bool:
-        """Whether the key is in MIN or MAX, or has a number as a bound.
+    def key_lengths(self, view: View, table: str) -> KeyLengths | None:
+        """What collects the lengths of the table's keys, if the key is in MIN, MAX or a range.
 
-        `key = 7` is correct, because SQLite converts the number. A text as a bound is how programs page."""
+        `key = 7` is correct, because SQLite converts the number. So is paging from a text."""
         sql = self._sql.lower()
-        signs = _EXTREMES + _RANGES if self._has_number else _EXTREMES
-        if "key" not in sql or not any(sign in sql for sign in signs):  # Most statements need no parsing.
-            return False
+        if "key" not in sql or not any(sign in sql for sign in _EXTREMES + _RANGES):
+            return None  # Most statements need no parsing.
         groups, reused = self._parse(table)
-        return "key" not in reused and any("key" in names for group in groups for names in _ordered(group))
+        if "key" in reused:
+            return None
+        lengths = KeyLengths(table)
+        if any(_has_extreme_key(group) or _bounds_key(group, ANY_NUMBER) for group in groups):
+            lengths.add_ends(view)
+            return lengths
+        # A range of texts is usually correct, so it does not pay for reading more keys.
+        has_range = any(_bounds_key(group, ANY_TEXT) for group in groups)
+        return lengths if has_range and not _PAGING.search(sql) else None
 
     def _parse(self, table: str) -> tuple[list[Sequence[Token]], set[str]]:
         """The groups in which a bare name can be a column of the table, and the names that are reused."""
         groups: list[Sequence[Token]] = []
         reused: set[str] = set()
-        for select in filter(is_select, groups_of(_with_numbers(tokens_of(self._sql, self._params, table)))):
+        for select in _selects(_with_numbers(tokens_of(self._sql, self._params, table))):
             self._check()
             reused.update(_names_defined(select))
             named = self._tables & {name for token in select for name in token.yields}
@@ -75,6 +93,14 @@ class NumericUse:
                 groups.append(pending.pop())
                 pending += (one.inner for one in groups[-1] if one.inner and not is_select(one.inner))
         return groups, reused
+
+
+def _selects(tokens: Sequence[Token]) -> Iterator[list[Token]]:
+    """Yield each SELECT. Those of a compound are separate, because each has its own tables."""
+    for group in filter(is_select, groups_of(tokens)):
+        for is_operator, select in groupby(group, lambda token: token.word in _COMPOUNDS):
+            if not is_operator:
+                yield list(select)
 
 
 def _with_numbers(tokens: Sequence[Token]) -> list[Token]:
@@ -102,32 +128,38 @@ def _names_defined(select: Sequence[Token]) -> Iterator[str]:
             yield from (name for column in head.inner for name in column.yields)
 
 
-def _beside_numbers(group: Sequence[Token]) -> Iterator[tuple[str, frozenset[str]]]:
-    """Yield the operator and the other side of each comparison with a number."""
+def _beside(group: Sequence[Token], kind: str) -> Iterator[tuple[str, frozenset[str]]]:
+    """Yield the operator and the other side of each comparison with a value of this kind."""
     for operator, left, right in comparisons_in(group):
         for side, other in ((left, right), (right, left)):
-            # In a row value, the number may belong to another column.
-            if other == {ANY_NUMBER} or (ANY_NUMBER in other and len(side) == 1):
+            # In a row value, it may belong to another column.
+            if other == {kind} or (kind in other and len(side) == 1):
                 yield operator, side
 
 
-def _ordered(group: Sequence[Token]) -> Iterator[frozenset[str]]:
-    yield from (names for operator, names in _beside_numbers(group) if operator in _RANGES)
-    yield from (operand(one.inner, 0) for one in group if one.function in _EXTREMES and len(one.inner) == 1)
+def _bounds_key(group: Sequence[Token], kind: str) -> bool:
+    return any(operator in _RANGES and "key" in names for operator, names in _beside(group, kind))
+
+
+def _has_extreme_key(group: Sequence[Token]) -> bool:
+    arguments = (one.inner for one in group if one.function in _EXTREMES)
+    return any(len(inner) == 1 and "key" in operand(inner, 0) for inner in arguments)
 
 
 class KeyLengths:
-    """Whether the keys that a statement reads of a table are all numbers, and of different lengths.
+    """Whether the keys that a statement reads of a table are all numbers, and of different lengths."""
 
-    The keys at both ends count as read, because MIN and MAX may read only one row."""
-
-    def __init__(self, view: View, table: str) -> None:
+    def __init__(self, table: str) -> None:
         self._prefix = row_key(table, "")
+        self._end = table_end(table)
         self._are_numbers = True
         self._lengths: set[int] = set()
+
+    def add_ends(self, view: View) -> None:
+        """Count the keys at both ends as read. MIN and MAX may read one row, and `key > 99` none."""
         for reverse in (False, True):
             if self._are_numbers:
-                rows = view.scan(self._prefix, table_end(table), _KEYS_AT_EACH_END, reverse)
+                rows = view.scan(self._prefix, self._end, _KEYS_AT_EACH_END, reverse)
                 self.add([address for address, _ in rows])
 
     def add(self, addresses: Sequence[str]) -> None:

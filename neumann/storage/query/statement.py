@@ -31,7 +31,7 @@ from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
 from neumann.remedy import install_extra
 from neumann.storage.query import spelling, syntax, warnings
 from neumann.storage.query.affinity import Affinity, Restart
-from neumann.storage.query.as_numbers import KeyLengths, NumericUse
+from neumann.storage.query.as_numbers import NumericUse
 from neumann.storage.query.columns import (
     COLUMNS_MAX,
     FIXED,
@@ -439,8 +439,7 @@ class _Database:
             if table.watched:
                 table.watch(first_row(self.view, table.name))
             table.watch_fields(read, defaults.get(table.name, ()))
-            if numeric.orders_key(table.name):
-                table.key_lengths = KeyLengths(self.view, table.name)
+            table.key_lengths = numeric.key_lengths(self.view, table.name)
 
     def confirm_guesses(self) -> None:
         """After a run, raise Restart or NotUnique if a guess may have changed its result."""

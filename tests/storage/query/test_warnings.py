@@ -116,15 +116,18 @@ def test_text_beside_a_number(warnings, sql, params, count):
         ("SELECT u.name FROM users u, posts p WHERE p.name = 1", 0),
         ("SELECT p.name FROM users u, posts p WHERE u.name = 1", 1),
         ("SELECT name FROM users WHERE EXISTS (SELECT 1 FROM posts WHERE name = 1)", 0),
+        ("SELECT name FROM users UNION SELECT name FROM posts WHERE name = 1", 0),
+        ("SELECT name FROM posts UNION SELECT name FROM users WHERE name = 1", 1),
     ],
 )
 def test_a_numeric_field_of_the_same_name_in_another_table(warnings, sql, count):
     assert len(warnings([{"name": 1}], sql)) == count
 
 
-def key_warnings(keys, sql):
+def key_warnings(keys, sql, params=()):
     rows = [row_key("other", "a"), *(row_key("t", str(key)) for key in keys)]
-    return warnings_of(run_with(View(dict.fromkeys(rows, (pack_value({"n": [1]}), 1, 1)), (), ()), sql, ()))
+    view = View(dict.fromkeys(rows, (pack_value({"n": [1]}), 1, 1)), (), ())
+    return warnings_of(run_with(view, sql, params))
 
 
 @pytest.mark.parametrize(
@@ -144,6 +147,23 @@ def test_the_order_of_keys_that_are_numbers(sql):
         assert not key_warnings(keys, sql)
 
 
+@pytest.mark.parametrize(
+    ("rest", "params"),
+    [
+        ("key > '50'", ()),
+        ("key BETWEEN '10' AND '20' ORDER BY key", ()),
+        ("key > ?", ("50",)),
+        (":last >= key", {"last": "50"}),
+        ("key > ? ORDER BY key LIMIT 5", (50,)),
+    ],
+)
+def test_a_text_or_a_parameter_as_the_bound_of_keys(rest, params):
+    sql = f"SELECT key FROM t WHERE {rest}"
+    assert len(key_warnings(range(413), sql, params)) == 1
+    assert not key_warnings(range(100, 999), sql, params)
+    assert not key_warnings([f"{number}a" for number in range(413)], sql, params)
+
+
 def test_a_scan_finds_a_shorter_key_in_the_middle():
     assert key_warnings([*range(100, 413), 25], "SELECT count(*) FROM t WHERE key > 100")
 
@@ -157,6 +177,8 @@ def test_a_scan_finds_a_shorter_key_in_the_middle():
         "SELECT max(key) FROM (SELECT CAST(key AS NUMERIC) AS key FROM t)",
         "SELECT t.key FROM t, json_each(n) item WHERE item.key > 0",
         "SELECT key, (SELECT max(key) FROM other) FROM t",
+        "SELECT max(key) FROM other UNION ALL SELECT key FROM t",
+        "SELECT key FROM t WHERE key < '5' ORDER BY t.key DESC LIMIT 5",
     ],
 )
 def test_correct_uses_of_keys_that_are_numbers(sql):
