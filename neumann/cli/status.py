@@ -206,9 +206,8 @@ def _status_text(report: Status) -> str:
 
 
 def _has_no_archive(report: Status) -> bool:
-    """Only the leader knows that, and only its report has `recoverable_until`."""
-    archive = report.get("archive") or {}
-    return "recoverable_until" in archive and not archive["on"] and not report.get("protection")
+    """Only the leader knows that. An archive that is configured, but has not started yet, is not missing."""
+    return not report.get("protection") and _archive_reach(report) == _NO_PROTECTION
 
 
 def _snapshot(report: Status) -> str:

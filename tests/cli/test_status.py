@@ -88,3 +88,13 @@ def test_what_a_node_does_not_report_is_not_called_absent(admin, monkeypatch, co
     monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
     printed = admin(command).out
     assert "DOWN" in printed and "snapshot" not in printed and "archive" not in printed
+
+
+@pytest.mark.parametrize("command", ["status", "cluster-status"])
+@pytest.mark.parametrize("setup", [{"command": "cp %p /wal/%f"}, {"trouble": "protection has not started"}])
+def test_an_archive_that_is_starting_is_not_called_absent(admin, monkeypatch, command, setup):
+    archive = {"on": False, "through": 0, "recoverable_until": None, **setup}
+    reply = Reply(200, {**assess([], "spare"), "archive": archive}, {})
+    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
+    printed = admin(command).out
+    assert "SAFE" in printed and "no archive" not in printed

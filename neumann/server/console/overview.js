@@ -35,7 +35,9 @@ function showVerdict(kind, verdict, reason, remedy = "") {
 
 function showStatus() {
   const { verdict, reason, remedy, cluster_id: cluster, paused, members = [] } = status;
-  const hasNoArchive = status.archive?.state === "off" && !status.protection; // only the leader reports a state
+  // Only the leader reports a state. It is also "off" until a configured archive has started.
+  const { state, command, trouble } = status.archive ?? {};
+  const hasNoArchive = state === "off" && !command && !trouble && !status.protection;
   showVerdict(verdict, verdict, hasNoArchive ? `${reason}, no archive` : reason, remedy ?? "");
   put(at("cluster"), cluster ? `cluster ${cluster.slice(0, 8)}` : "");
   put(at("node"), status.served_by ? `node ${status.served_by}` : "");
