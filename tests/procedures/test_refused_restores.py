@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import neumann.sync
 from neumann.env.disk import RealDisk
 from tests.backup.months import Months
 from tests.support import cluster as processes
@@ -62,6 +63,18 @@ def test_every_phrase_is_in_the_source() -> None:
 def test_a_target_outside_the_archive(cluster: Cluster, restore: Restore) -> None:
     assert_listed(restore("--wal-dir", cluster.archive, "--until-index", 1000), 3)
     assert_listed(restore("--wal-dir", cluster.archive, "--until-name", "unknown"), 3)
+    assert_listed(restore("--wal-dir", cluster.archive, "--timeline", 7, *LATEST), 6)
+
+
+def test_a_named_backup_that_lacks_a_file(restore: Restore, tmp_path: Path) -> None:
+    """The repository has no log that could replace the backup."""
+    repository = tmp_path / "backups"
+    repository.mkdir()
+    with neumann.sync.open(tmp_path / "store") as db:
+        db.put("t", "k", 1)
+        db.backup(repository, name="nightly")
+    min(repository.glob("snapshots/*/*.table")).unlink()
+    assert_listed(restore("--repo", repository, "--until-name", "nightly"), 5)
 
 
 def test_a_damaged_log(cluster: Cluster, restore: Restore) -> None:

@@ -423,6 +423,5 @@ def find_timeline(histories: Mapping[Timeline, History], text: str) -> History:
     if text and len(matches) == 1:
         return matches[0]
     known = ", ".join(map(str, sorted(histories)))
-    raise WrongHistory(
-        f"{text!r} names {'no' if not matches else 'more than one'} timeline", remedy=f"there are: {known}"
-    )
+    what = "names more than one timeline" if matches else "names no timeline"
+    raise WrongHistory(f"{text!r} {what}", remedy=f"there are: {known}")

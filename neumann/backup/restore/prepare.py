@@ -37,7 +37,15 @@ from neumann.backup.restore.plan import (
 )
 from neumann.backup.restore.sibling_snapshots import plan_with_sibling, with_nearer_base
 from neumann.env.interfaces import Env
-from neumann.errors import AccessDenied, ArchiveGap, BadInput, Corrupt, NeumannError, RefusedByState
+from neumann.errors import (
+    AccessDenied,
+    ArchiveGap,
+    BadInput,
+    Corrupt,
+    NeumannError,
+    RefusedByState,
+    WrongHistory,
+)
 from neumann.format import names
 from neumann.remedy import admin_command, repository_options
 
@@ -59,7 +67,8 @@ def planned(
     `request.repo`. For `check` and `catalog`, see `PathFinder`."""
     resolved = _resolve(repository, request, catalog)
     with contextlib.closing(_path_finder(env, resolved, repository, check, catalog)) as finder:
-        plan = plan_with_sibling(env.backends, finder, resolved, catalog)
+        with _naming_incomplete_backup(repository, request, resolved):
+            plan = plan_with_sibling(env.backends, finder, resolved, catalog)
         _refuse_contradicted_backup(request, plan)
         yield plan
 
@@ -90,7 +99,8 @@ def planned_restore(
         contextlib.closing(finder),
         _offering_the_rest(request, destination, repository, dry_run=dry_run, make_latest=make_latest),
     ):
-        way = plan_with_sibling(env.backends, finder, resolved)
+        with _naming_incomplete_backup(repository, request, resolved):
+            way = plan_with_sibling(env.backends, finder, resolved)
         _refuse_contradicted_backup(request, way)
         plan = with_nearer_base(env, with_destination(env, way, destination))
         plan.require_space()
@@ -131,6 +141,26 @@ def _suspects(repository: RepositoryFiles) -> dict[str, str]:
         _log.warning("the record of corrupt backups was skipped: %s", error)
         return {}
     return dict.fromkeys(lost, verdict_of(is_lost=True).problem)
+
+
+@contextlib.contextmanager
+def _naming_incomplete_backup(
+    repository: RepositoryFiles | None, request: Request, resolved: Request
+) -> Iterator[None]:
+    """A plan ignores a backup that lacks a file. If the request names that backup, and nothing else knows
+    its timeline, report the damage instead of an unknown timeline."""
+    try:
+        yield
+    except WrongHistory as error:
+        if repository is None or resolved.target == request.target or request.timeline:
+            raise
+        backup = _find_backup(repository, request.target.name)
+        if backup.is_complete:
+            raise
+        raise Corrupt(
+            f"backup {backup.published.path} is corrupt: {backup.published.corruption}",
+            remedy="copy it again, or restore another backup",
+        ) from error
 
 
 def _refuse_contradicted_backup(request: Request, plan: Plan) -> None:
@@ -225,9 +255,12 @@ def _resolve(repository: RepositoryFiles | None, request: Request, catalog: Cata
         return request
     if target.exclusive:
         raise BadInput("--exclusive does not apply to a backup", remedy="use --until-index N --exclusive")
-    backups = repository.backups(with_records=names.parse_snapshot(target.name) is None)
-    resolved, timeline = backup_target(repository.find(target.name, backups))
+    resolved, timeline = backup_target(_find_backup(repository, target.name))
     return replace(request, target=resolved, timeline=request.timeline or timeline)
+
+
+def _find_backup(repository: RepositoryFiles, name: str) -> Backup:
+    return repository.find(name, repository.backups(with_records=names.parse_snapshot(name) is None))
 
 
 def _means_backup(repository: RepositoryFiles, name: str, catalog: Catalog | None) -> bool:
