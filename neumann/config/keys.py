@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import MISSING, dataclass, field, fields
 from ipaddress import IPv6Address
 from typing import Any
 
@@ -381,7 +381,7 @@ class Config:
 
 
 SECTIONS: Mapping[str, type[Any]] = {
-    one.name: one.default_factory for one in fields(Config) if isinstance(one.default_factory, type)
+    one.name: type(one.default_factory()) for one in fields(Config) if one.default_factory is not MISSING
 }
 """The name of each section -> its class."""
 _TLS_FILES = ("tls_cert_file", "tls_key_file", "tls_ca_file")

@@ -6,7 +6,7 @@ keep failing them, so every error about a file that is not lost log or backup da
 
 from __future__ import annotations
 
-from typing import Literal, TypeVar
+from typing import Literal, TypeVar, cast
 
 from neumann.errors import ArchiveGap, Corrupt, NeumannError
 
@@ -23,7 +23,7 @@ def mark_repairable(error: _Error, kind: FileKind) -> _Error:
 
 def repairable_kind(error: NeumannError) -> FileKind | None:
     """The kind with which the error was marked, if any."""
-    return error.detail.get(_DETAIL)
+    return cast(FileKind | None, error.detail.get(_DETAIL))
 
 
 def is_loss(problem: NeumannError) -> bool:
