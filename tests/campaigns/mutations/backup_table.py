@@ -193,8 +193,8 @@ BUGS = (
     Bug(
         "the leader expires with the default limits",
         "node/protection/helper_jobs.py",
-        "keep, now_ns = Keep.of(config.backup)",
-        "keep, now_ns = Keep()",
+        "keep = limits.for_leader_expiry(repository, config.backup)",
+        "keep = Keep()",
         SIMULATED + "test_the_leader_expires_with_the_configured_limits",
     ),
     Bug(
