@@ -122,6 +122,7 @@ def _remote(kind: str, root: Path, up: Direction, down: Direction) -> Iterator[t
         with remotes.store() as store, Relay(store.port, up, down) as relay:
             yield f"s3://{remotes.BUCKET}", remotes.Store(relay.port).environ
     else:
+        (root / "copy").mkdir()  # backup-copy takes a missing directory for a missing mount.
         with remotes.ssh_host(root) as host, Relay(host.port, up, down) as relay:
             command = f"ssh -F {host.config} -p {relay.port} -o HostKeyAlias=[127.0.0.1]:{host.port}"
             yield f"{remotes.ALIAS}:{root}", {"NEUMANN_SSH": command}
