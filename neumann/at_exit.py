@@ -7,21 +7,32 @@ store that is opened later just adds a step to it.
 from __future__ import annotations
 
 import atexit
+import logging  # noqa: F401 - its handler closes the log files, and must run after the stores are closed
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 
 _steps: dict[Callable[[], None], None] = {}
+_handlers: weakref.WeakSet[Callable[[], None]] = weakref.WeakSet()
+"""Only `atexit` refers to the handler, so this is empty once `atexit` has dropped it."""
 
 
 def register(step: Callable[[], None]) -> None:
     """Run `step` at exit, before those that were registered earlier, and even if another one fails."""
+    if not _handlers:  # In a forked child, newer releases of multiprocessing drop the parent's handlers.
+        _steps.clear()
+        _add_handler()
     _steps[step] = None
 
 
 def unregister(step: Callable[[], None]) -> None:
     """Forget `step`, if it is registered."""
     _steps.pop(step, None)
+
+
+def _add_handler() -> None:
+    _handlers.add(atexit.register(partial(_run_steps)))
 
 
 def _run_steps() -> None:
@@ -33,4 +44,4 @@ def _run_steps() -> None:
 # The first finalizer registers the handler for all of them. That one must run after the stores are closed,
 # because it closes their sockets, and deletes a TemporaryDirectory that may hold their files.
 weakref.finalize(_run_steps, lambda: None).detach()
-atexit.register(_run_steps)
+_add_handler()

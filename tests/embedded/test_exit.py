@@ -29,6 +29,28 @@ import sys, tempfile, neumann.sync
 directory = tempfile.TemporaryDirectory(dir=sys.argv[1])
 neumann.sync.open(directory.name, timeout_s=60, shared=True).put("t", "k", 1)
 """
+FORKED = """
+import atexit, multiprocessing, sys, neumann
+
+def work():
+    is_old = sys.version_info < (3, 13)  # Newer releases make these two calls themselves.
+    if is_old:
+        atexit._clear()
+    neumann.sync.open(sys.argv[1], timeout_s=60, shared=True).put("t", "k", "finished")
+    if is_old:
+        atexit._run_exitfuncs()
+
+child = multiprocessing.get_context("fork").Process(target=work)
+child.start()
+child.join()
+assert neumann.sync.open(sys.argv[1], timeout_s=60, shared=False).get("t", "k").value == "finished"
+"""
+LOGGING = """
+import neumann, asyncio, logging, os, sys
+logging.basicConfig(filename=sys.argv[2], filemode="w", format="%(levelname)s")
+db = asyncio.new_event_loop().run_until_complete(neumann.open(sys.argv[1], timeout_s=60, shared=True))
+os.rename(sys.argv[1], sys.argv[1] + ".moved")
+"""
 
 
 def run_cleanly(program, *arguments):
@@ -55,3 +77,12 @@ def test_the_write_of_a_handler_reaches_the_repository(tmp_path):
 def test_a_store_closes_before_its_temporary_directory_is_deleted(tmp_path):
     run_cleanly(TEMPORARY, tmp_path)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_child_of_multiprocessing_closes_its_store(tmp_path):
+    run_cleanly(FORKED, tmp_path)
+
+
+def test_a_failure_at_exit_reaches_the_log_file(tmp_path):
+    run_cleanly(LOGGING, tmp_path / "data", tmp_path / "log")
+    assert "ERROR" in (tmp_path / "log").read_text()
