@@ -15,7 +15,7 @@ from functools import lru_cache
 _LARGE_BYTES = 64 * 1024
 """The size of a directory with about a thousand segments."""
 _SETTLED_NS = 3_000_000_000
-"""Timestamps are as coarse as two seconds, so a change soon after another one may not get a new one."""
+"""Timestamps advance in ticks, so a change soon after another one may not get a new one."""
 _KEPT_MAX = 2
 
 
@@ -31,6 +31,8 @@ def _shows_next_change(stat: os.stat_result) -> bool:
     """Only a file system on a block device is trusted. A network mount, which Linux gives the major number 0,
     may cache the times of a directory, take them from another clock, or never update them."""
     if sys.platform != "linux" or not os.major(stat.st_dev):
+        return False
+    if not stat.st_ctime_ns % 1_000_000_000:  # With whole seconds, a clock that is behind could repeat one.
         return False
     now_ns = time.clock_gettime_ns(time.CLOCK_REALTIME)  # An application's tests may replace time.time_ns.
     return now_ns - max(stat.st_ctime_ns, stat.st_mtime_ns) > _SETTLED_NS

@@ -22,8 +22,8 @@ def reads(monkeypatch):
 
 @pytest.mark.integration
 def test_a_reused_listing_never_hides_a_change(tmp_path, reads):
-    if not os.major(tmp_path.stat().st_dev):
-        pytest.skip("the temporary directory is not on a block device")
+    if not os.major(tmp_path.stat().st_dev) or not tmp_path.stat().st_ctime_ns % 10**9:
+        pytest.skip("the temporary directory is not on a block device with precise times")
     disk, path = RealDisk(), str(tmp_path)
 
     def is_reused(expected):
@@ -50,3 +50,16 @@ def test_a_directory_whose_times_prove_nothing_is_always_read(
     for _ in range(2):
         assert RealDisk().list(str(tmp_path)) == []
     assert reads.count(str(tmp_path)) == 2
+
+
+@pytest.mark.usefixtures("reads")
+def test_a_second_change_within_one_timestamp_is_seen(tmp_path, monkeypatch):
+    """The file system keeps whole seconds, and the writer is a host whose clock is behind."""
+    times = {"st_ctime_ns": 10**18, "st_mtime_ns": 10**18}
+    stat = os.stat_result((0, 1, os.makedev(8, 0), *[0] * 7), times)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", lambda _: stat)
+        before = RealDisk().list(str(tmp_path))
+        (tmp_path / "a").touch()
+        after = RealDisk().list(str(tmp_path))
+    assert (before, after) == ([], ["a"])
