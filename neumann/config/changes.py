@@ -29,7 +29,7 @@ def changes(running: Config, given: Config) -> Changes:
     """Compare two configurations. ConfigError if the taken keys contradict the running values of others."""
     taken: list[SettingChange] = []
     waiting: list[SettingChange] = []
-    sections: dict[str, Any] = {}
+    sections = {section: getattr(running, section) for section in SECTIONS}
     for section, key in _keys():
         old, new = (getattr(getattr(config, section), key.name) for config in (running, given))
         if old == new:
@@ -39,10 +39,10 @@ def changes(running: Config, given: Config) -> Changes:
             change = change._replace(running=hide(change.running), given=hide(change.given))
         if key.metadata["reload"]:
             taken.append(change)
-            sections[section] = replace(sections.get(section) or getattr(running, section), **{key.name: new})
+            sections[section] = replace(sections[section], **{key.name: new})
         else:
             waiting.append(change)
-    config = replace(running, **sections, explicit_keys=given.explicit_keys)
+    config = replace(given, **sections)  # `given` knows which keys the user has set
     check(config, needs_ports=bool(config.node.listen and config.node.admin_listen))
     return Changes(config, tuple(taken), tuple(waiting))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import MISSING, dataclass, field, fields
+from dataclasses import MISSING, InitVar, dataclass, field, fields
 from ipaddress import IPv6Address
 from typing import Any
 
@@ -353,7 +353,7 @@ class LogConfig:
     format: str = setting("text", "format of log messages", choices=("text", "json"), reload=True)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Config:
     """All of it; each section under its name."""
 
@@ -366,13 +366,17 @@ class Config:
     security: SecurityConfig = field(default_factory=SecurityConfig)
     backup: BackupConfig = field(default_factory=BackupConfig)
     log: LogConfig = field(default_factory=LogConfig)
-    explicit_keys: frozenset[tuple[str, str]] = field(default=frozenset(), compare=False, repr=False)
-    """Each (section, key) that the user has named, even with its default. A helper process is not told."""
+    explicit_keys: InitVar[frozenset[tuple[str, str]]] = frozenset()
+    """Each (section, key) that the user has named, even with its default. A helper process is not told.
+    It is not a field, because callers of `fields` and `asdict` expect only sections. `replace` keeps it."""
+
+    def __post_init__(self, explicit_keys: frozenset[tuple[str, str]]) -> None:
+        object.__setattr__(self, "explicit_keys", explicit_keys)
 
     def is_set(self, section: str, key: str) -> bool:
         """Whether the user has chosen this key's value, and has not just left it at its default."""
         value, default = (getattr(keys, key) for keys in (getattr(self, section), SECTIONS[section]()))
-        return (section, key) in self.explicit_keys or value != default
+        return (section, key) in vars(self)["explicit_keys"] or value != default
 
     @property
     def archives(self) -> bool:

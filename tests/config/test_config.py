@@ -434,3 +434,20 @@ def test_an_embedded_store_has_no_default_ports() -> None:
     assert (node.listen, node.advertise, node.admin_listen) == ("", "", "")
     with pytest.raises(ConfigError):
         config.from_dict({"node": {"id": "n1", "listen": ""}})
+
+
+def test_a_key_at_its_default_counts_as_set_from_every_source() -> None:
+    unset = config.load(NODE)
+    for named in (
+        config.load(NODE + "[backup]\nkeep_full_days = 30"),
+        config.load(NODE, environ={"NEUMANN_BACKUP__KEEP_FULL_DAYS": "30"}),
+        config.load(NODE, overrides={"backup.keep_full_days": 30}),
+        config.from_names("n1", {"keep_full_days": 30}, "open"),
+    ):
+        for kept in (named, replace(named, wal=WalConfig()), config.changes(unset, named).config):
+            assert kept.is_set("backup", "keep_full_days") and not kept.is_set("backup", "keep_min")
+        assert not config.changes(named, unset).config.is_set("backup", "keep_full_days")
+
+
+def test_the_fields_of_a_configuration_are_its_sections() -> None:
+    assert [section.name for section in fields(Config)] == list(config.SECTIONS)

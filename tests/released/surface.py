@@ -10,7 +10,7 @@ import inspect
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import fields, is_dataclass
+from dataclasses import fields
 from typing import Any
 
 import neumann
@@ -122,7 +122,7 @@ def _keys() -> Iterator[tuple[str, Fact]]:
     config = Config()
     for section in fields(config):
         values = getattr(config, section.name)
-        for key in fields(values) if is_dataclass(values) else ():
+        for key in fields(values):
             yield f"config [{section.name}] {key.name}", repr(getattr(values, key.name))
 
 
