@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any, NamedTuple
 
-from neumann.backup.files.repository import CLUSTER, RepositoryFiles
+from neumann.backup.files.repository import CLUSTER, RepositoryFiles, is_unreadable
 from neumann.backup.retention.policy import Keep
 from neumann.config import SECTIONS, BackupConfig, Config, hide
 from neumann.errors import Corrupt
@@ -112,12 +112,14 @@ def config_record(cluster_id: str, config: Config) -> dict[str, Any]:
 
 def record_as_leader(repository: RepositoryFiles, cluster_id: str, config: Config) -> None:
     """Record the limits that the user has set, and for the others the longer of default and record.
-    Replaces a record that cannot be read."""
+    Replaces a corrupt record. Raises Corrupt if a default would replace one that is only unreadable."""
     record, explicit = config_record(cluster_id, config), configured(config)
     defaults = {key: record["backup"][key] for key in _KEEP_KEYS if key not in explicit}
     try:
         stored = repository.read_record(CLUSTER, CONFIG)
     except Corrupt as error:
+        if defaults and is_unreadable(error):  # It may be intact, and have longer limits.
+            raise
         repository.write_record(CLUSTER, CONFIG, record)
         if defaults:
             _log.warning(

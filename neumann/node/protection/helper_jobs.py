@@ -101,7 +101,7 @@ def expire_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
         try:
             keep = limits.for_leader_expiry(repository, config.backup)
         except Corrupt as error:
-            held = f"the retention limits are unknown until the next backup: {error.message}"
+            held = f"the retention limits are unknown: {error}"
             return {"confirmed": False, "held": held, "deleted": 0}
         now_ns = env.clock.wall_ns()
         interval_ns = round(config.backup.backup_every * 1e9) or DAY_NS

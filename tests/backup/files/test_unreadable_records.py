@@ -15,8 +15,9 @@ from neumann.backup.files import extent
 from neumann.backup.files.check_records import read_checks
 from neumann.backup.files.repository import BACKUP, RepositoryFiles
 from neumann.backup.restore import losses
-from neumann.backup.retention import inventory
+from neumann.backup.retention import inventory, limits
 from neumann.backup.retention.policy import DAY_NS
+from neumann.config import BackupConfig, Config
 from neumann.errors import Corrupt
 from tests.backup.months import Months
 from tests.support.histories import T0, segment_files
@@ -105,3 +106,18 @@ def test_expiry_does_not_rely_on_a_backup_whose_loss_is_in_an_unreadable_record(
     losses.record_losses(repository, [], [repository.find("latest").id], replace=True)
     with unreadable(months.path / "records/log/losses"), pytest.raises(Corrupt):
         Repository(months.path).expire(confirm=True)
+
+
+def test_defaults_do_not_replace_unreadable_retention_limits(months, unreadable):
+    def lead(**keys):
+        cluster_id = months.cluster.manifest.history.cluster_id.hex()
+        limits.record_as_leader(months.repository(), cluster_id, Config(backup=BackupConfig(**keys)))
+
+    record = months.path / "records/cluster/config"
+    lead(keep_full_days=180)
+    with unreadable(record), pytest.raises(Corrupt):
+        lead(keep_min=2)
+    assert limits.for_listing(months.repository(), {}).full_days == 180
+    with unreadable(record):
+        lead(keep_snapshot_days=8, keep_full_days=60, keep_weekly_days=400, keep_min=2)
+    assert limits.for_listing(months.repository(), {}).full_days == 60
