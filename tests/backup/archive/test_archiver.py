@@ -28,10 +28,10 @@ async def test_switched_on_then_history_then_segments_oldest_first(world: World)
     world.settings = Settings(f"cp %p {world.archive}/%f && echo %f >> {order}", 20.0)
     world.log.add(3)
     async with world.leading():
-        await world.until(lambda: world.log.state.through == 30)
+        await until(lambda: world.log.state.through == 30)
         world.log.add()
         world.archiver.wake()
-        await world.until(lambda: world.log.state.through == 40)
+        await until(lambda: world.log.state.through == 40)
     assert world.log.proposed == [0, 10, 20, 30, 40]
     assert order.read_text().split() == world.names()
     assert history_format.decode((world.archive / HISTORY_NAME).read_bytes(), "archived") == HISTORY
@@ -43,7 +43,7 @@ async def test_a_log_that_begins_later_is_archived_from_there(world: World) -> N
     world.log.first = 101
     world.log.add(1)
     async with world.leading():
-        await world.until(lambda: world.log.state.through == 110)
+        await until(lambda: world.log.state.through == 110)
     assert world.log.proposed == [0, 100, 110]
 
 
@@ -55,7 +55,7 @@ async def test_entries_dropped_while_archiving_was_off_are_declared_lost_and_not
     world.log.first = 101
     world.log.add(1)
     async with world.leading():
-        await world.until(lambda: world.log.state == Archiving(True, 110))
+        await until(lambda: world.log.state == Archiving(True, 110))
     assert world.log.breaks == [Break(51, 100, "archiving was off, and the log is gone")]
     assert world.log.proposed == [100, 110]
 
@@ -64,7 +64,7 @@ async def test_archiving_continues_after_a_stop_where_it_was(world: World) -> No
     world.log.add(3)
     world.log.state = Archiving(False, 10)
     async with world.leading():
-        await world.until(lambda: world.log.state == Archiving(True, 30))
+        await until(lambda: world.log.state == Archiving(True, 30))
     assert (world.log.breaks, world.log.proposed) == ([], [10, 20, 30])
 
 
@@ -80,7 +80,7 @@ async def test_a_path_that_a_shell_would_split_is_one_word(tmp_path: Path, env: 
     world.settings = Settings(f"{copy} {tmp_path}/wal/%f", 20)
     world.log.add(1)
     async with world.leading():
-        await world.until(lambda: world.log.state.through == 10 or bool(world.archiver.status.last_error))
+        await until(lambda: world.log.state.through == 10 or bool(world.archiver.status.last_error))
     assert world.archiver.status.last_error == ""
     assert len(list((tmp_path / "wal").iterdir())) == 2
 
@@ -93,13 +93,13 @@ async def test_failures_are_counted_by_reason_and_repeated_without_skipping(worl
         f"test ! -e {stop} || {{ echo no room >&2; exit 3; }}; cp %p {world.archive}/%f", 20
     )
     async with world.leading():
-        await world.until(lambda: world.archiver.status.failures["exit"] >= 5)
+        await until(lambda: world.archiver.status.failures["exit"] >= 5)
         assert world.log.proposed == [0] and world.archived() == []
         assert world.archiver.status.last_error.startswith(f"{HISTORY_NAME}: exit: exit status 3")
         assert "no room" in caplog.text and "no room" not in world.archiver.status.last_error
         assert world.archiver.lag().segments == 2 and world.archiver.lag().seconds > 0
         stop.unlink()
-        await world.until(lambda: world.log.state.through == 20)
+        await until(lambda: world.log.state.through == 20)
     assert world.archiver.status.last_error == ""
     assert world.archived() == sorted(world.names())
 
@@ -109,10 +109,10 @@ async def test_a_directory_in_the_place_of_the_history_is_a_failure_like_others(
     world.log.add(1)
     (world.root / "raft" / HISTORY_NAME).mkdir()
     async with world.leading():
-        await world.until(lambda: world.archiver.status.failures["disk"] > 0)
+        await until(lambda: world.archiver.status.failures["disk"] > 0)
         assert "is a directory" in world.archiver.status.last_error
         (world.root / "raft" / HISTORY_NAME).rmdir()
-        await world.until(lambda: world.log.state.through == 10)
+        await until(lambda: world.log.state.through == 10)
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ async def test_every_end_but_zero_is_a_failure(world: World, command: str, reaso
     world.log.add()
     world.settings = Settings(command, 20.0)
     async with world.leading():
-        await world.until(lambda: world.archiver.status.failures[reason] >= 2)
+        await until(lambda: world.archiver.status.failures[reason] >= 2)
     assert world.log.proposed == [0]
 
 
@@ -132,9 +132,9 @@ async def test_a_command_that_hangs_is_killed_with_all_it_started(world: World) 
     started = world.root / "started"
     world.settings = Settings(f"sleep 600 & echo $! >> {started}; wait # %p", 0.5)
     async with world.leading():
-        await world.until(lambda: world.archiver.status.failures["timeout"] >= 1)
+        await until(lambda: world.archiver.status.failures["timeout"] >= 1)
         assert "archive_command_timeout_s" in world.archiver.status.last_error
-    await world.until(lambda: not any(command_line(int(pid)) for pid in started.read_text().split()))
+    await until(lambda: not any(command_line(int(pid)) for pid in started.read_text().split()))
 
 
 async def test_stepping_down_kills_the_command_and_the_next_leader_continues(world: World) -> None:
@@ -142,11 +142,11 @@ async def test_stepping_down_kills_the_command_and_the_next_leader_continues(wor
     started = world.root / "started"
     world.settings = Settings(f"touch {started}; sleep 30; cp %p {world.archive}/%f", 60.0)
     async with world.leading():
-        await world.until(started.exists)
+        await until(started.exists)
     assert world.archived() == []
     world.settings = Settings(f"cp %p {world.archive}/%f", 20.0)
     async with world.leading():
-        await world.until(lambda: world.log.state.through == 20)
+        await until(lambda: world.log.state.through == 20)
     assert world.log.proposed == [0, 10, 20]
 
 
@@ -155,11 +155,11 @@ async def test_a_segment_is_not_pushed_twice_because_the_log_refused_to_say_so(w
     world.log.add(2)
     world.settings = Settings(f"test ! -f {world.archive}/%f && cp %p {world.archive}/%f", 20.0)
     async with world.leading():
-        await world.until(lambda: world.log.state.through >= 10)
+        await until(lambda: world.log.state.through >= 10)
         world.log.refuse = 3
         world.log.add(2)
         world.archiver.wake()
-        await world.until(lambda: world.log.state.through == 40)
+        await until(lambda: world.log.state.through == 40)
     assert not world.archiver.status.failures
 
 
@@ -177,17 +177,17 @@ async def test_a_command_that_refuses_what_is_there_goes_on_after_a_restart(
     """PostgreSQL's manual recommends the first one. After one restart the archive stood still for good."""
     world.settings = Settings(command.format(place=world.archive), 20.0)
     async with world.leading():
-        await world.until(lambda: world.archiver.status.files_total == 1)
+        await until(lambda: world.archiver.status.files_total == 1)
     world.log.add(2)
     world.log.refuse = 1_000_000  # the segment is archived, and the leader falls before the log says so
     async with world.leading():
-        await world.until(lambda: world.archiver.status.last_file == world.log.segments[0].name)
+        await until(lambda: world.archiver.status.last_file == world.log.segments[0].name)
     world.log.refuse = 0
     root = world.root / ("n2" if is_other_node else "")
     (root / "raft").mkdir(parents=True, exist_ok=True)
     world.archiver = Archiver(env, Paths(str(root)), world.log)
     async with world.leading():
-        await world.until(lambda: world.log.state.through == 20)
+        await until(lambda: world.log.state.through == 20)
     assert not world.archiver.status.failures and world.archived() == sorted(world.names())
 
 
@@ -197,11 +197,11 @@ async def test_a_restart_runs_no_command_again_for_what_it_has_archived(world: W
     world.settings = Settings(f"mkdir {world.archive}/%f", 20.0)
     world.log.state, world.log.refuse = Archiving(True, 0), 1_000_000
     async with world.leading():
-        await world.until(lambda: world.log.refuse < 1_000_000)
+        await until(lambda: world.log.refuse < 1_000_000)
     world.log.refuse = 0
     world.archiver = Archiver(env, Paths(str(world.root)), world.log)
     async with world.leading():
-        await world.until(lambda: world.log.state.through == 10)
+        await until(lambda: world.log.state.through == 10)
     assert not world.archiver.status.failures
 
 
@@ -213,7 +213,7 @@ async def test_the_note_of_an_earlier_release_still_counts_and_loses_the_command
     world.archiver = Archiver(env, Paths(str(world.root)), world.log)
     assert b"marker" not in note.read_bytes()
     async with world.leading():
-        await world.until(lambda: world.log.state.through == 10)
+        await until(lambda: world.log.state.through == 10)
     assert not world.archiver.status.failures
 
 
@@ -224,11 +224,11 @@ async def test_another_file_in_the_place_of_a_segment_is_named(world, caplog):
     half.write_text("entr")
     world.settings = Settings(f"test ! -f {world.archive}/%f && cp %p {world.archive}/%f", 20.0)
     async with world.leading():
-        await world.until(lambda: world.archiver.status.failures["exit"] > 0)
+        await until(lambda: world.archiver.status.failures["exit"] > 0)
         assert "different file" in world.archiver.status.last_error and str(half) in caplog.text
         assert world.log.state.through == 0
         half.unlink()
-        await world.until(lambda: world.log.state.through == 10)
+        await until(lambda: world.log.state.through == 10)
 
 
 async def test_failures_are_logged_at_doubling_intervals_and_then_the_success(
@@ -239,9 +239,9 @@ async def test_failures_are_logged_at_doubling_intervals_and_then_the_success(
     place = world.root / "mount"
     world.settings = Settings(f"cp %p {place}/%f", 20.0)
     async with world.leading():
-        await world.until(lambda: world.archiver.status.failures_in_a_row >= 9)
+        await until(lambda: world.archiver.status.failures_in_a_row >= 9)
         place.mkdir()
-        await world.until(lambda: world.log.state.through == 10)
+        await until(lambda: world.log.state.through == 10)
     *failed, works = [record.getMessage() for record in caplog.records]
     begins = [line.partition("):")[0] for line in failed[:4]]
     assert begins == [f"archiving fails, and is tried again (failure {n}" for n in (1, 2, 4, 8)]
@@ -257,7 +257,7 @@ async def test_an_empty_command_pauses_archiving_until_a_reload(world: World) ->
         assert world.log.proposed == [] and not world.log.state.on
         world.settings = Settings(f"cp %p {world.archive}/%f", 20.0)
         world.archiver.wake()
-        await world.until(lambda: world.log.state.through == 10)
+        await until(lambda: world.log.state.through == 10)
         world.settings = Settings("", 20.0)
         world.log.add()
         await world.look_again()
@@ -268,7 +268,7 @@ async def test_a_hole_in_the_own_log_is_never_jumped_over(world: World) -> None:
     world.log.add(3)
     del world.log.segments[1]
     async with world.leading():
-        await world.until(lambda: world.archiver.status.failures["missing"] >= 2)
+        await until(lambda: world.archiver.status.failures["missing"] >= 2)
     assert world.log.state.through == 10 and set(world.log.asked) == {(11, 20)}
     assert "entries 11..20 are neither archived nor" in world.archiver.status.last_error
     assert "n2 did not report whether they have them" in world.archiver.status.last_error
@@ -285,7 +285,7 @@ async def test_missing_entries_are_archived_from_a_peer_that_has_them(world: Wor
 
     world.log.peers = peers
     async with world.leading():
-        await world.until(lambda: world.log.state.through == 30)
+        await until(lambda: world.log.state.through == 30)
     assert (world.archive / gone.name).read_bytes() == b"entries 11" and not path.exists()
     assert world.log.proposed == [0, 10, 20, 30] and world.log.breaks == []
 
@@ -297,7 +297,7 @@ async def test_entries_that_no_voter_has_are_declared_lost_and_a_snapshot_is_mad
     left = [PeerSearch(gone_through=15), PeerSearch(silent=("n3",)), PeerSearch(gone_through=30)]
     world.log.peers = lambda first, last: left.pop(0)
     async with world.leading():
-        await world.until(lambda: world.log.state.through == 40)
+        await until(lambda: world.log.state.through == 40)
     assert world.log.asked == [(11, 30), (16, 30), (16, 30)]
     reason = "no voter has them any more"
     assert world.log.breaks == [Break(11, 15, reason), Break(16, 30, reason)] and world.log.snapshots == 2
@@ -310,7 +310,7 @@ async def test_a_missing_beginning_is_searched_for_too(world: World) -> None:
     world.log.first = 21
     world.log.peers = lambda first, last: PeerSearch(gone_through=last)
     async with world.leading():
-        await world.until(lambda: world.log.state.through == 20)
+        await until(lambda: world.log.state.through == 20)
     assert world.log.breaks == [Break(11, 20, "no voter has them any more")]
 
 
@@ -319,7 +319,7 @@ async def test_an_archived_history_is_only_written_for_an_operator(world: World)
     world.log.add(2)
     world.log.state = Archiving(True, 10)
     async with world.leading():
-        await world.until(lambda: world.log.state.through == 20)
+        await until(lambda: world.log.state.through == 20)
     assert world.archived() == [world.log.segments[1].name]
     assert history_format.decode((world.root / "raft" / HISTORY_NAME).read_bytes(), "here") == HISTORY
 

@@ -21,6 +21,7 @@ from tests.backup.archive.archiving import World
 from tests.backup.archive.refusals import raises_with
 from tests.campaigns.sim.disk import SimDisk, SimFile
 from tests.support.histories import SECOND, T0, Cluster
+from tests.support.polling import until
 from tests.support.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history
 
 
@@ -156,7 +157,7 @@ async def test_foundationdb_4640_the_jump_of_the_index_costs_the_archiver_nothin
     world.log.state = Archiving(True, base)
     world.log.add(1)
     async with world.leading():
-        await world.until(lambda: world.log.state.through == base + 10)
+        await until(lambda: world.log.state.through == base + 10)
     assert world.log.proposed == [base + 10] and not world.archiver.status.failures
 
 
@@ -173,7 +174,7 @@ async def test_litestream_753_847_the_archive_is_contiguous_when_it_is_written(w
     world.log.add(3)
     del world.log.segments[1]
     async with world.leading():
-        await world.until(lambda: world.archiver.status.failures["missing"] >= 2)
+        await until(lambda: world.archiver.status.failures["missing"] >= 2)
     assert world.log.segments[-1].name not in world.archived()
 
 
@@ -202,7 +203,7 @@ async def test_tidb_53047_lag_grows_while_the_command_hangs(world: World) -> Non
     world.settings = Settings("sleep 60; cp %p %f", 60.0)
     world.log.add(2)
     async with world.leading():
-        await world.until(lambda: world.log.state.on)
+        await until(lambda: world.log.state.on)
         assert world.archiver.lag().segments == 2 and world.archiver.lag().seconds > 0
 
 
@@ -243,7 +244,7 @@ async def test_pg_stat_archiver_every_failure_is_counted(world: World, command: 
     world.log.add()
     world.settings = Settings(command, 20.0)
     async with world.leading():
-        await world.until(lambda: world.archiver.status.failures[reason] >= 2)
+        await until(lambda: world.archiver.status.failures[reason] >= 2)
     assert world.archiver.status.last_error and world.log.proposed == [0]
 
 
