@@ -62,6 +62,8 @@ class Duties:
         self._marker_index = 0
         self._resume_index = 0
         self._publish_ns = 0
+        self._last_was_catch_up = False
+        """Whether the last publication came from `publish_if_behind`."""
         self._membership.became_leader()
         self._log_time.became_leader()
         self._time_sealed_ns = self._clock.monotonic_ns() - _TIME_SEAL_AGAIN_NS
@@ -141,6 +143,7 @@ class Duties:
             self._snapshot_ns = now
         if marker.publish:
             self._publish_ns = now
+            self._last_was_catch_up = False
         if marker.seal:
             self._sealed_ns = now
         self._marker_index = self._proposer.propose_now(marker)
@@ -149,7 +152,8 @@ class Duties:
     def publish_if_behind(self) -> None:
         """Publish a snapshot if the newest one is unpublished, and none has followed for publish_interval_s.
 
-        Under steady writes, a regular snapshot either follows sooner, or was published itself.
+        Under steady writes, a regular snapshot either follows sooner, or was published itself. This one starts
+        no new interval, or each periodic batch would come too soon after it, and need a catch-up of its own.
         """
         snapshots, state = self._snapshots, self._state
         if snapshots.published is None or snapshots.published.tables == snapshots.manifest.tables:
@@ -163,12 +167,14 @@ class Duties:
         # On a full disk, full_merge.py takes the snapshots that fit.
         if is_due and not isinstance(self._context.write_gate(), DiskFull):
             self.propose_marker(snapshot=True, publish=Publish.PERIODIC)
+            self._last_was_catch_up = True
 
     def _publication_due(self) -> bool:
         config = self._context.config
         age_ns = self._clock.monotonic_ns() - max(self._publish_ns, self._snapshots.published_ns)
         return (
             self._snapshots.published is None
+            or self._last_was_catch_up
             or age_ns >= config.snapshot.publish_interval_s * _SECOND_NS
             or self._unpublished_bytes() > config.wal.retain_bytes_max
         )

@@ -126,8 +126,8 @@ def _newest_of_each(period_ns: int, newest_first: Sequence[Published]) -> list[P
 def _within_budget(hourly: Sequence[Published], policy: Policy, sizes: TableSizes) -> set[str]:
     """The daily snapshots, and each other one that still fits into the budget, newest first.
 
-    A file counts once, and only if neither the store nor a daily snapshot has it. But once the archive can
-    restore its state, a snapshot counts with its whole size, which is its cost in a copy without hard links.
+    A file counts once, and only if neither the store nor a daily snapshot has it. But once the archive has
+    passed its index, a snapshot counts with its whole size, which is its cost in a copy without hard links.
     """
     ratio_max = policy.keep_hourly_ratio_max
     if not ratio_max:

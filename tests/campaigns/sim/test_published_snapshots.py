@@ -93,6 +93,20 @@ async def test_steady_writes_cause_no_extra_snapshot(world, period_s):
         assert world.leader().applier.rows_since_snapshot == (key + 1) % ROWS
 
 
+@simulated
+async def test_one_catch_up_does_not_cause_another_for_each_periodic_batch(world):
+    """Bug: each batch came too soon after a catch-up to be published, and so needed its own."""
+    await burst(world, "a")
+    for batches, table in enumerate("bcd", 2):
+        await asyncio.sleep(1.3 * INTERVAL_S - 1)
+        await write(world, table)
+        await asyncio.sleep(1)
+        assert published_rows(world) == {batches * ROWS}
+    await write(world, "e")
+    await asyncio.sleep(1)
+    assert published_rows(world) == {4 * ROWS}, "the interval applies again"
+
+
 @pytest.mark.parametrize("is_requested", [False, True])
 @simulated
 async def test_a_slow_full_merge_publishes_only_its_output(world, monkeypatch, is_requested):
