@@ -60,7 +60,9 @@ async def test_dead_rows_are_freed_after_the_writes_stop(world):
 @pytest.mark.parametrize("tables", ["abcdef", "abcdeab"])
 @simulated
 async def test_nothing_is_merged_while_most_rows_are_live(world, tables):
-    await write(world, tables)
+    for table in tables:
+        await write(world, table)
+        await asyncio.sleep(0.5)  # A seal in flight may delay the snapshot past the next table's first row.
     await asyncio.sleep(SETTLE_S)
     assert len(world.leader().manifest.tables) == len(tables)
 
@@ -90,8 +92,10 @@ async def test_a_member_without_room_holds_the_merge_back_and_is_named(world, ro
 @simulated
 async def test_a_request_does_not_pin_its_inputs_when_a_publication_is_due(world):
     await ask(world, lambda node: node.snapshot())  # Otherwise the first table file would be published.
+    wait_s = 0.55 * world.leader().config.snapshot.publish_interval_s  # too short for a catch-up
+    await asyncio.sleep(wait_s)
     await write(world, "tt")
-    await asyncio.sleep(world.leader().config.snapshot.publish_interval_s)
+    await asyncio.sleep(wait_s)
     assert (await merges.compact(world.leading(), upgrade=True))["pinned_bytes"] == 0
 
 
