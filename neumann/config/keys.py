@@ -175,7 +175,7 @@ class SnapshotConfig:
     publish_interval_s: float = setting(
         60.0,
         "minimum seconds between automatic published snapshots, unless the log exceeds retain_bytes_max; "
-        "after a skipped one, the leader publishes if none follows for this long",
+        "after a skipped one, the leader publishes an extra one if none follows for this long",
         least=0,
     )
     keep_newest: int = setting(
