@@ -152,7 +152,7 @@ class Duties:
     def publish_if_behind(self) -> None:
         """Publish a snapshot if the newest one is unpublished, and none has followed for publish_interval_s.
 
-        Under steady writes, a regular snapshot either follows sooner, or was published itself. This one starts
+        Under steady writes, a regular snapshot either follows sooner, or was published itself. This starts
         no new interval, or each periodic batch would come too soon after it, and need a catch-up of its own.
         """
         snapshots, state = self._snapshots, self._state
