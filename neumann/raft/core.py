@@ -386,7 +386,7 @@ class Raft:
     def _on_leader(self, sender: str, message: Append | SnapshotOffer) -> None:
         state = self._state
         if message.term < state.term:
-            self._follower.reject_stale(sender, message)
+            self._follower.reject_stale(sender)
             return
         if message.term == state.term and (state.leader or sender) != sender:
             self.diverge(f"{state.leader} and {sender} both lead term {state.term}")

@@ -72,9 +72,11 @@ class Follower:
         assert point is not None
         state.reply(state.leader, AppendReply(state.term, True, point.index, point.term, NO_ROUND))
 
-    def reject_stale(self, sender: str, message: Append | SnapshotOffer) -> None:
-        """Tell a leader of an earlier term about the current one, so that it steps down (etcd #8243)."""
-        self._refuse(sender, self._state.log.last, message.round)
+    def reject_stale(self, sender: str) -> None:
+        """Tell a leader of an earlier term about the current one, so that it steps down (etcd #8243).
+
+        The sender may lead the current term too, and would take its old round for one of this term."""
+        self._refuse(sender, self._state.log.last, NO_ROUND)
 
     def _continues_base(self, frame: Frame) -> bool:
         """Whether `frame` continues the base. The leader must have the base as a frame end: it is

@@ -11,7 +11,7 @@ from collections import deque
 
 ROUNDS_OUT_MAX = 2
 NO_ROUND = 0
-"""The round of a reply that a follower sends unprompted. Rounds begin at 1, so it confirms no read."""
+"""The round of a reply to no message of its own term. Rounds begin at 1, so it confirms no read."""
 
 
 class Reads:

@@ -72,3 +72,28 @@ def test_a_reply_from_the_wrong_source_is_no_contact(term, storage, start_number
         )
         core.tick()
     assert core.role != "leader"
+
+
+def test_the_refusal_of_a_message_from_an_earlier_term_confirms_no_read():
+    """The refusal has the current term, in which the same node leads again and counts its rounds anew."""
+    world = World()
+    world.elect("a")
+    late = append(world["a"].term, world["a"].last, [], round_number=20)
+    for old, new in ("ab", "ba"):
+        world.change(old, lambda core, new=new: core.transfer_to(new))
+        world.settle()
+    world.step("b", "a", late)
+    refusal = world.packets.pop()
+    while world["a"].progress["b"].round_acknowledged < late.round - 1:
+        world.read("a")
+        world.settle()
+
+    world.cut = {("a", "b"), ("a", "c"), ("b", "a"), ("c", "a")}
+    for name in "cb":
+        world.change(name, lambda core: core.leader_lost())
+    world.settle()
+    assert world["a"].role == "leader" and world["b"].commit_index > world["a"].commit_index
+
+    token = world.read("a")
+    world.step("a", "b", refusal.message)
+    assert token not in dict(world.nodes["a"].reads)

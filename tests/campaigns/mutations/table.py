@@ -151,7 +151,7 @@ MUTATIONS = (
         "a leader of an earlier term gets no answer",
         FOLLOWER,
         "Follower.reject_stale",
-        "self._refuse(sender, self._state.log.last, message.round)",
+        "self._refuse(sender, self._state.log.last, NO_ROUND)",
         "pass",
         (23, 24),
         (
