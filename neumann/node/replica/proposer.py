@@ -47,6 +47,9 @@ _BYTES_OUTSTANDING_MAX = 1024 * 1024
 """Reads, markers and lock renewals can overtake the queue, but not the frames that were already sent."""
 _COMMAND_BYTES = 256
 """Memory that an unanswered command takes besides its own bytes."""
+_LARGE_COMMAND_BYTES = 64 * 1024
+"""From this size on, a repetition of an applied command is not replicated: on a slow link, the client would
+time out on that copy too. For smaller commands, the lookup would cost more than it saves."""
 _LONE_FRAMES = 16
 """After this many frames of one entry each, there are probably no concurrent writers to share a sync with."""
 _PROBING_WRITES = 2
@@ -119,6 +122,9 @@ class Proposer:
     def submit(self, sink: Sink, ids: Sequence[int], commands: Sequence[bytes]) -> None:
         """Queue client commands; each id is completed through its sink exactly once."""
         cost, unanswered = _cost(commands), self._unanswered_bytes
+        if cost >= _LARGE_COMMAND_BYTES and len(ids) == 1 and self._respond_again(sink, ids[0], commands[0]):
+            sink.flush()
+            return
         if unanswered and unanswered + cost > self._unanswered_bytes_max:
             text = f"{unanswered} bytes of writes wait already; the limit is {self._unanswered_bytes_max}"
             self._refuse(
@@ -329,20 +335,25 @@ class Proposer:
     def _refuse(self, sink: Sink, ids: Sequence[int], raws: Sequence[bytes], error: NeumannError) -> None:
         """Reply to each command with the error, or with its first response if its session remembers one."""
         refused = []
-        sessions = self._context.state.sessions if self._context.serves else None
         for call_id, raw in zip(ids, raws, strict=True):
-            session, serial = command_format.session_of(raw)
-            response = sessions.response_to(session, serial) if session and sessions is not None else None
-            if response is not None:
-                index, outcome = response
-                self._metrics.proposals["ok"] += 1
-                sink.wrote((call_id,), index, (outcome,))
-            else:
+            if not self._respond_again(sink, call_id, raw):
                 refused.append(call_id)
         if refused:
             self._metrics.proposals["refused"] += len(refused)
             sink.failed(refused, error)
         sink.flush()
+
+    def _respond_again(self, sink: Sink, call_id: int, raw: bytes) -> bool:
+        """Reply with the response to the command's first copy. False if its session remembers none."""
+        if not self._context.serves:
+            return False
+        response = self._context.state.sessions.response_to(*command_format.session_of(raw))
+        if response is None:
+            return False
+        index, outcome = response
+        self._metrics.proposals["ok"] += 1
+        sink.wrote((call_id,), index, (outcome,))
+        return True
 
     def _create_data(self) -> None:
         slices: list[_Slice] = []

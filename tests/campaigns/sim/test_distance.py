@@ -11,7 +11,7 @@ import pytest
 
 from neumann.config import SnapshotConfig
 from neumann.errors import OutcomeUnknown, Paused
-from neumann.format.command import encode_put, pack_value
+from neumann.format.command import encode_open, encode_put, pack_value, with_session
 from neumann.node.replica import flush_limits
 from tests.campaigns.sim import liveness
 from tests.campaigns.sim.coordinating import SimStore
@@ -201,5 +201,19 @@ def test_a_lock_changes_hands_in_two_round_trips():
 
         await asyncio.gather(*(hold() for _ in range(4)))
         assert max(after - before - 1 for before, after in pairwise(taken)) < 2.6 * ROUND_TRIP_S
+
+    simulate(script)
+
+
+def test_a_large_write_that_is_resent_after_its_commit_is_not_replicated_again():
+    async def script(world, leader, followers):
+        process, node = leader.running
+        session, _ = await process.call(node.write(encode_open()))
+        plain = encode_put("t", "k", pack_value(b"v" * 100 * KIB))
+        first = await process.call(node.write(with_session(plain, session, 1)))
+        last = world.leader().raft.last
+        assert await process.call(node.write(with_session(plain, session, 1))) == first
+        assert world.leader().raft.last == last
+        assert await process.call(node.write(with_session(plain, session, 2))) == (last.index + 1, 0)
 
     simulate(script)
