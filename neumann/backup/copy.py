@@ -24,6 +24,7 @@ from neumann.backup.archive.backups_only import start as start_backups_only
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.compressed import explain
 from neumann.backup.archive.ownership import require_own
+from neumann.backup.archive.parts import PartBytes
 from neumann.backup.archive.push import PushResult, push
 from neumann.backup.archive.writer import read_intact
 from neumann.backup.copy_selection import (
@@ -142,9 +143,9 @@ def copy(
     corrupt = _corrupt_histories(there.catalog)
     work |= _log_work(source, target, selection.log, corrupt, lost.segments)
     expired = set(listed).difference(selection.log)
-    for name, data in parts.items():
-        if data and name not in expired:
-            work[name] = partial(_copy_part, source, target, name, data)
+    for name in parts:
+        if name not in expired:
+            work[name] = partial(_copy_part, source, target, name, parts)
     moved, problems = _transfer(source, work, progress)
     for backup in selection.candidates:  # if the newest is bad, fall back to older ones
         if backup.id not in present and backup.id not in missing:
@@ -179,18 +180,19 @@ def copy(
     return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))
 
 
-def _list_source(
-    source: RepositoryFiles, *, with_parts: bool
-) -> tuple[list[Backup], dict[str, bytes | None], list[str]]:
+def _list_source(source: RepositoryFiles, *, with_parts: bool) -> tuple[list[Backup], PartBytes, list[str]]:
     """Its backups, the content of its partial segments by name, and the names in wal/."""
     backups = source.backups()
     # Read the parts before listing the segments: the archiver removes a part once its segment is there.
     part_names = list(filter(names.parse_part, _log(source))) if with_parts else []
-    parts = {name: _read_part(source, name) for name in part_names}
+    parts = PartBytes()
+    for name in part_names:
+        if (data := _read_part(source, name)) is not None:
+            parts[name] = data
     listed = _log(source)
     if not backups and not listed:
         raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
-    _refuse_dangling(source, backups, parts)
+    _refuse_dangling(source, backups, set(part_names) - set(parts))
     return backups, parts, listed
 
 
@@ -247,9 +249,9 @@ def _resolved(location: str) -> str:
     return posixpath.realpath(location) if location.startswith("/") else location
 
 
-def _refuse_dangling(source: RepositoryFiles, backups: list[Backup], parts: dict[str, bytes | None]) -> None:
+def _refuse_dangling(source: RepositoryFiles, backups: list[Backup], unread_parts: set[str]) -> None:
     """A part or backup that is listed but could not be read was either just removed, or is a link."""
-    unread = {f"{names.WAL}/{name}" for name, data in parts.items() if data is None}
+    unread = {f"{names.WAL}/{name}" for name in unread_parts}
     listed = {name for name in source.files.list(source.snapshots) if names.parse_snapshot(name)}
     unread |= {f"{names.SNAPSHOTS}/{name}" for name in listed - {backup.id for backup in backups}}
     for path in sorted(unread):
@@ -456,10 +458,10 @@ def _copy_marker(source: RepositoryFiles, target: RepositoryFiles, name: str) ->
     return len(data)
 
 
-def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, data: bytes) -> int | None:
+def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, parts: PartBytes) -> int | None:
     """Copy the intact frames of a partial segment. None if the target has them already. Then raises Corrupt
     if the rest is more than a torn write."""
-    path = f"{names.WAL}/{name}"
+    path, data = f"{names.WAL}/{name}", parts[name]
     if len(data) <= SEGMENT_HEADER_BYTES:  # its first append is in progress, or was killed
         return None
     scanned = scan_part(data, f"{source.location}/{path}")

@@ -110,8 +110,9 @@ class Spool:
                 self._file = scratch_file()
                 weakref.finalize(self, self._file.close)
             offset = self._file.tell()
-            self._spills = offset + len(data) < shutil.disk_usage(_root()).free
-            if self._spills and self._file.write(data) == len(data):
+            has_space = offset + len(data) < shutil.disk_usage(_root()).free
+            self._spills = has_space and self._file.write(data) == len(data)
+            if self._spills:
                 self._spilled[name] = len(data), offset
         except OSError:
-            self._spills = False  # the file is downloaded again when it is needed
+            self._spills = False  # The file stays in memory, or is downloaded again when it is needed.

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import os
+import resource
+import time
 import tracemalloc
 
 import pytest
 
 from neumann.backends.keys import create_key_file
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.copy import copy
 from neumann.backup.files.access import backends_of
+from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore import content
 from neumann.env.disk import RealDisk
 from neumann.format import command, names
@@ -93,15 +97,47 @@ def test_the_table_files_of_a_backup_share_their_read_ahead(tmp_path, backends, 
             assert content.read_content(backends, directory, manifest).rows == 16 * 256
 
 
+def write_parts(root, count):
+    """Write a repository that ends with parts of one large entry each, and return their indexes."""
+    [state] = write_starts(root, 1)
+    first_index, put = state.point.index + 1, command.encode_put("t", "key", command.pack_value(bytes(MIB)))
+    for _ in range(count):
+        state = write_log(root, state, [(Kind.DATA, put)], names.PART)
+    return list(range(first_index, first_index + count))
+
+
+def last_indexes(root):
+    catalog = Catalog(RealDisk(), f"{root}/{names.WAL}")
+    return [catalog.scan(file, bodies=True).last.index for file in catalog.files]
+
+
 @pytest.mark.parametrize(("temporary", "mib"), [(".", 16), ("missing", 48)])
 def test_parts_stay_in_memory_only_without_a_temporary_directory(tmp_path, monkeypatch, temporary, mib):
     """Bug: a restore or an expiry held all parts, which can be most of an import."""
     monkeypatch.setenv("TMPDIR", str(tmp_path / temporary))
-    [state] = write_starts(tmp_path, 1)
-    first_index, put = state.point.index + 1, command.encode_put("t", "key", command.pack_value(bytes(MIB)))
-    for _ in range(40):
-        state = write_log(tmp_path, state, [(Kind.DATA, put)], names.PART)
+    indexes = write_parts(tmp_path, 40)
     with allocating_less_than(mib):
-        catalog = Catalog(RealDisk(), f"{tmp_path}/{names.WAL}")
-        ends = [catalog.scan(part, bodies=True).last.index for part in catalog.files]
-    assert ends[-40:] == list(range(first_index, first_index + 40))
+        assert last_indexes(tmp_path)[-40:] == indexes
+
+
+def test_a_short_write_to_the_temporary_file_loses_no_part(tmp_path, monkeypatch):
+    """Bug: the part was dropped. A quota, or another program that fills the disk, has the same effect."""
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    indexes = write_parts(tmp_path, 12)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (3 * MIB // 2, limits[1]))
+    try:
+        ends = last_indexes(tmp_path)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert ends[-12:] == indexes
+
+
+def test_a_copy_keeps_few_parts_in_memory(tmp_path, backends, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    indexes = write_parts(tmp_path / "source", 40)
+    (tmp_path / "target").mkdir()
+    source, target = (RepositoryFiles(backends, f"{tmp_path}/{one}", b"copy") for one in ("source", "target"))
+    with allocating_less_than(36):
+        assert not copy(source, target, time.time_ns).problems
+    assert last_indexes(tmp_path / "target")[-40:] == indexes

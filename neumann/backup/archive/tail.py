@@ -44,11 +44,12 @@ def _covered_parts(reader: LogReader, segment: SegmentFile, parts: list[str]) ->
     frames = [one for one in reader.headers(segment) if one.last_index <= own.last.index]
     points = {segment.previous, *(one.end for one in frames)}
     for part in parts:
-        (timeline, first), data = part_key(part), reader.parts.data[part]
+        timeline, first = part_key(part)
         if timeline != segment.timeline or not segment.first_index <= first <= own.last.index + 1:
             continue
         if own.end is End.SEALED and first > own.last.index:
             continue
+        data = reader.parts.data[part]
         try:
             scan = scan_part(data, part)
         except (Corrupt, FormatTooNew):
