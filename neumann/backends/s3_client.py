@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import os
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -14,10 +17,13 @@ from neumann.errors import ConfigError, NeumannError, Unavailable
 
 CONNECTIONS_MAX = 32
 _TIMEOUT_S, _DIAL_TIMEOUT_S = 60, 10
+_UNSENT_BYTES_MAX = 256 * 1024
+"""The wait for the reply begins when the kernel has the body. A slow link must send the rest well in time."""
 _RECONNECT_S = 5.0
 """Creating a client is expensive, and a narrow policy denies some requests routinely."""
 _FILES = {"AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials", "AWS_CONFIG_FILE": "~/.aws/config"}
 _MACHINE_VENDORS = ("/sys/class/dmi/id/sys_vendor", "/sys/hypervisor/uuid")
+_log = logging.getLogger("neumann.s3")
 
 
 class Client:
@@ -119,7 +125,9 @@ def _connect(
         endpoint = services.get("s3", {}).get("endpoint_url") or settings.get("endpoint_url")
         session.register(s3_listing.EVENT, s3_listing.parse_objects)
         session.register("response-received.s3", _free_request)
-        return exceptions, session.create_client("s3", endpoint_url=endpoint, config=config)
+        client = session.create_client("s3", endpoint_url=endpoint, config=config)
+        _allow_slow_uploads(client)
+        return exceptions, client
     except (exceptions.PartialCredentialsError, exceptions.CredentialRetrievalError, OSError) as error:
         raise _no_credentials(secrets.redact(error)) from None
     except (exceptions.BotoCoreError, ValueError) as error:
@@ -127,6 +135,33 @@ def _connect(
             f"the settings for S3 are wrong: {secrets.redact(error)}",
             remedy="check the AWS_ variables and ~/.aws/config; an endpoint looks like https://HOST:PORT",
         ) from None
+
+
+def _allow_slow_uploads(client: Any) -> None:
+    """botocore sends with the short timeout for connecting, and has no setting for that. On a slow link,
+    a full socket buffer takes longer to accept more, so every attempt at a large upload would fail."""
+    try:
+        pools = client._endpoint.http_session._pool_classes_by_scheme
+        pools.update({scheme: _patient_pool(pool) for scheme, pool in pools.items()})
+    except AttributeError as error:
+        _log.warning("with this release of botocore, uploads may time out on a slow link: %s", error)
+
+
+def _patient_pool(pool: Any) -> type:
+    """A subclass of botocore's pool whose connections wait as long to send as to receive."""
+
+    class Connection(pool.ConnectionCls):  # type: ignore[misc]
+        def connect(self) -> None:
+            super().connect()
+            with contextlib.suppress(AttributeError, OSError):  # Not every system or tunnel has the option.
+                self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES_MAX)
+
+        def send(self, data: object) -> None:
+            if self.sock is not None and self.sock.gettimeout() != _TIMEOUT_S:
+                self.sock.settimeout(_TIMEOUT_S)
+            super().send(data)
+
+    return type(pool.__name__, (pool,), {"ConnectionCls": Connection})
 
 
 def _free_request(exception: BaseException | None, **_: object) -> None:
