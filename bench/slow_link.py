@@ -26,13 +26,15 @@ _ROW_BYTES, _ROWS_PER_MB = 10_000, 100
 
 
 class Case(NamedTuple):
-    """`restores`: a backup, its check, an off-site copy and a restore follow, on the same link."""
+    """`restores`: a backup, its check, an off-site copy and a restore follow, on the same link.
+    `is_new`: the import begins at once, so its rows are in the segment that a new leader must confirm."""
 
     backend: str
     up_mbit: int
     down_mbit: int
     megabytes: int
     restores: bool = False
+    is_new: bool = False
 
 
 _CASES = (
@@ -40,6 +42,8 @@ _CASES = (
     Case("ssh", 5, 20, 70),
     Case("s3", 1, 1, 8, restores=True),
     Case("ssh", 1, 1, 8, restores=True),
+    Case("s3", 1, 1, 8, is_new=True),
+    Case("ssh", 1, 1, 8, is_new=True),
 )
 
 
@@ -54,7 +58,7 @@ def measure(stage: Stage) -> Measured:
 
 
 def _run(root: Path, case: Case) -> dict[str, float]:
-    name = f"{case.backend}_{case.up_mbit}mbit"
+    name = f"{case.backend}_{case.up_mbit}mbit" + ("_new" if case.is_new else "")
     up, down = Direction(_DELAY_S, case.up_mbit * MBIT), Direction(_DELAY_S, case.down_mbit * MBIT)
     figures = {f"{name}_rows_alone_s": case.megabytes * 1e6 / up.bytes_per_s}
 
@@ -77,6 +81,10 @@ def _run(root: Path, case: Case) -> dict[str, float]:
     ):
         node = S3Node(cluster, environ)
         node.start("--bootstrap")
+        if case.is_new:
+            step("protect", lambda: _protect(node, case.megabytes))
+            cluster.members[0].kill()  # A shutdown would wait for the first backup.
+            return figures
         node.back_up()  # Otherwise the first backup would copy a random part of the rows meanwhile.
         step("protect", lambda: _protect(node, case.megabytes))
         step("archive", lambda: _archive(node))
