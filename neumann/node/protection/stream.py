@@ -243,6 +243,7 @@ class Stream:
             self._goal_ns = self._clock.elapsed_ns()
         was_attached = self._is_attached
         if not was_attached:
+            await self._notice_remount()
             await self._attach(commit_index if is_final else None)
         self._skip_archived()
         reached = min(commit_index, replica.wal.synced.point.index)  # R6, R16
@@ -254,6 +255,15 @@ class Stream:
         if self._wrote_last or not was_attached:
             replica.waiters.notify()
         return self._wrote_last and self.index < reached
+
+    async def _notice_remount(self) -> None:
+        """Withdraw the report of a missing volume once it is back. On a slow link, attaching and the next
+        upload can take minutes, in which the status must not advise `backup --init`."""
+        error = self._failures.error("upload")
+        if error is not None and "missing_history" in error.detail:
+            await self._calls.run(lambda: writer.ensure_history(self.backend(), self._history), _PATIENCE_S)
+            self._covered_ns = None  # Nothing is known yet about the log on that volume.
+            self._failures.clear("upload")
 
     async def _attach(self, enough: int | None) -> None:
         """Continue at the end of the repository's log. A stopping node is done if that reaches `enough`."""

@@ -28,6 +28,11 @@ def test_merges_and_an_upgrade_beside_the_faults():
     assert any(simulate(seed, with_merges=True).counts["upgrades"] for seed in range(10))
 
 
+def test_a_volume_that_is_back_is_not_reported_as_missing_during_a_slow_upload():
+    counts = simulate(13, with_merges=True, with_bandwidth=True).counts
+    assert counts["slow links"] and counts["unmounted"] and not counts["remedy"]
+
+
 # 188 deletes both wrapped keys during a job. In 1759, the leader uploads with a key that was just replaced.
 @pytest.mark.parametrize("seed", [8, 9, 188, 1759])
 def test_a_seed_with_encryption(seed, tmp_path):
