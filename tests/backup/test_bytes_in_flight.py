@@ -82,7 +82,7 @@ def test_a_multipart_upload_holds_one_part(encrypted):
 
 
 def test_the_table_files_of_a_backup_share_their_read_ahead(tmp_path, backends, monkeypatch):
-    monkeypatch.setattr(content, "_AHEAD_BYTES_TOTAL", 4 * MIB, raising=False)
+    monkeypatch.setattr(content, "_AHEAD_BYTES_TOTAL", 4 * MIB)
     [state] = write_starts(tmp_path, 1)
     version, tables = (command.pack_value(os.urandom(MIB // 128)), 1, 1), []
     for table in range(16):
