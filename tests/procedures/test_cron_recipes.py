@@ -22,7 +22,7 @@ ON_A_NODE = ("Copy a snapshot", FULL, PAUSED)
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[ByHand]:
-    """One running node after a good night. Directories take the place of the ssh host and the bucket."""
+    """One running node after successful jobs. Directories take the place of the ssh host and the bucket."""
     programs.require("curl", "jq", "rsync")
     site = ByHand(tmp_path, PAGE, {})
     archive = site.repository / "wal"

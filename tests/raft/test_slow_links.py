@@ -75,7 +75,7 @@ def test_a_reply_from_the_wrong_source_is_no_contact(term, storage, start_number
 
 
 def test_the_refusal_of_a_message_from_an_earlier_term_confirms_no_read():
-    """The refusal has the current term, in which the same node leads again and counts its rounds anew."""
+    """The refusal has the current term, in which the same node leads again and restarts its rounds."""
     world = World()
     world.elect("a")
     late = append(world["a"].term, world["a"].last, [], round_number=20)
