@@ -20,8 +20,9 @@ pytestmark = pytest.mark.integration
 async def test_the_wait_for_a_first_backup_is_a_warning_only_if_it_fails(it, caplog, backup, level):
     storage = await it.start()
     await it.segments(1)
-    host = await restore_in_place(it)
-    it.world.link.latency_s = 0.5  # The wait must span several samples of the change log.
+    restored = await restore_in_place(it)
+    host = BusyHost(it.world, it.world.network, restored.config)  # The wait must span several samples.
+    host.disk, it.world.hosts = restored.disk, [host]
     if backup == "failing":
         storage.fail("put", "snapshots/*", times=1000)
     caplog.set_level(logging.INFO, change_log.__name__)
