@@ -27,7 +27,7 @@ _ROW_BYTES, _ROWS_PER_MB = 10_000, 100
 
 class Case(NamedTuple):
     """`restores`: a backup, its check, an off-site copy and a restore follow, on the same link.
-    `is_new`: the import begins at once, so its rows are in the segment that a new leader must confirm."""
+    `is_new`: the import begins at once, before the leader has reached the repository or taken a backup."""
 
     backend: str
     up_mbit: int
@@ -42,6 +42,7 @@ _CASES = (
     Case("ssh", 5, 20, 70),
     Case("s3", 1, 1, 8, restores=True),
     Case("ssh", 1, 1, 8, restores=True),
+    Case("s3", 5, 20, 70, is_new=True),
     Case("s3", 1, 1, 8, is_new=True),
     Case("ssh", 1, 1, 8, is_new=True),
 )
@@ -85,7 +86,7 @@ def _run(root: Path, case: Case) -> dict[str, float]:
             step("protect", lambda: _protect(node, case.megabytes))
             cluster.members[0].kill()  # A shutdown would wait for the first backup.
             return figures
-        node.back_up()  # Otherwise the first backup would copy a random part of the rows meanwhile.
+        node.back_up()  # Otherwise the bytes of the first backup would count as log.
         step("protect", lambda: _protect(node, case.megabytes))
         step("archive", lambda: _archive(node))
         _protect(node, 1)  # A restarted node reads the end of its log from the repository.

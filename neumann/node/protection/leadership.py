@@ -103,6 +103,7 @@ class Leadership:
 
     async def _stream_log(self) -> None:
         replica = self.replica
+        self.stream.seal_inherited_log()
         await replica.waiters.until(
             lambda: replica.state.archiving.on and replica.archiving.archiver.has_history
         )

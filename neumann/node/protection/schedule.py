@@ -169,7 +169,9 @@ class Schedule:
             return "verify", lambda: self._verify(base.backup)
         # Backups may be due all the time, and expiry may fail all the time. Neither must starve the other.
         is_expiry_next = self.steps and self._last_step != "expire"
-        if is_needed or (self._is_backup_due(view) and not is_expiry_next):
+        # The log alone protects a new store, so its first backup leaves the link to the stream.
+        is_due = self.is_overdue(view) if self._stream.has_backlog else self._is_backup_due(view)
+        if is_needed or (is_due and not is_expiry_next):
             return "backup", self._back_up
         if self.steps:
             return "expire", self._expire
@@ -218,7 +220,7 @@ class Schedule:
         return Replay(view.end - view.findings.start, view.findings.log_bytes, self._replica.store.disk_bytes)
 
     def is_overdue(self, view: View) -> bool:
-        """Whether a shutdown waits for a backup or its check. A new store with little log needs neither."""
+        """Whether a backup or its check cannot be put off. A new store with little log needs neither."""
         config, findings = self._node.config.backup, view.findings
         return self._is_backup_due(view) and (
             bool(findings.base and findings.base.backup)

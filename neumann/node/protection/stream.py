@@ -38,6 +38,7 @@ _CONFLICT_RETRY_S = 15.0
 _PATIENCE_S = 3.0
 _SEGMENT_PATIENCE_S = 10.0
 _LAGGING_S = 1.0
+_BACKLOG_BYTES = 256 * 1024
 _BYTES_MAX, _FRAMES_MAX = 4 * 1024 * 1024, 8192
 _PARTS_MAX = 900
 """More parts would not fit in one page of a listing, so the segment is sealed."""
@@ -108,6 +109,14 @@ class Stream:
         if self.index >= self._replica.raft.commit_index:
             return 0.0
         return (self._clock.elapsed_ns() - self._covered_ns) / 1e9
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether so much committed log awaits its upload that a slow link would need seconds for it."""
+        raft = self._replica.raft
+        if raft.log.end_at(self.index) is None:  # The archiver has to fetch that log from a peer first.
+            return True
+        return raft.log.bytes_between(self.index, raft.commit_index) > _BACKLOG_BYTES
 
     @property
     def is_confirmed(self) -> bool:
@@ -359,11 +368,26 @@ class Stream:
         self._is_writing = False
         self._writes += 1
 
+    def seal_inherited_log(self) -> None:
+        """Seal before attaching shows the need for it. Writes that arrive meanwhile would join that segment,
+        and would count as protected only after they had also been sent with it and read back."""
+        archived = max(self._replica.state.archiving.through, self._history.base.index)
+        if self._sealed_index <= archived:  # Restarts during an outage must not pile up segments.
+            self._seal()
+
     def _seal_if_needed(self) -> None:
+        sealed = self._sealed_index
+        is_crowded = len(self._parts) >= _PARTS_MAX and sealed <= self._replica.state.archiving.through
+        if self._unconfirmed_index > sealed or is_crowded:
+            self._seal()
+
+    @property
+    def _sealed_index(self) -> int:
+        return max(self._replica.wal.sealed_through, self._replica.wal.base.index, self._seal_index)
+
+    def _seal(self) -> None:
         replica = self._replica
-        sealed = max(replica.wal.sealed_through, replica.wal.base.index, self._seal_index)
-        is_crowded = len(self._parts) >= _PARTS_MAX and sealed <= replica.state.archiving.through
-        if (self._unconfirmed_index > sealed or is_crowded) and replica.leads and replica.state.pause is None:
+        if replica.leads and replica.state.pause is None:
             self._seal_index = replica.duties.propose_marker(seal=True)
             replica.pump()
 
@@ -395,7 +419,10 @@ class Stream:
         """Whether a segment should wait for the stream, which lags within it. Beside each other, both would
         send the same frames at half the rate. Only the newest segment waits, so that no backlog builds up."""
         replica = self._replica
-        is_lagging = (self.lag_s or 0.0) > replica.config.backup.upload_interval + _LAGGING_S
+        if (lag_s := self.lag_s) is None:
+            is_lagging = self.has_backlog
+        else:
+            is_lagging = lag_s > replica.config.backup.upload_interval + _LAGGING_S
         is_within = self.index < seal_index == replica.wal.sealed_through
         return self._is_running and self._wrote_last and is_lagging and is_within
 

@@ -6,7 +6,10 @@ from dataclasses import replace
 import pytest
 
 from tests.campaigns.protection.scenario import simulate
-from tests.node.protection.simulated import BOTH, simulated
+from tests.campaigns.protection.world import DAY_S, Host
+from tests.node.protection.simulated import BOTH, simulated, step
+from tests.support.memory_backend import OBJECT_STORE, MemoryBackend
+from tests.support.polling import until
 from tests.support.relay import MBIT
 
 SIZE = 1_000_000
@@ -24,6 +27,70 @@ async def test_the_log_is_sent_at_most_twice(it, kind):
     await asyncio.sleep(6 * SIZE / MBIT + 5)
     assert it.is_uploaded() and (await it.ask()).verdict == "SAFE"
     assert 3 * SIZE < link.carried_bytes["up"] < 6.1 * SIZE
+
+
+def new_host(world, kind=OBJECT_STORE, **settings):
+    """A node that has never run, and whose segments can hold a whole import."""
+    world.capabilities, world.link.latency_s, world.backend_type = kind, 0.03, MemoryBackend
+    defaults = {"backup_every": DAY_S, "backup_log_bytes": 0, "upload_interval": 0.0}
+    world.backup = replace(world.backup, **defaults | settings)
+    world.link.bytes_per_s.update(up=MBIT, down=MBIT)
+    config = world.config("n1", {"n1": "n1:7878"})
+    wal = replace(config.wal, segment_bytes_max=16 * SIZE, archive_timeout=10.0)
+    world.hosts = [Host(world, world.network, replace(config, wal=wal))]
+    return world.hosts[0]
+
+
+async def boot(host):
+    await host.boot()
+    await until(host.world.leader)
+    await host.world.write()
+
+
+@BOTH
+@pytest.mark.parametrize("is_new", [True, False], ids=["new", "restarted"])
+@pytest.mark.parametrize("pause_s", [0.02, 0.1, 0.2])
+@simulated
+async def test_an_import_just_after_a_start_is_protected_by_its_first_upload(it, kind, is_new, pause_s):
+    host = new_host(it.world, kind)
+    await boot(host)
+    if not is_new:
+        await asyncio.sleep(30)
+        await host.stop()
+        await boot(host)
+    await asyncio.sleep(pause_s)
+    started_s = it.world.loop.time()
+    for _ in range(4):
+        await it.world.write_large(SIZE)
+    await it.world.write()
+    reply = await step(host)
+    while reply["problem"]:
+        reply = await step(host, reply["index"])
+    assert it.world.loop.time() - started_s < 1.25 * 4 * SIZE / MBIT
+    assert it.is_uploaded()
+    await asyncio.sleep(20 * SIZE / MBIT)
+    assert (await it.ask()).protection.last_verification is not None
+
+
+@simulated
+async def test_a_link_that_is_always_busy_delays_the_first_backup_only_until_it_is_overdue(it):
+    await boot(new_host(it.world, backup_every=30.0))
+    for _ in range(20):
+        await it.world.write_large(SIZE // 2)
+        await asyncio.sleep(SIZE / 3 / MBIT)
+    assert it.keys("manifest")
+
+
+@simulated
+async def test_restarts_during_an_outage_leave_one_segment_to_upload(it):
+    storage = await it.start()
+    [host] = it.world.hosts
+    storage.fail("put", "*", times=10_000)
+    for _ in range(4):
+        host.crash(loses_power=False)
+        await boot(host)
+        await asyncio.sleep(2)
+    assert host.node.replica.archiving.archiver.lag().segments <= 1
 
 
 async def seal_during_an_upload(it):
