@@ -55,13 +55,25 @@ def roster_of(node_id: str, address: str, peers: Mapping[str, str], recorded: Re
 
 def roster_of_restore(disk: Disk, plan: RestorePlan) -> Roster:
     """The roster of an operator's restore. A restore beside the cluster queries no node."""
-    destination = plan.destination
-    if destination.is_restore_test:
+    if plan.destination.is_restore_test:
         return Roster()
-    paths, cluster_id = Paths(destination.data_dir), plan.path.cut.history.cluster_id
-    recorded = newest_membership(disk, paths, cluster_id, plan.memberships, plan.catalog)
-    roster = roster_of(destination.node_id, destination.address, destination.peers, recorded)
+    roster = _recorded_roster(disk, plan.fallback or plan)
+    if plan.fallback is not None:  # A directory that the operator did not name must not prevent the restore.
+        directory = plan.request.snapshot_dir
+        if overlooked := _recorded_roster(disk, plan).unlisted.keys() - roster.unlisted.keys():
+            note = (
+                f"warning: {directory} records members that are not in `peers`, and that may be running: "
+                f"{', '.join(sorted(overlooked))}; to query them, add --snapshot-dir {directory}"
+            )
+            roster = replace(roster, notes=(*roster.notes, note))
     if roster.refusal is None:
         return roster
     # A dry run only warns, because scripts use its exit code to check the archive.
     return replace(roster, notes=(*roster.notes, "the restore is refused until `peers` is updated"))
+
+
+def _recorded_roster(disk: Disk, plan: RestorePlan) -> Roster:
+    destination = plan.destination
+    paths, cluster_id = Paths(destination.data_dir), plan.path.cut.history.cluster_id
+    recorded = newest_membership(disk, paths, cluster_id, plan.memberships, plan.catalog)
+    return roster_of(destination.node_id, destination.address, destination.peers, recorded)

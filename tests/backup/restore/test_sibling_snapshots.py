@@ -12,7 +12,9 @@ from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.restore.sibling_snapshots import sibling_of
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt
+from neumann.format.ids import VOTER, Configuration, Member
 from tests.backup.restore.restoring import DISK, by_time, request
+from tests.support.cli import run_admin
 from tests.support.histories import Cluster, make_env, rows_in, segment_files
 
 
@@ -149,3 +151,26 @@ def test_a_later_state_of_another_cluster_is_not_recommended(cluster, tmp_path):
 )
 def test_where_it_is(wal_dir, sibling):
     assert sibling_of(wal_dir) == sibling
+
+
+def wal_replay(cluster, monkeypatch, *words):
+    """Restore the fixture's last entry in place, on a machine that has lost its disk."""
+    node = ("--node-id", "n1", "--data-dir", f"{cluster.root}-restored")
+    source = ("--wal-dir", cluster.archive, "--until-index", cluster.frames[5].last)
+    return run_admin(("wal-replay", *node, *source, *words), {}, monkeypatch)
+
+
+def test_members_that_only_it_records_are_only_a_warning(cluster, tmp_path, monkeypatch, free_ports):
+    addresses = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(5), 1)}
+    members = tuple(Member(node, b"s" * 16, addresses[node], VOTER) for node in ("n1", "n4", "n5"))
+    cluster.manifest = cluster.manifest._replace(configuration=Configuration(members, ("n2", "n3")))
+    cluster.write_special(cluster.manifest.configuration)
+    cluster.snapshot(sibling := f"{tmp_path}/backups/snapshots")
+    segment_files(cluster.archive)[-1].unlink()
+    peers = [f"{node}={addresses[node]}" for node in ("n1", "n2", "n3")]
+    config = tmp_path / "neumann.toml"
+    config.write_text(f"[node]\nid = 'n1'\nadvertise = '{addresses['n1']}'\npeers = {peers}\n")
+    assert wal_replay(cluster, monkeypatch, "--config", config, "--snapshot-dir", sibling).code == 7
+    ended = wal_replay(cluster, monkeypatch, "--config", config)
+    assert ended.code == 0 and rows_in(DISK, f"{cluster.root}-restored") == cluster.rows
+    assert f"--snapshot-dir {sibling}" in ended.err
