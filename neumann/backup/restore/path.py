@@ -120,8 +120,10 @@ class RecoveryPath(NamedTuple):
         return records[number].timeline, index
 
     def ends_like(self, other: RecoveryPath) -> bool:
-        """Whether both paths lead to the same entry of the same timeline."""
-        return (self.origin, self.cut.history) == (other.origin, other.cut.history)
+        """Whether both paths lead to the same entry of the same timeline. The index does not tell that,
+        because an uncommitted tail may have another entry there than a snapshot."""
+        is_same_position = (self.origin, self.cut.history) == (other.origin, other.cut.history)
+        return is_same_position and self.cut.time_ns == other.cut.time_ns
 
     @property
     def entries(self) -> int:

@@ -174,3 +174,20 @@ def test_members_that_only_it_records_are_only_a_warning(cluster, tmp_path, monk
     ended = wal_replay(cluster, monkeypatch, "--config", config)
     assert ended.code == 0 and rows_in(DISK, f"{cluster.root}-restored") == cluster.rows
     assert f"--snapshot-dir {sibling}" in ended.err
+
+
+def test_a_snapshot_that_differs_from_the_included_tail_is_not_used(tmp_path, monkeypatch):
+    """A deposed leader has other entries than its successor, at the same indexes."""
+    deposed = Cluster.fresh(DISK, f"{tmp_path}/deposed", 1, archive=f"{tmp_path}/backups/wal")
+    successor = Cluster.fresh(DISK, f"{tmp_path}/successor", 1)
+    for node in (deposed, successor):
+        node.put("a", 1)
+        node.seal()
+    for key in "bcde":
+        deposed.put(key, 1)
+    successor.fail_over()
+    successor.put("x", 1)
+    successor.put("y", 1)
+    successor.snapshot(f"{tmp_path}/backups/snapshots")
+    assert wal_replay(deposed, monkeypatch, "--include-tail", deposed.root).code == 0
+    assert rows_in(DISK, f"{deposed.root}-restored") == deposed.rows
