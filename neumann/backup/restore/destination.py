@@ -103,7 +103,7 @@ class RestorePlan(Plan):
     needed_bytes: int
     free_bytes: int
     fallback: RestorePlan | None = None
-    """The plan for the same state that is executed if this one's snapshot cannot be copied."""
+    """The plan for the same state that is executed if this one fails before its swap."""
 
     @property
     def fingerprint(self) -> bytes:

@@ -93,25 +93,41 @@ def execute_plan(
     destination, disk = plan.destination, env.disk
     started_ns = env.clock.monotonic_ns()
     paths = Paths(destination.root)
-    store = swap.staging(paths).store
     with _locked(env, paths, plan) as current:
         done = read_restored(env, paths)
         if done is not None and done.fingerprint == current.fingerprint and not destination.again:
             end_index = _log_end(disk, paths, done, bool(destination.to))
             return RestoreReport(current, done, None, 0, 0.0, end_index=end_index)
         with _replacing(env, paths, current, peers):
-            plan, copied = _stage_base(env, current, store)
-            reached = replay_into(env.disk, plan, store, progress)
-            voter, fork = _new_timeline(env, plan, peers.seen)
-            adopted = begin_timeline(
-                env, paths, reached, voter, fork, purpose="restore", fingerprint=plan.fingerprint
-            )
+            plan, copied, adopted = _install(env, paths, current, peers.seen, progress)
         _remember(env, paths, plan, copied)
     seconds = (env.clock.monotonic_ns() - started_ns) / 1e9
     copied_bytes = sum(original.size for original in copied)
     return RestoreReport(
         plan, adopted.record, adopted, plan.path.entries, seconds, copied_bytes, silent=peers.silent
     )
+
+
+def _install(
+    env: Env, paths: Paths, plan: RestorePlan, seen_by_peers: Seen, progress: Progress | None
+) -> tuple[RestorePlan, list[Original], Adopted]:
+    """Build the new state and swap it in. After a failure before the swap, execute the plan's fallback."""
+    disk, staging = env.disk, swap.staging(paths)
+    try:
+        used, copied = _stage_base(env, plan, staging.store)
+        reached = replay_into(disk, used, staging.store, progress)
+        voter, fork = _new_timeline(env, used, seen_by_peers)
+        adopted = begin_timeline(
+            env, paths, reached, voter, fork, purpose="restore", fingerprint=used.fingerprint
+        )
+        return used, copied, adopted
+    except (NeumannError, OSError) as error:
+        # A swap that has begun has a journal, and one that has ended has removed the staged files.
+        if plan.fallback is None or disk.exists(paths.journal) or not disk.exists(staging.root):
+            raise
+        notes = (*plan.fallback.notes, f"{plan.path.snapshot.directory} is not used: {error}")
+    disk.remove_tree(staging.root)
+    return _install(env, paths, replace(plan.fallback, notes=notes), seen_by_peers, progress)
 
 
 def execute_automatic(
@@ -311,14 +327,9 @@ def _stage_base(
 ) -> tuple[RestorePlan, list[Original]]:
     destination = plan.destination
     reuse = destination.reused_directories(env.disk)
-    try:
-        used, copied = copy_base(env, plan, directory, destination.root, reuse, copying)
-    except (NeumannError, OSError) as error:
-        if plan.fallback is None:
-            raise
-        env.disk.remove_tree(directory)
-        notes = (*plan.fallback.notes, f"{plan.path.snapshot.directory} is not used: {error}")
-        return _stage_base(env, replace(plan.fallback, notes=notes), directory, copying)
+    used, copied = copy_base(env, plan, directory, destination.root, reuse, copying)
+    if plan.fallback is not None and not used.path.ends_like(plan.path):
+        raise Corrupt("it is corrupt, and the snapshot that replaces it leads to another state")
     return (plan if used is plan else with_destination(env, used, destination)), copied
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from neumann.backup.restore.sibling_snapshots import sibling_of
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt
 from neumann.format.ids import VOTER, Configuration, Member
 from tests.backup.restore.restoring import DISK, by_time, request
-from tests.support.cli import run_admin
+from tests.support.cli import flip, run_admin
 from tests.support.histories import Cluster, make_env, rows_in, segment_files
 
 
@@ -28,13 +29,13 @@ def cluster(tmp_path):
     return cluster
 
 
-def restore(cluster, target, after_planning=lambda plan: None):
+def restore(cluster, target, after_planning=lambda plan: None, progress=None):
     """Returns the restored keys, and the plan that was executed."""
     env, to = make_env(DISK), f"{cluster.root}-restored"
     options = request(target, cluster, to).replace(wal_dir=f"{cluster.archive}/")
     with planned_restore(env, options.request, options.destination, None) as plan:
         after_planning(plan)
-        report = execute_plan(env, plan)
+        report = execute_plan(env, plan, progress)
     return "".join(sorted(key for _, key in rows_in(DISK, to))), report.plan
 
 
@@ -191,3 +192,30 @@ def test_a_snapshot_that_differs_from_the_included_tail_is_not_used(tmp_path, mo
     successor.snapshot(f"{tmp_path}/backups/snapshots")
     assert wal_replay(deposed, monkeypatch, "--include-tail", deposed.root).code == 0
     assert rows_in(DISK, f"{deposed.root}-restored") == deposed.rows
+
+
+@pytest.mark.parametrize("fault", ["full disk", "corrupt copy"])
+def test_the_log_replaces_a_snapshot_that_fails_after_its_copy(cluster, fault):
+    cluster.put("d", 1)
+    cluster.seal()
+    newest = Path(cluster.paths.snapshots, cluster.manifest.snapshot_id)
+    [table] = newest.glob("*.table")
+
+    def fail(done, total):
+        for copy in Path(f"{cluster.root}-restored").rglob(table.name):
+            if fault == "full disk":
+                raise OSError(errno.ENOSPC, "No space left on device")
+            copy.write_bytes(b"corrupt")
+
+    keys, plan = restore(cluster, LATEST, progress=fail)
+    assert keys == "abcd" and not plan.path.snapshot.directory and plan.notes
+
+
+def test_a_corrupt_snapshot_is_not_replaced_by_a_later_state(cluster, tmp_path):
+    def damage_and_add_a_snapshot(plan):
+        flip(min(Path(plan.path.snapshot.directory).glob("*.table")), 20)
+        cluster.put("d", 1)
+        cluster.snapshot(f"{tmp_path}/backups/snapshots")
+        segment_files(cluster.archive)[-1].unlink()
+
+    assert restore(cluster, LATEST, damage_and_add_a_snapshot)[0] == "abc"
