@@ -32,6 +32,7 @@ from neumann.backup.restore.merging import finish_compaction
 from neumann.backup.restore.peers import NO_PEERS, PeerReplies
 from neumann.backup.restore.plan import Plan, plan_without_base
 from neumann.backup.restore.replay import Replay
+from neumann.backup.restore.sibling_snapshots import plan_with_sibling, with_nearer_base
 from neumann.env.files import FULL, read_file
 from neumann.env.interfaces import Disk, Env
 from neumann.errors import (
@@ -284,7 +285,8 @@ def read_restored(env: Env, paths: Paths) -> Restored | None:
 
 def _plan_again(env: Env, plan: RestorePlan) -> RestorePlan:
     """Plan again, because snapshots of the data directory may be elsewhere after a finished swap."""
-    again = with_destination(env, plan.finder.plan(plan.request), plan.destination)
+    way = plan_with_sibling(env.backends, plan.finder, (plan.fallback or plan).request)
+    again = with_nearer_base(env, with_destination(env, way, plan.destination))
     if again.fingerprint != plan.fingerprint:
         raise Unavailable("a swap that had been interrupted was finished first", remedy="run it again")
     return again

@@ -13,7 +13,9 @@ from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.restore.sibling_snapshots import sibling_of
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt
+from neumann.format import journal
 from neumann.format.ids import VOTER, Configuration, Member
+from neumann.format.names import Paths
 from tests.backup.restore.restoring import DISK, by_time, request
 from tests.support.cli import flip, run_admin
 from tests.support.histories import Cluster, make_env, rows_in, segment_files
@@ -219,3 +221,17 @@ def test_a_corrupt_snapshot_is_not_replaced_by_a_later_state(cluster, tmp_path):
         segment_files(cluster.archive)[-1].unlink()
 
     assert restore(cluster, LATEST, damage_and_add_a_snapshot)[0] == "abc"
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_it_stays_optional_after_an_interrupted_swap(cluster, tmp_path, is_readable):
+    paths = Paths(f"{cluster.root}-restored")
+    Path(paths.root).mkdir()
+    Path(paths.journal).write_bytes(journal.encode(journal.Journal("restore", (), ())))
+
+    def damage(plan):
+        if not is_readable:
+            shutil.rmtree(tmp_path / "backups/snapshots")
+
+    keys, plan = restore(cluster, LATEST, damage)
+    assert keys == "abc" and bool(plan.path.snapshot.directory) == is_readable
