@@ -77,6 +77,18 @@ def test_a_named_backup_that_lacks_a_file(restore: Restore, tmp_path: Path) -> N
     assert_listed(restore("--repo", repository, "--until-name", "nightly"), 5)
 
 
+def test_a_named_backup_that_is_corrupt(restore: Restore, tmp_path: Path) -> None:
+    """Without it, only the empty initial state is left, which has no time."""
+    repository = tmp_path / "backups"
+    repository.mkdir()
+    with neumann.sync.open(tmp_path / "store") as db:
+        db.put("t", "k", 1)
+        db.backup(repository, name="nightly")
+    flip(min(repository.glob("snapshots/*/*.table")), 20)
+    ended = restore("--repo", repository, "--until-name", "nightly")
+    assert ended.code == 5 and "1970-01-01" not in ended.err
+
+
 def test_a_damaged_log(cluster: Cluster, restore: Restore) -> None:
     middle = sorted(Path(cluster.archive).glob("*.wal"))[1]
     intact = middle.read_bytes()

@@ -442,8 +442,8 @@ def _refusal(
             if reach.note:
                 reach.error.remedy += f"; {reach.note}"
         return reach.error
-    end = f"{time_text(reach.time_ns)} (index {reach.cursor.index})"
-    what = f"{target.text} is after the archive's end, {end}"
+    end = time_text(reach.time_ns) if reach.time_ns else "the empty initial state"
+    what = f"{target.text} is after the archive's end, {end} (index {reach.cursor.index})"
     if reach.note:
         what += f"; {reach.note}"
     return _outside(catalog, snapshots, stretches, what)
