@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 from typing import NamedTuple
 
 import neumann.upgrade_guard_legacy  # noqa: F401
+from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.expire import delete_backup, fits, mark
-from neumann.backup.files.header_cache import open_log
-from neumann.backup.files.repository import PIN, Backup, RepositoryFiles
+from neumann.backup.files.header_cache import open_log, with_histories
+from neumann.backup.files.repository import PIN, Backup, RepositoryFiles, complete_on
 from neumann.backup.restore.path import Snapshot, Window, all_windows, empty_snapshots
 from neumann.backup.retention import inventory, policy
 from neumann.backup.retention.inventory import FOREVER_NS, Inventory
-from neumann.errors import NotFound, RefusedByState
+from neumann.errors import NeumannError, NotFound, RefusedByState
 from neumann.format.times import time_text
 from neumann.remedy import admin_command, repository_options
+
+_log = logging.getLogger("neumann.backup")
 
 
 class Pin(NamedTuple):
@@ -34,7 +38,7 @@ class DeletedBackup(NamedTuple):
 
 def pin(repository: RepositoryFiles, wanted: str, until_ns: int | None = None) -> Pin:
     """Keep the backup with this id or name regardless of its age. This replaces an earlier pin."""
-    backup = repository.find(wanted)
+    backup = _find(repository, wanted)
     write_pin(repository, backup.id, FOREVER_NS if until_ns is None else until_ns)
     if backup.id not in {other.id for other in repository.backups(with_records=False)}:
         repository.remove_record(PIN, backup.id)
@@ -50,7 +54,7 @@ def write_pin(repository: RepositoryFiles, backup_id: str, until_ns: int) -> Non
 
 def unpin(repository: RepositoryFiles, wanted: str) -> str:
     """Let retention apply to the backup again, and return its id."""
-    backup = repository.find(wanted)
+    backup = _find(repository, wanted)
     repository.remove_record(PIN, backup.id)
     return backup.id
 
@@ -79,6 +83,20 @@ def delete(
     fits(lambda: mark(repository, [inventory.name_of(repository, backup)], now_ns))
     delete_backup(repository, backup)
     return DeletedBackup(backup.id, backup.name, tuple(reasons.values()))
+
+
+def _find(repository: RepositoryFiles, wanted: str, running: str = "") -> Backup:
+    """As in a check, `latest` is the newest backup on the lineage that a restore follows, if that has one."""
+    if wanted != "latest":
+        return repository.find(wanted)
+    backups = repository.backups()
+    try:
+        history = timelines.current(with_histories(open_log(repository), backups), running)
+    except (NeumannError, OSError) as error:  # A backup can be pinned without the log.
+        _log.warning("the newest backup may not be on the timeline of `latest`: %s", error)
+        history = None
+    own = complete_on(history, backups) if history is not None else []
+    return repository.find(wanted, own + [backup for backup in backups if backup not in own])
 
 
 def _refusals(

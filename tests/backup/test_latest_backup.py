@@ -1,9 +1,11 @@
-"""A check of the `latest` backup reads one on the timeline that a restore of `latest` follows."""
+"""The `latest` backup is on the timeline that a restore of `latest` follows."""
 
 import shutil
 
 import pytest
 
+from neumann import Repository
+from neumann.backup.files.repository import PIN
 from neumann.backup.verify import FULL, ONE_BACKUP, verify
 from tests.backup.months import Months
 
@@ -43,3 +45,21 @@ def test_a_backup_is_checked_although_the_log_is_unreadable(months):
         segment.symlink_to(segment)
     report = verify(months.repository(), ONE_BACKUP)
     assert report.ok and report.contents and len(report.skipped) == len(skipped) + 1
+
+
+def test_a_pin_passes_over_an_abandoned_backup(months):
+    _, kept = months.repository().backups()
+    restore_without_a_backup(months, kept.published.index)
+    repository = Repository(months.path)
+    assert repository.pin("latest").id == kept.id
+    repository.unpin("latest")
+    assert not months.repository().record_names(PIN)
+
+
+def test_a_backup_is_pinned_although_the_log_is_unreadable(months, caplog):
+    newest, _ = months.repository().backups()
+    for segment in (months.path / "wal").glob("*.wal"):
+        segment.unlink()
+        segment.symlink_to(segment)
+    assert Repository(months.path).pin("latest").id == newest.id
+    assert "WARNING" in [record.levelname for record in caplog.records]
