@@ -14,7 +14,7 @@ from neumann.backup.files.repository import PIN, Backup, RepositoryFiles, comple
 from neumann.backup.restore.path import Snapshot, Window, all_windows, empty_snapshots
 from neumann.backup.retention import inventory, policy
 from neumann.backup.retention.inventory import FOREVER_NS, Inventory
-from neumann.errors import NeumannError, NotFound, RefusedByState
+from neumann.errors import BadInput, NeumannError, NotFound, RefusedByState
 from neumann.format.times import time_text
 from neumann.remedy import admin_command, repository_options
 
@@ -66,8 +66,15 @@ def delete(
 
     Without `force`, raises RefusedByState if the backup is pinned, is the last verified one, or is the only
     base of a restorable window. `detail["reasons"]` then lists "pinned", "last_verified" or "only_base".
+    Raises BadInput for `latest` if the newest backup is not the one that a check or a pin would choose.
     """
     backup = repository.find(wanted)
+    if wanted == "latest" and (current := _find(repository, wanted, running)).id != backup.id:
+        raise BadInput(
+            f"`latest` is ambiguous: the newest backup is {backup.id}, but the newest one that a restore of "
+            f"`latest` can use is {current.id}",
+            remedy="name the backup to delete by its id",
+        )
     catalog = open_log(repository)
     reasons = _refusals(repository, inventory.take(repository, running, catalog), catalog, backup, now_ns)
     if reasons and not force:

@@ -7,7 +7,8 @@ import pytest
 from neumann import Repository
 from neumann.backup.files.repository import PIN
 from neumann.backup.verify import FULL, ONE_BACKUP, verify
-from tests.backup.months import Months
+from neumann.errors import BadInput
+from tests.backup.months import Months, files_in
 
 
 @pytest.fixture
@@ -63,3 +64,15 @@ def test_a_backup_is_pinned_although_the_log_is_unreadable(months, caplog):
         segment.symlink_to(segment)
     assert Repository(months.path).pin("latest").id == newest.id
     assert "WARNING" in [record.levelname for record in caplog.records]
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_a_deletion_needs_the_id_if_the_newest_backup_is_abandoned(months, force):
+    abandoned, kept = months.repository().backups()
+    restore_without_a_backup(months, kept.published.index)
+    repository, before = Repository(months.path), files_in(months.path)
+    with pytest.raises(BadInput):
+        repository.delete("latest", force=force)
+    assert files_in(months.path) == before
+    repository.delete(abandoned.id, force=force)
+    assert repository.delete("latest", force=True).id == kept.id
