@@ -127,5 +127,8 @@ def test_disks_after_installs(cluster: Cluster) -> None:
     cluster.wait_serving()
     load(cluster.contact, 4)
     comparison = compare_disks(cluster)
+    if comparison.tables == 1:  # Its snapshot installed a merge of all table files, and had no rows to flush.
+        leader.must_request("PUT", "/kv/load/last", 1)
+        comparison = compare_disks(cluster)
     assert comparison.tables < 4 * ROWS // 60, "tables were merged"
     assert comparison.tables > 1 and comparison.snapshots >= 1 and comparison.segments >= 1
