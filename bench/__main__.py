@@ -52,7 +52,7 @@ def arguments(known: dict[str, Benchmark]) -> argparse.Namespace:
         "--megabytes",
         type=int,
         metavar="N",
-        help="the size of store_size, aged_store, small_volume and memory",
+        help="the size of store_size, aged_store, small_volume, memory and write_amplification",
     )
     parser.add_argument(
         "--combination", choices=COMBINATIONS, help="for memory: only these values and this repository"

@@ -27,7 +27,7 @@ class Stage:
     large: bool = False
     """Also use the largest stores."""
     megabytes: int | None = None
-    """The size of `store_size`, `aged_store`, `small_volume` or `memory`, in place of its default."""
+    """Replaces the size of `store_size`, `aged_store`, `small_volume`, `memory` or `write_amplification`."""
     keep: Path | None = None
     """The directory in which `busy_store` keeps its repositories for later runs."""
     prepare: bool = False
