@@ -105,6 +105,12 @@ def list_log(backend: Backend, timeline: Timeline, index: int) -> dict[str, Entr
     }
 
 
+def is_empty(backend: Backend) -> bool:
+    """Whether the first page of a listing shows that no timeline has a segment or a part."""
+    page = backend.list(names.WAL, limit=PAGE)
+    return len(page) < PAGE and not any(map(parse_name, page))
+
+
 def _listed_end(backend: Backend, timeline: Timeline, archived_index: int) -> LogEnd:
     listed = list_log(backend, timeline, archived_index)
     segments = list(filter(names.parse_segment, listed))

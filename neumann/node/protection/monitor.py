@@ -255,6 +255,8 @@ class Monitor:
             return ""
         if self._replica.state.archiving.through < self._stream.lost_through:
             return f"a part of the log of timeline {self._history.timeline} was lost in {self._location}"
+        if view.findings.lacks_log and self._stream.index <= view.end:  # The next upload ends this.
+            return f"{self._location} has a backup, but no log"
         return self._gap(view) if view.findings.uses_parent else self.corruption(view)
 
 

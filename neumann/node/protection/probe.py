@@ -67,6 +67,7 @@ class Findings:
     higher        backups with an index above this timeline's, which another timeline has stored
     uses_parent   the timeline has had no backup since its restore, and the files of its ancestors reach it
     cold_backup   the newest backup, if its manifest is in cold storage; there is no base then
+    lacks_log     the repository has no log at all, so a restore of `latest` takes it for an incomplete copy
     is_complete   False if there were too many unknown segments for one probe
     read_files    how many log files this leader's probes had to read
     """
@@ -83,6 +84,7 @@ class Findings:
     higher: tuple[str, ...] = ()
     uses_parent: bool = False
     cold_backup: str = ""
+    lacks_log: bool = False
     is_complete: bool = True
     read_files: int = 0
     cache: ProbeCache = field(default_factory=ProbeCache)
@@ -135,6 +137,8 @@ def probe(
     own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] < highest]
     run.find_base(own, listed)
     run.read_log()
+    if not (run.findings.segments or run.findings.parts):
+        run.findings.lacks_log = log_files.is_empty(run.backend)
     losses = run.findings.losses
     run.findings.losses = losses._replace(
         backups=losses.backups & {names.snapshot_name(*one) for one in backups}

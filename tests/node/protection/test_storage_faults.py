@@ -1,11 +1,12 @@
 """Parts that change or vanish in the repository, and a volume that is gone at the next start."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from neumann.backup.archive.catalog import Catalog
-from neumann.errors import Unavailable
+from neumann.errors import NotFound, Unavailable
 from neumann.node.protection import log_files
 from tests.campaigns.protection.scenario import new_key_file
 from tests.campaigns.sim.disk import SimDisk
@@ -134,3 +135,24 @@ async def test_a_listed_part_that_is_not_found_is_never_the_end_of_the_log(it, t
             with pytest.raises((Unavailable, FileNotFoundError)):
                 find()
         assert storage.objects == before
+
+
+@BOTH
+@simulated
+async def test_a_backup_without_any_log_is_not_safe(it, kind):
+    storage = await it.start(kind, upload_interval=5.0)
+    await asyncio.sleep(10)
+    [host] = it.world.hosts
+    backup = replace(host.config.backup, upload_interval=60.0)
+    host.process.run(host.node.take_config, replace(host.config, backup=backup))
+    await it.world.write()
+    await asyncio.sleep(1)
+    host.process.run(host.node.host.protector.request_backup)
+    await asyncio.sleep(10)
+    for key in it.keys(".wal") + it.keys(".part"):
+        del storage.objects[key]
+    await asyncio.sleep(5)
+    with pytest.raises(NotFound):
+        it.is_uploaded()
+    assert "restore" in await it.steps()
+    await it.heals()
