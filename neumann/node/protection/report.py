@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from neumann.backup.files.check_records import DRILL, Check
 from neumann.backup.restore.losses import Losses
-from neumann.errors import ColdObject, NeumannError, RefusedByState, WrongHistory
+from neumann.errors import ColdObject, DiskFull, NeumannError, RefusedByState, WrongHistory
 from neumann.format.status import DamageStatus, Problem, ProtectionStatus, RestorableWindow, StepResult
 from neumann.node.node import Node
 from neumann.node.protection.failures import ACCESS_STEPS, Failure, Failures
@@ -132,7 +132,9 @@ class Report:
             yield Problem(step, f"{step} fails: {error.message}", self._remedy(error))
         archiver = self._replica.archiving.archiver.status
         if archiver.failures_in_a_row >= _ARCHIVER_FAILURES_MAX and "upload" not in failing:
-            yield Problem("archive", f"a segment cannot be uploaded: {archiver.last_error}", _CHECK_STORAGE)
+            refusal = self._stream.segment_error
+            remedy = self._remedy(refusal) if isinstance(refusal, DiskFull) else _CHECK_STORAGE
+            yield Problem("archive", f"a segment cannot be uploaded: {archiver.last_error}", remedy)
         if lag_s is not None and lag_s > limit_s:
             remedy = f"after large writes on a slow link, wait; otherwise {_CHECK_STORAGE}"
             yield Problem("lag", f"{self._location} lacks the writes of the last {lag_s:.0f} s", remedy)

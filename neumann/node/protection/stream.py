@@ -65,6 +65,7 @@ class Stream:
 
     index, time_ns   the last entry in the repository, and its log time (0 while that is unknown)
     lost_through     a part is known to be missing or changed until the sealed segments reach this index
+    segment_error    why the last upload of a sealed segment failed; None if it succeeded
     backend          returns the open repository, and blocks the first time
     """
 
@@ -72,6 +73,7 @@ class Stream:
         self, replica: Replica, backend: Callable[[], Backend], calls: Calls, failures: Failures
     ) -> None:
         self.index = self.time_ns = self.uploaded_ns = self.lost_through = 0
+        self.segment_error: NeumannError | None = None
         self._unconfirmed_index = 0
         """Until this index is archived, a part may be missing."""
         self._writes = 0
@@ -410,7 +412,12 @@ class Stream:
             data = read_file(replica.env.disk, path)
             return log_files.put_segment(self.backend(), self._history, name, data, path)
 
-        done = await self._calls.upload(upload, _SEGMENT_PATIENCE_S, size_of(replica.env.disk, path))
+        try:
+            done = await self._calls.upload(upload, _SEGMENT_PATIENCE_S, size_of(replica.env.disk, path))
+        except NeumannError as error:
+            self.segment_error = error
+            raise
+        self.segment_error = None
         self._segments.append((first_index, done.last))
         self._uploaded[name] = done
         self.uploaded_ns = self._clock.wall_ns()

@@ -8,6 +8,7 @@ import pytest
 from neumann.backup.archive.catalog import Catalog
 from neumann.errors import NotFound, Unavailable
 from neumann.node.protection import log_files
+from neumann.remedy import free_repository
 from tests.campaigns.protection.scenario import new_key_file
 from tests.campaigns.sim.disk import SimDisk
 from tests.node.protection.simulated import BOTH, simulated
@@ -155,4 +156,16 @@ async def test_a_backup_without_any_log_is_not_safe(it, kind):
     with pytest.raises(NotFound):
         it.is_uploaded()
     assert "restore" in await it.steps()
+    await it.heals()
+
+
+@simulated
+async def test_a_bucket_with_room_for_parts_but_not_for_their_segment_is_reported_as_full(it):
+    storage = await it.start()
+    storage.capacity_bytes = storage.used_bytes() + 150_000
+    await it.world.write_large(100_000)
+    await asyncio.sleep(10)
+    [problem] = (await it.ask()).protection.problems
+    assert (problem.step, problem.remedy) == ("archive", free_repository(it.world.location, ""))
+    storage.capacity_bytes = None
     await it.heals()
