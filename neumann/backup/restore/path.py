@@ -78,7 +78,8 @@ class Stop(NamedTuple):
 
 
 class CutPoint(NamedTuple):
-    """Where the restored state ends: after `index` on the last timeline of `history`.
+    """Where the restored state ends: after `index` on the last timeline of `history`. `chain` is the checksum
+    of the log through the frame with that entry.
 
     `last_frame` is the last one with entries before the cut, None if the cut is the snapshot itself.
     `next_frame` is the first one with entries after it, None if the archive has none. Both are the same if
@@ -87,6 +88,7 @@ class CutPoint(NamedTuple):
 
     history: History
     index: int  # type: ignore[assignment]  # shadows tuple.index
+    chain: int
     time_ns: int
     last_frame: tuple[SegmentFile, FrameHeader] | None
     next_frame: tuple[SegmentFile, FrameHeader] | None
@@ -123,7 +125,7 @@ class RecoveryPath(NamedTuple):
         """Whether both paths lead to the same entry of the same timeline. The index does not tell that,
         because an uncommitted tail may have another entry there than a snapshot."""
         is_same_position = (self.origin, self.cut.history) == (other.origin, other.cut.history)
-        return is_same_position and self.cut.time_ns == other.cut.time_ns
+        return is_same_position and self.cut.chain == other.cut.chain
 
     @property
     def entries(self) -> int:
@@ -295,7 +297,9 @@ def find_path(
     last_frame = reach.last_frame
     if last_frame is None and reach.parts and bodies:
         last_frame = _last_frame(catalog, reach.parts[-1])
-    cut = CutPoint(history, reach.cursor.index, reach.time_ns, last_frame, reach.next_frame)
+    cut = CutPoint(
+        history, reach.cursor.index, reach.cursor.chain, reach.time_ns, last_frame, reach.next_frame
+    )
     seen = _highest_seen(catalog, snapshots)
     return RecoveryPath(
         target, snapshot, tuple(stretches), tuple(reach.parts), cut, seen, tuple(rejected), reach.note

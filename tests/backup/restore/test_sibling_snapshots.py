@@ -18,7 +18,7 @@ from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.names import Paths
 from tests.backup.restore.restoring import DISK, by_time, request
 from tests.support.cli import flip, run_admin
-from tests.support.histories import Cluster, make_env, rows_in, segment_files
+from tests.support.histories import SECOND, Cluster, make_env, rows_in, segment_files
 
 
 @pytest.fixture
@@ -179,11 +179,14 @@ def test_members_that_only_it_records_are_only_a_warning(cluster, tmp_path, monk
     assert f"--snapshot-dir {sibling}" in ended.err
 
 
-def test_a_snapshot_that_differs_from_the_included_tail_is_not_used(tmp_path, monkeypatch):
-    """A deposed leader has other entries than its successor, at the same indexes."""
+@pytest.mark.parametrize("ahead_s", [0, 86_400])
+def test_a_snapshot_that_differs_from_the_included_tail_is_not_used(tmp_path, monkeypatch, ahead_s):
+    """A deposed leader has other entries than its successor, at the same indexes. After a clock was ahead,
+    they even have the same times, because each frame then adds 1 ns."""
     deposed = Cluster.fresh(DISK, f"{tmp_path}/deposed", 1, archive=f"{tmp_path}/backups/wal")
     successor = Cluster.fresh(DISK, f"{tmp_path}/successor", 1)
     for node in (deposed, successor):
+        node.now_ns += ahead_s * SECOND
         node.put("a", 1)
         node.seal()
     for key in "bcde":
