@@ -170,7 +170,9 @@ class Schedule:
         # Backups may be due all the time, and expiry may fail all the time. Neither must starve the other.
         is_expiry_next = self.steps and self._last_step != "expire"
         # The log alone protects a new store, so its first backup leaves the link to the stream.
-        is_due = self.is_overdue(view) if self._stream.has_backlog else self._is_backup_due(view)
+        # One that has failed stays due, or its failure would be cleared below.
+        may_wait = self._stream.has_backlog and "backup" not in self._failures.steps
+        is_due = self.is_overdue(view) if may_wait else self._is_backup_due(view)
         if is_needed or (is_due and not is_expiry_next):
             return "backup", self._back_up
         if self.steps:

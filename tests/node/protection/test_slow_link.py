@@ -82,6 +82,19 @@ async def test_a_link_that_is_always_busy_delays_the_first_backup_only_until_it_
 
 
 @simulated
+async def test_a_backlog_does_not_hide_a_first_backup_that_fails(it):
+    host = new_host(it.world)
+    it.world.storage.fail("put", "snapshots/*", times=10_000)
+    await boot(host)
+    await asyncio.sleep(30)
+    for _ in range(20):
+        await it.world.write_large(SIZE // 3)
+        for _ in range(3):
+            assert "backup" in await it.steps()
+            await asyncio.sleep(1)
+
+
+@simulated
 async def test_restarts_during_an_outage_leave_one_segment_to_upload(it):
     storage = await it.start()
     [host] = it.world.hosts
