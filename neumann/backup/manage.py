@@ -6,15 +6,15 @@ import logging
 from typing import NamedTuple
 
 import neumann.upgrade_guard_legacy  # noqa: F401
-from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.expire import delete_backup, fits, mark
-from neumann.backup.files.header_cache import open_log, with_histories
-from neumann.backup.files.repository import PIN, Backup, RepositoryFiles, complete_on
+from neumann.backup.files.header_cache import open_log
+from neumann.backup.files.latest_backup import latest_backup
+from neumann.backup.files.repository import PIN, Backup, RepositoryFiles
 from neumann.backup.restore.path import Snapshot, Window, all_windows, empty_snapshots
 from neumann.backup.retention import inventory, policy
 from neumann.backup.retention.inventory import FOREVER_NS, Inventory
-from neumann.errors import BadInput, NeumannError, NotFound, RefusedByState
+from neumann.errors import BadInput, NotFound, RefusedByState
 from neumann.format.times import time_text
 from neumann.remedy import admin_command, repository_options
 
@@ -93,17 +93,13 @@ def delete(
 
 
 def _find(repository: RepositoryFiles, wanted: str, running: str = "") -> Backup:
-    """As in a check, `latest` is the newest backup on the lineage that a restore follows, if that has one."""
     if wanted != "latest":
         return repository.find(wanted)
-    backups = repository.backups()
-    try:
-        history = timelines.current(with_histories(open_log(repository), backups), running)
-    except (NeumannError, OSError) as error:  # A backup can be pinned without the log.
+
+    def warn(error: Exception) -> None:
         _log.warning("the newest backup may not be on the timeline of `latest`: %s", error)
-        history = None
-    own = complete_on(history, backups) if history is not None else []
-    return repository.find(wanted, own + [backup for backup in backups if backup not in own])
+
+    return latest_backup(repository, repository.backups(), running, warn)
 
 
 def _refusals(
