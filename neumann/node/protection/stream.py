@@ -373,6 +373,8 @@ class Stream:
     def seal_inherited_log(self) -> None:
         """Seal before attaching shows the need for it. Writes that arrive meanwhile would join that segment,
         and would count as protected only after they had also been sent with it and read back."""
+        if self._replica.space.refusal is not None:  # No writes can arrive, and a new segment may not fit.
+            return
         archived = max(self._replica.state.archiving.through, self._history.base.index)
         if self._sealed_index <= archived:  # Restarts during an outage must not pile up segments.
             self._seal()

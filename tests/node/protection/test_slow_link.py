@@ -106,6 +106,23 @@ async def test_restarts_during_an_outage_leave_one_segment_to_upload(it):
     assert host.node.replica.archiving.archiver.lag().segments <= 1
 
 
+@simulated
+async def test_a_restart_on_a_full_disk_keeps_its_leader_during_an_outage(it):
+    storage = await it.start()
+    [host] = it.world.hosts
+    storage.fail("list", "*", times=10_000)
+    host.config = replace(host.config, store=replace(host.config.store, disk_free_bytes_min=SIZE))
+    host.crash(loses_power=False)
+    host.disk.capacity_bytes = SIZE
+    # The open segment has space left, but a new one does not fit.
+    host.disk.has_no_room = lambda change: ".wal" in change.path and not host.disk.exists(change.path)
+    for _ in range(2):
+        await host.boot()
+        await asyncio.sleep(5)
+        assert it.world.leader() is host
+        await host.stop()
+
+
 async def seal_during_an_upload(it):
     """The timer seals the segment while its rows are on their way. Returns the node and their last index."""
     await it.start(backup_every=0)
