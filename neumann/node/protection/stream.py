@@ -373,7 +373,9 @@ class Stream:
     def seal_inherited_log(self) -> None:
         """Seal before attaching shows the need for it. Writes that arrive meanwhile would join that segment,
         and would count as protected only after they had also been sent with it and read back."""
-        if self._replica.space.refusal is not None:  # No writes can arrive, and a new segment may not fit.
+        if self._replica.space.is_short:  # No writes can arrive, and a new segment may not fit.
+            return
+        if not self._replica.proposer.log_time.clocks_agree():  # A later reply may outvote a wrong clock.
             return
         archived = max(self._replica.state.archiving.through, self._history.base.index)
         if self._sealed_index <= archived:  # Restarts during an outage must not pile up segments.

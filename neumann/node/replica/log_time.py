@@ -81,6 +81,10 @@ class LogTime:
         next_ns = max(self.last_ns + 1, self._held_to(median))
         self._error_ns = max(spread, abs(next_ns - median))
 
+    def clocks_agree(self) -> bool:
+        """Unlike `watch`, this records nothing, so it can be called before all voters have replied."""
+        return self._spread_ns(self._peers.voters_clocks()) <= TIME_ERROR_MAX_NS
+
     def must_record(self) -> bool:
         """Whether log time became wrong, or was for a while, and no marker says so yet; or whether it is
         right again, or the clocks were set back meanwhile."""

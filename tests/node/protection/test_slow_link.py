@@ -5,8 +5,11 @@ from dataclasses import replace
 
 import pytest
 
+from neumann.node.replica.log_time import LogTime
 from tests.campaigns.protection.scenario import simulate
 from tests.campaigns.protection.world import DAY_S, Host
+from tests.campaigns.sim.interfaces import SimClock
+from tests.campaigns.sim.net import Weather
 from tests.node.protection.simulated import BOTH, simulated, step
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend
 from tests.support.polling import until
@@ -121,6 +124,36 @@ async def test_a_restart_on_a_full_disk_keeps_its_leader_during_an_outage(it):
         await asyncio.sleep(5)
         assert it.world.leader() is host
         await host.stop()
+
+
+@simulated
+async def test_a_new_leader_does_not_seal_before_a_distant_voter_can_outvote_a_wrong_clock(it, monkeypatch):
+    await it.start(nodes=3)
+    wrong, successor, _ = it.world.hosts
+    weather = it.world.network.local_weather
+    weather["n2", "n3"] = weather["n3", "n2"] = Weather(0.015, 0.015)
+    await wrong.stop()
+    wrong.clock = SimClock(it.world.loop)
+    wrong.clock.skew_ns = 60 * 10**9
+    await wrong.boot()
+    await asyncio.sleep(5)
+    await it.call("leader_transfer", wrong.name)
+    await successor.stop()  # It forgets the clocks of its peers.
+    await successor.boot()
+    await asyncio.sleep(5)
+    it.world.link.is_black = True  # Attaching would cause a seal too.
+    clocks, annotate = [], LogTime.annotate
+
+    def count_clocks(log_time, marker):
+        clocks.append((annotated := annotate(log_time, marker)).clocks)
+        return annotated
+
+    monkeypatch.setattr(LogTime, "annotate", count_clocks)
+    await it.call("leader_transfer", successor.name)
+    await asyncio.sleep(1)
+    it.world.link.is_black = False
+    await it.until_safe()
+    assert set(clocks) == {3}
 
 
 async def seal_during_an_upload(it):
