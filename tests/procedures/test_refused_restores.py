@@ -66,24 +66,25 @@ def test_a_target_outside_the_archive(cluster: Cluster, restore: Restore) -> Non
     assert_listed(restore("--wal-dir", cluster.archive, "--timeline", 7, *LATEST), 6)
 
 
-def test_a_named_backup_that_lacks_a_file(restore: Restore, tmp_path: Path) -> None:
-    """The repository has no log that could replace the backup."""
+def with_nightly_backup(tmp_path: Path) -> Path:
     repository = tmp_path / "backups"
     repository.mkdir()
     with neumann.sync.open(tmp_path / "store") as db:
         db.put("t", "k", 1)
         db.backup(repository, name="nightly")
+    return repository
+
+
+def test_a_named_backup_that_lacks_a_file(restore: Restore, tmp_path: Path) -> None:
+    """The repository has no log that could replace the backup."""
+    repository = with_nightly_backup(tmp_path)
     min(repository.glob("snapshots/*/*.table")).unlink()
     assert_listed(restore("--repo", repository, "--until-name", "nightly"), 5)
 
 
 def test_a_named_backup_that_is_corrupt(restore: Restore, tmp_path: Path) -> None:
     """Without it, only the empty initial state is left, which has no time."""
-    repository = tmp_path / "backups"
-    repository.mkdir()
-    with neumann.sync.open(tmp_path / "store") as db:
-        db.put("t", "k", 1)
-        db.backup(repository, name="nightly")
+    repository = with_nightly_backup(tmp_path)
     flip(min(repository.glob("snapshots/*/*.table")), 20)
     ended = restore("--repo", repository, "--until-name", "nightly")
     assert ended.code == 5 and "1970-01-01" not in ended.err

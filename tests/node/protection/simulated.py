@@ -25,7 +25,7 @@ BOTH = pytest.mark.parametrize("kind", [OBJECT_STORE, FILE_SYSTEM], ids=["bucket
 class Situation(Scenario):
     """A cluster with fixed settings."""
 
-    async def start(
+    def create_hosts(
         self, kind=OBJECT_STORE, backend=MemoryBackend, nodes=1, retain_entries=100_000, **settings
     ):
         world = self.world
@@ -36,10 +36,14 @@ class Situation(Scenario):
         configs = [world.config(name, peers) for name in peers]
         wal = replace(configs[0].wal, retain_entries=retain_entries, archive_timeout=600.0)
         world.hosts = [Host(world, world.network, replace(config, wal=wal)) for config in configs]
-        await asyncio.gather(*(host.boot() for host in world.hosts))
+        return world.hosts
+
+    async def start(self, *arguments, **settings):
+        """Boot the hosts of `create_hosts`, and return their storage once they are SAFE."""
+        await asyncio.gather(*(host.boot() for host in self.create_hosts(*arguments, **settings)))
         await asyncio.sleep(10)
         await self.until_safe()
-        return world.storage
+        return self.world.storage
 
     async def call(self, method, *arguments):
         host = self.world.leader()

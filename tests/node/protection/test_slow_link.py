@@ -7,11 +7,10 @@ import pytest
 
 from neumann.node.replica.log_time import LogTime
 from tests.campaigns.protection.scenario import simulate
-from tests.campaigns.protection.world import DAY_S, Host
 from tests.campaigns.sim.interfaces import SimClock
 from tests.campaigns.sim.net import Weather
 from tests.node.protection.simulated import BOTH, simulated, step
-from tests.support.memory_backend import OBJECT_STORE, MemoryBackend
+from tests.support.memory_backend import OBJECT_STORE
 from tests.support.polling import until
 from tests.support.relay import MBIT
 
@@ -32,16 +31,13 @@ async def test_the_log_is_sent_at_most_twice(it, kind):
     assert 3 * SIZE < link.carried_bytes["up"] < 6.1 * SIZE
 
 
-def new_host(world, kind=OBJECT_STORE, **settings):
+def new_host(it, kind=OBJECT_STORE, **settings):
     """A node that has never run, and whose segments can hold a whole import."""
-    world.capabilities, world.link.latency_s, world.backend_type = kind, 0.03, MemoryBackend
-    defaults = {"backup_every": DAY_S, "backup_log_bytes": 0, "upload_interval": 0.0}
-    world.backup = replace(world.backup, **defaults | settings)
-    world.link.bytes_per_s.update(up=MBIT, down=MBIT)
-    config = world.config("n1", {"n1": "n1:7878"})
-    wal = replace(config.wal, segment_bytes_max=16 * SIZE, archive_timeout=10.0)
-    world.hosts = [Host(world, world.network, replace(config, wal=wal))]
-    return world.hosts[0]
+    [host] = it.create_hosts(kind, **settings)
+    it.world.link.bytes_per_s.update(up=MBIT, down=MBIT)
+    wal = replace(host.config.wal, segment_bytes_max=16 * SIZE, archive_timeout=10.0)
+    host.config = replace(host.config, wal=wal)
+    return host
 
 
 async def boot(host):
@@ -55,7 +51,7 @@ async def boot(host):
 @pytest.mark.parametrize("pause_s", [0.02, 0.1, 0.2])
 @simulated
 async def test_an_import_just_after_a_start_is_protected_by_its_first_upload(it, kind, is_new, pause_s):
-    host = new_host(it.world, kind)
+    host = new_host(it, kind)
     await boot(host)
     if not is_new:
         await asyncio.sleep(30)
@@ -77,7 +73,7 @@ async def test_an_import_just_after_a_start_is_protected_by_its_first_upload(it,
 
 @simulated
 async def test_a_link_that_is_always_busy_delays_the_first_backup_only_until_it_is_overdue(it):
-    await boot(new_host(it.world, backup_every=30.0))
+    await boot(new_host(it, backup_every=30.0))
     for _ in range(20):
         await it.world.write_large(SIZE // 2)
         await asyncio.sleep(SIZE / 3 / MBIT)
@@ -86,7 +82,7 @@ async def test_a_link_that_is_always_busy_delays_the_first_backup_only_until_it_
 
 @simulated
 async def test_a_backlog_does_not_hide_a_first_backup_that_fails(it):
-    host = new_host(it.world)
+    host = new_host(it)
     it.world.storage.fail("put", "snapshots/*", times=10_000)
     await boot(host)
     await asyncio.sleep(30)
