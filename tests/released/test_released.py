@@ -29,6 +29,7 @@ def test_the_files_of_every_release_are_there() -> None:
         "v3.4",
         "v4",
         "v4.1",
+        "v4.2",
     ]
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 # process.
 PORT_FIRST, PORT_LAST = 12_000, 32_000
 RESERVED_PORTS = range(23_901, 23_905)
-"""The log in tests/released/replaced-v4.1.tar.gz names these, so `free_ports` never returns them."""
+"""The logs in tests/released/replaced-*.tar.gz name these, so `free_ports` never returns them."""
 
 
 def _is_free(port: int) -> bool:
