@@ -25,6 +25,7 @@ RELEASED = {
     "0.7.0": ("68a62f5", 3),
     "0.8.0": ("4162ec1", 4),
     "0.9.0": ("6a6f8df", 4),
+    "0.10.0": ("221b15a", 4),
 }
 """Version -> its commit and its feature level, oldest first."""
 VERSION_PATTERN = r'(?m)^__version__ = ".*"$'
