@@ -227,6 +227,10 @@ def directory_lost(data_dir: str, cause: str) -> StorageFailed:
     )
 
 
+CLEANUP_AT_EXIT = "cleanup_at_exit"
+"""In the `detail` of `directory_lost`: an exiting program has deleted the directory after its last upload."""
+
+
 def repository_full(message: str) -> DiskFull:
     """The error of a write to a full repository, rather than a node's disk. `detail` has `in_repository`."""
     return DiskFull(message, remedy="free some space there", detail={"in_repository": True})

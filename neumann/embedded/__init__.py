@@ -10,7 +10,7 @@ shared.py           `SharedStore`: a client of the node process, over a Unix soc
 sharing.py          the open stores that the handles of `neumann.sync.open` share
 lifecycle.py        one run of a shared store: compare, restore, serve, last upload
 own_log.py          waits while a starting node replays its log
-closing.py          the last upload at close
+closing.py          the last upload, at close and at exit
 protection_note.py  remembers that a directory is protected
 leftover.py         compares a directory from an earlier run with the repository
 attachment.py       starts and supervises the node process; env/local.py has its files

@@ -286,7 +286,7 @@ class Archiver:
         return await self.push_at_shutdown(self._write_history())
 
     async def push_at_shutdown(self, path: str) -> bool:
-        """Archive one file after `run` has ended, in one attempt."""
+        """Archive one file while `run` is idle or has ended, in one attempt."""
         name = path.rpartition("/")[2]
         if (failure := await self._attempt(path, name)) is not None:
             self._count_failure(name, failure)

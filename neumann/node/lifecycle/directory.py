@@ -153,7 +153,7 @@ class DirectoryWatch:
             await asyncio.sleep(_CHECK_S)
             if synced == self._synced():
                 await asyncio.sleep(_CHECK_S)
-            await self._check()
+            await self.check()
 
     def check_if_overdue(self) -> None:
         """Call it before a write in an in-process store, whose application may have blocked the loop and so
@@ -167,7 +167,7 @@ class DirectoryWatch:
     async def check_at_stop(self) -> None:
         """Raise if the directory is lost. A stop must not look clean if the last writes went into deleted
         files, and during a handover nothing waits for the node's failure any more."""
-        await self._check()
+        await self.check()
         if self._directory.error is not None:
             raise self._directory.error
 
@@ -175,7 +175,8 @@ class DirectoryWatch:
         replica = self._replica()
         return None if replica is None else replica.wal.synced
 
-    async def _check(self) -> None:
+    async def check(self) -> None:
+        """Check now."""
         replica = self._replica()
         started_ns = self._clock.monotonic_ns()
         io_thread = self._io_thread if replica is None else replica.io_threads.wal

@@ -136,9 +136,13 @@ class Leadership:
         The caller limits the time."""
         through = self.replica.raft.commit_index
         self.stream.is_hurried = True
-        self.schedule.is_stopping = True
         is_alone = len(self.replica.raft.voters) == 1
         verified = self.schedule.verified
+        # A shutdown cancels the first backup of a new store. A node that keeps running finishes it instead,
+        # or it would create files while an exit handler deletes the directory.
+        is_wanted = (
+            self.schedule.is_overdue if self.replica.archiving.is_stopping else self.schedule.is_backup_due
+        )
         if is_alone:
             await self._monitor.refresh(_FRESH_S)  # files may have been lost since the last probe
 
@@ -149,7 +153,7 @@ class Leadership:
             if view is None or self.stream.index < through or self.stream.has_garbage:
                 return False
             has_backed_up = self.schedule.verified is not verified  # one backup is enough
-            is_due = not has_backed_up and self.schedule.is_overdue(view)
+            is_due = not has_backed_up and is_wanted(view)
             is_sealing = not self.stream.is_confirmed and self.replica.state.pause is None
             is_busy = is_sealing or (is_alone and (is_due or self.schedule.steps))
             return view.fault is not None or not (is_busy or self._monitor.corruption(view))
@@ -197,11 +201,15 @@ class Leadership:
 
     # --- callers that wait --------------------------------------------------------------------------
 
-    def unprotected(self, index: int) -> str:
-        """Why `wait_protected` cannot return for this index yet, or "". Requests the checks it needs."""
+    def request_checks(self, index: int) -> None:
+        """Start the checks that confirm the upload of this index."""
         self._monitor.retry(_FRESH_S)
         if index <= self.stream.index:
             self._monitor.rivals.request(index)
+
+    def unprotected(self, index: int) -> str:
+        """Why `wait_protected` cannot return for this index yet, or "". Requests the checks it needs."""
+        self.request_checks(index)
         status = self.report.status()
         is_known = self.stream.is_confirmed and not self._monitor.is_stale
         if self.report.reaches(index) and is_known and not status.broken:

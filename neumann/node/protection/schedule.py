@@ -50,7 +50,6 @@ class Schedule:
     steps           what remains to do after a backup: (step, backup id)
     verified        its last verified backup
     failed_backup   its last attempt to take a backup, if that failed
-    is_stopping     whether the node has begun to shut down
     """
 
     def __init__(
@@ -66,7 +65,6 @@ class Schedule:
         self.steps: list[tuple[str, str]] = []
         self.verified: Verified | None = None
         self.failed_backup: StepResult | None = None
-        self.is_stopping = False
         self._node = node
         self._replica = replica
         self._history = replica.manifest.history
@@ -159,12 +157,7 @@ class Schedule:
         if segments := self._segments_to_repair(view):
             return "repair", lambda: self._upload_again(segments)
         is_needed = self._monitor.corruption(view) or self._is_requested
-        if (
-            not is_needed
-            and base is not None
-            and self._is_backup_due(view)
-            and self._lacks_only_a_check(view)
-        ):
+        if not is_needed and base is not None and self.is_backup_due(view) and self._lacks_only_a_check(view):
             self.steps = [("expire", base.backup)]
             return "verify", lambda: self._verify(base.backup)
         # Backups may be due all the time, and expiry may fail all the time. Neither must starve the other.
@@ -172,7 +165,7 @@ class Schedule:
         # The log alone protects a new store, so its first backup leaves the link to the stream.
         # One that has failed stays due, or its failure would be cleared below.
         may_wait = self._stream.has_backlog and "backup" not in self._failures.steps
-        is_due = self.is_overdue(view) if may_wait else self._is_backup_due(view)
+        is_due = self.is_overdue(view) if may_wait else self.is_backup_due(view)
         if is_needed or (is_due and not is_expiry_next):
             return "backup", self._back_up
         if self.steps:
@@ -206,7 +199,8 @@ class Schedule:
             await self._stream.upload_segment(segment.path, segment.name)
             _log.warning("uploaded %s again: it was missing or corrupt in %s", segment.name, self._location)
 
-    def _is_backup_due(self, view: View) -> bool:
+    def is_backup_due(self, view: View) -> bool:
+        """Whether the next backup should start, or its check has not ended."""
         config = self._node.config.backup
         if not config.backup_every:
             return False
@@ -214,8 +208,8 @@ class Schedule:
         return (
             min(ages, default=config.backup_every) >= config.backup_every
             or replay.is_too_long(config.backup_log_bytes)
-            # An early backup is not urgent enough to delay a shutdown.
-            or (replay.outweighs_store(config.backup_log_bytes) and not self.is_stopping)
+            # An early backup is not important enough to delay a shutdown.
+            or (replay.outweighs_store(config.backup_log_bytes) and not self._replica.archiving.is_urgent)
         )
 
     def _replay(self, view: View) -> Replay:
@@ -224,7 +218,7 @@ class Schedule:
     def is_overdue(self, view: View) -> bool:
         """Whether a backup or its check cannot be put off. A new store with little log needs neither."""
         config, findings = self._node.config.backup, view.findings
-        return self._is_backup_due(view) and (
+        return self.is_backup_due(view) and (
             bool(findings.base and findings.base.backup)
             or config.backup_every <= self.backup_age_s(view)
             or self._replay(view).is_too_long(config.backup_log_bytes)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from dataclasses import replace
 
 from neumann.backup.files.access import backends_of
@@ -41,7 +40,7 @@ class Protection:
         self._confirms_last_upload = False
         self._retries_last_upload = False
         self._known_index = 0
-        self._hurried_through: float = 0
+        self._hurried_through = 0
         self._last_error = "the repository did not respond in time"
 
     def start(self) -> None:
@@ -59,7 +58,7 @@ class Protection:
     async def _supervise(self) -> None:
         while True:
             if (leadership := self._current()) is not None:
-                leadership.stream.is_hurried = leadership.stream.index < self._hurried_through
+                leadership.stream.is_hurried = self._must_hurry(leadership)
             if self._node.config.backup.protect:
                 await self._node.host.waiters.until(self._needs_update)
             else:
@@ -70,9 +69,12 @@ class Protection:
         replica = self._replica_to_protect()
         if self._leadership is None or not self._is_leading:
             return replica is not None and replica.leads
-        stream = self._leadership.stream
-        must_hurry = stream.index < self._hurried_through
-        return not self._leadership.is_current(replica) or stream.is_hurried != must_hurry
+        leadership = self._leadership
+        is_pace_wrong = leadership.stream.is_hurried != self._must_hurry(leadership)
+        return not leadership.is_current(replica) or is_pace_wrong
+
+    def _must_hurry(self, leadership: Leadership) -> bool:
+        return leadership.replica.archiving.is_urgent or leadership.stream.index < self._hurried_through
 
     async def _warm_up(self) -> None:
         """Load an object store's client on followers too. After an election, that would add to the RPO."""
@@ -119,8 +121,8 @@ class Protection:
     # --- the last upload of a node without peers ---------------------------------------------------
 
     def expect_last_upload(self, known_index: int, *, retries: bool) -> None:
-        """Make `finish` confirm its upload, and with `retries` try until its deadline. An earlier run has
-        protected the writes through `known_index`."""
+        """Make `finish` and `catch_up` confirm their upload, and with `retries` try until their deadline. An
+        earlier run has protected the writes through `known_index`."""
         self._confirms_last_upload = True
         self._retries_last_upload = retries
         self._known_index = known_index
@@ -138,24 +140,21 @@ class Protection:
         """Why a restore of `latest` may lack client writes of this halted replica; "" if it has them all."""
         if (obstacle := self.obstacle()) is not None:
             return obstacle.cause
-        if self._is_confirmed(replica):
+        if self._is_confirmed(replica, replica.applier.lag.last_write_index):
             return ""
         return status.HELD if replica.archiving.archiver.is_held else self._last_error
 
-    def _is_confirmed(self, replica: Replica) -> bool:
+    def _is_confirmed(self, replica: Replica, written: int) -> bool:
         """A run without writes needs no confirmation, so it can end during an outage."""
-        if self._lacks_log(replica):
+        if not self._is_uploaded(replica, written):
             return False
-        written = replica.applier.lag.last_write_index
         if written <= self._known_index:
             return True
         return self._leadership is not None and self._leadership.report.reaches(written)
 
-    def _lacks_log(self, replica: Replica) -> bool:
-        index, clock = self.uploaded_index(replica), self._node.env.clock
-        if not replica.wal.base.index <= index <= replica.raft.last.index:  # beyond it is another writer's
-            return True
-        return replica.applier.lag.age_after_ns(index, clock.wall_ns(), clock.monotonic_ns()) > 0
+    def _is_uploaded(self, replica: Replica, written: int) -> bool:
+        """Log beyond this node's last index is another writer's."""
+        return max(replica.wal.base.index, written) <= self.uploaded_index(replica) <= replica.raft.last.index
 
     # --- Protector ---------------------------------------------------------------------------------
 
@@ -198,7 +197,6 @@ class Protection:
         return leadership is not None
 
     async def flush(self) -> None:
-        self._hurried_through = math.inf
         if (leadership := self._current()) is not None:
             await leadership.flush()
 
@@ -211,8 +209,7 @@ class Protection:
         await self._end_leadership()
         last = self._leadership
         if last is None or not last.serves(replica):
-            last = self._leadership = Leadership(self._node, replica, self._calls)
-            await asyncio.gather(*last.cancel(), return_exceptions=True)
+            last = self._leadership = await self._stopped_leadership(replica)
         while True:
             try:
                 await last.finish(through)
@@ -222,6 +219,36 @@ class Protection:
             except NeumannError as error:
                 self._last_error = error.message
                 is_final = isinstance(error, WrongHistory | ArchiveGap) or not self._retries_last_upload
-                if is_final or self._is_confirmed(replica):
+                if is_final or self._is_confirmed(replica, replica.applier.lag.last_write_index):
                     raise
             await asyncio.sleep(_RETRY_S)
+
+    async def catch_up(self, replica: Context, through: int) -> None:
+        assert isinstance(replica, Replica)
+        if self._confirms_last_upload and (leadership := self._current()) is not None:
+            await self._wait_for_confirmation(leadership, through)
+        elif not self._is_uploaded(replica, through):
+            # A stream tolerates a second writer of the same frames, so a running one can continue.
+            await (await self._stopped_leadership(replica)).finish(through)
+
+    async def _wait_for_confirmation(self, leadership: Leadership, written: int) -> None:
+        """The running leadership does the retries that `finish` has to do itself."""
+        replica = leadership.replica
+
+        def is_over() -> bool:
+            if self._is_confirmed(replica, written) or leadership.is_in_conflict:
+                return True
+            leadership.request_checks(written)
+            return not leadership.is_current(replica)
+
+        await replica.wait_until(is_over)
+        if (obstacle := self.obstacle()) is not None:
+            raise Unavailable(obstacle.cause, remedy=obstacle.remedy)
+        if not self._is_confirmed(replica, written):
+            raise Unavailable("this node has stopped leading")
+
+    async def _stopped_leadership(self, replica: Replica) -> Leadership:
+        """A leadership without background work, for a single upload."""
+        leadership = Leadership(self._node, replica, self._calls)
+        await asyncio.gather(*leadership.cancel(), return_exceptions=True)
+        return leadership

@@ -6,6 +6,9 @@ writes that arrived in between, and nodes that stop together, where no quorum is
 An embedded job without a volume may get `OVERTIME_S` more between the two, once its log is uploaded.
 A single node may also wait for a merge there (lifecycle/overdue_merge.py).
 
+`catch_up` takes both steps while the node keeps serving. An application requests it when it begins to exit,
+because its exit handlers may delete the data directory before the store is closed.
+
 The other functions here let a leader fetch segments that its own log lacks from other members.
 """
 
@@ -17,7 +20,7 @@ import logging
 import posixpath
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from neumann.backup.archive.archiver import Archiver, PeerSearch, Settings
 from neumann.env.files import read_file, write_durable
@@ -107,9 +110,21 @@ class Protector(Protocol):
         """Upload the halted replica's log through this index. Raises NeumannError or OSError on failure."""
         ...
 
+    async def catch_up(self, replica: Context, through: int) -> None:
+        """Like `finish`, for a replica that keeps running. `through` is its last client write."""
+        ...
+
     async def close(self) -> None:
         """Stop all work."""
         ...
+
+
+class _CaughtUp(NamedTuple):
+    """A successful `catch_up`: the last client write that it covers, and its times on the event loop."""
+
+    write_index: int
+    ended_s: float
+    deadline_s: float
 
 
 class LeaderArchiving:
@@ -132,12 +147,15 @@ class LeaderArchiving:
         """The event loop's time by which the shutdown must end, or None before a shutdown."""
         self._has_seen_leader = False
         self._led_while_stopping = False
+        self._running_catch_ups = 0
+        self._caught_up: _CaughtUp | None = None
+        self._pushing_tail = asyncio.Lock()
 
     def update(self) -> None:
         """Start, wake or stop the archiver, after a change of the role or a new sealed segment."""
         raft = self._context.raft
         self._has_seen_leader |= bool(raft.leader)
-        self._led_while_stopping |= self._deadline_s is not None and raft.role == "leader"
+        self._led_while_stopping |= self.is_stopping and raft.role == "leader"
         if self._is_closed:
             return
         if self._context.leads and not self._is_left_out():
@@ -198,32 +216,111 @@ class LeaderArchiving:
         is_configured = bool(self._log.settings().destination)
         return is_configured and not self.archiver.is_held and not self._is_left_out()
 
+    @property
+    def is_stopping(self) -> bool:
+        """Whether a shutdown has begun."""
+        return self._deadline_s is not None
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether a shutdown or an exiting application is waiting for the archive."""
+        return self.is_stopping or self._running_catch_ups > 0
+
+    @property
+    def has_just_caught_up(self) -> bool:
+        """Whether a `catch_up` has succeeded in the last seconds, and no client has written since."""
+        done = self._caught_up
+        if done is None or done.write_index != self._log.last_write_index():
+            return False
+        return asyncio.get_running_loop().time() - done.ended_s < SHUTDOWN_S
+
     async def flush(self) -> None:
         """The first step of a clean shutdown; see the module. Later calls do nothing."""
-        if self._deadline_s is not None:
+        if self.is_stopping:
             return
-        context = self._context
-        self._deadline_s = asyncio.get_running_loop().time() + SHUTDOWN_S
+        now_s = asyncio.get_running_loop().time()
+        self._deadline_s = now_s + SHUTDOWN_S
         self.update()
+        if self._caught_up is not None and self.has_just_caught_up:
+            # One exit must not wait twice for a slow backup, or for a repository that hangs.
+            self._deadline_s = max(self._caught_up.deadline_s, now_s + _FINISH_S)
+        else:
+            self._deadline_s = await self._flush(self._deadline_s)
+
+    async def _flush(self, deadline_s: float) -> float:
+        """Take the first step, and return the deadline of the second, which overtime postpones."""
+        context = self._context
         if context.has_ended or self._is_closed or not self.is_active:
-            return
+            return deadline_s
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(self._deadline_s - _FINISH_S):
+            async with asyncio.timeout_at(deadline_s - _FINISH_S):
                 async with asyncio.timeout(_SETTLE_S):  # a node that has just started is about to lead
                     alone = (context.identity.node_id,)
                     await context.wait_until(lambda: context.leads or context.raft.voters != alone)
                 self.archiver.retry()
                 if not await self._wait(lambda: self.archiver.has_history):
-                    return
+                    return deadline_s
                 if self._log.settings().command:
                     await self._seal_and_wait()
                 elif (protector := self._log.protector()) is not None:
                     await protector.flush()
-                return
-        if (protector := self._log.protector()) is not None and protector.needs_overtime():
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(protector.flush(), OVERTIME_S)
-            self._deadline_s = asyncio.get_running_loop().time() + _FINISH_S
+                return deadline_s
+        if (protector := self._log.protector()) is None or not protector.needs_overtime():
+            return deadline_s
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(protector.flush(), OVERTIME_S)
+        return asyncio.get_running_loop().time() + _FINISH_S
+
+    async def catch_up(self) -> None:
+        """Archive what a shutdown would, within its limits, and keep serving.
+
+        Raises Unavailable if the archive may lack a write from before this call."""
+        if self._log.settings().destination and not (self.is_active and self._has_seen_leader):
+            return  # This node can archive nothing, so its directory may still have the only copy.
+        loop = asyncio.get_running_loop()
+        written = self._log.last_write_index()
+        self._running_catch_ups += 1
+        try:
+            deadline_s = await self._flush(loop.time() + SHUTDOWN_S)
+            if self._has_no_other_leader():
+                async with asyncio.timeout_at(deadline_s):
+                    if self._log.settings().command:
+                        await self._push_while_serving(written)
+                    elif (protector := self._log.protector()) is not None:
+                        await protector.catch_up(self._context, written)
+        except (NeumannError, OSError) as error:
+            cause = self._cause_of_delay(written) if isinstance(error, TimeoutError) else error
+            raise Unavailable(
+                f"the log through index {written} could not be archived: {cause}",
+                remedy=f"keep {self._context.paths.root}; when the archive works, open the store again and "
+                "call wait_protected",
+            ) from error
+        finally:
+            self._running_catch_ups -= 1
+        self._caught_up = _CaughtUp(written, loop.time(), deadline_s)
+
+    def _cause_of_delay(self, index: int) -> str:
+        if self._log.settings().command or (protector := self._log.protector()) is None:
+            return f"archive_command did not finish within {SHUTDOWN_S:g} s"
+        return protector.unprotected(index) or "the repository did not respond in time"
+
+    async def _push_while_serving(self, written: int) -> None:
+        """A leader's archiver gets one more attempt at the sealed segments. Writes remain after those if no
+        seal could be committed, as during a pause or without a quorum."""
+        archiver = self.archiver
+
+        def is_archived() -> bool:
+            return archiver.pushed_through >= written
+
+        def is_idle() -> bool:
+            return archiver.has_history and not self._log.sealed_segments(archiver.pushed_through)
+
+        archiver.retry()
+        if not await self._wait(lambda: is_archived() or is_idle()) and self._context.leads:
+            raise Unavailable(archiver.status.last_error)
+        async with self._pushing_tail:  # Concurrent calls would use the same scratch file.
+            if not is_archived():
+                await self._push_tail(self._archivable_index())
 
     def extend_deadline(self, waited_s: float) -> None:
         """Do not count a wait between `flush` and `finish` against the time for the last upload."""
@@ -250,8 +347,11 @@ class LeaderArchiving:
 
     def is_last_resort(self) -> bool:
         """Whether this stopping node may have committed entries that no other node will archive."""
+        return self.is_stopping and self._has_no_other_leader()
+
+    def _has_no_other_leader(self) -> bool:
         context, leader = self._context, self._context.raft.leader
-        if self._deadline_s is None or not self._has_seen_leader or not self.is_active:
+        if not self._has_seen_leader or not self.is_active:
             return False
         if self._led_while_stopping or leader in ("", context.identity.node_id):
             return True
@@ -262,7 +362,7 @@ class LeaderArchiving:
         entries are still in this node's log."""
         assert self._deadline_s is not None
         context, archiver = self._context, self.archiver
-        through = min(context.raft.commit_index, context.wal.synced.point.index)  # R6, R16
+        through = self._archivable_index()
         after = archiver.pushed_through
         has_tail = self._log.client_entries(after) or self._log.sealed_segments(after)
         if not (self._log.archiving().on and (has_tail or self._log.settings().repository)):
@@ -281,6 +381,9 @@ class LeaderArchiving:
                 str(error) or f"timed out after {SHUTDOWN_S:g} s",
                 context.paths.wal,
             )
+
+    def _archivable_index(self) -> int:
+        return min(self._context.raft.commit_index, self._context.wal.synced.point.index)  # R6, R16
 
     async def _push_tail(self, through: int) -> None:
         context, after = self._context, self.archiver.pushed_through
@@ -378,6 +481,10 @@ class ReplicaLog:
 
     def client_entries(self, after_index: int) -> int:
         return self._lag.entries_after(after_index)
+
+    def last_write_index(self) -> int:
+        """The last client entry that this node has applied."""
+        return self._lag.last_write_index
 
     async def search_peers(self, first_index: int, last_index: int) -> PeerSearch:
         """Ask all members for the sealed segment with entry `first_index`.

@@ -25,7 +25,16 @@ from typing import Protocol
 from neumann.config import Config
 from neumann.env import Entropy, Env
 from neumann.env.files import is_full, write_durable
-from neumann.errors import Corrupt, DiskFull, NeumannError, NotLeader, Paused, StorageFailed, Unavailable
+from neumann.errors import (
+    CLEANUP_AT_EXIT,
+    Corrupt,
+    DiskFull,
+    NeumannError,
+    NotLeader,
+    Paused,
+    StorageFailed,
+    Unavailable,
+)
 from neumann.format import node_files
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import Candidate, Configuration, Incarnation, LogPoint
@@ -358,12 +367,18 @@ class Replica(Context):
 
     def fail(self, error: BaseException) -> None:
         """End this replica. Only the first error is kept and reported."""
+        if (
+            isinstance(error, StorageFailed)
+            and "lost_directory" in error.detail
+            and self.archiving.has_just_caught_up
+        ):
+            error.detail[CLEANUP_AT_EXIT] = True
         if self.failure is not None or self.has_ended:
             return
         cause = error if isinstance(error, Exception) else f"it was interrupted by {type(error).__name__}"
         text = f"the node stops: {cause}"
         self.failure = error if isinstance(error, NeumannError) else StorageFailed(text)
-        log.error("%s", text)
+        log.log(logging.INFO if CLEANUP_AT_EXIT in self.failure.detail else logging.ERROR, "%s", text)
         self._halt(Unavailable(text, remedy="see the node's log"))
         self.changed()
 

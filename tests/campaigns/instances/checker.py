@@ -1,7 +1,8 @@
 """The rule, judged only from what the application was told and from the rows that restores give.
 
-1. Once `wait_protected` or `close` has returned, or the verdict is SAFE, a restore of `latest` has those
-   writes, or is refused with a remedy that can keep them. Only an operator discards them.
+1. Once `wait_protected`, `close` or the upload before an exit has returned, or the verdict is SAFE, a restore
+   of `latest` has those writes, or is refused with a remedy that can keep them. Only an operator discards
+   them.
 2. An application that runs one instance at a time is not refused, unless it starts on a directory that has
    diverged. That conflict is reported at once, and neither side is discarded.
 3. A printed `timeline-retire` command, alone or after another one, loses only the writes that it said it

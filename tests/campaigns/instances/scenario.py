@@ -20,9 +20,10 @@ EPISODES = 7
 
 
 class Scenario:
-    def __init__(self, loop, seed):
+    def __init__(self, loop, seed, has_exit_handlers):
         self.random = Random(seed)
         self.operator = Random(f"operator {seed}")
+        self.exits = Random(f"exits {seed}") if has_exit_handlers else None
         self.world = World(loop, self.random, seed)
         self.skews_s = self.random.choice(((0,), (0,), (0, 20, -20), (0, 0, 0, DAY_S, -3600)))
         self.loss_rate = self.random.choice((0.1, 0.3, 0.8))
@@ -82,6 +83,9 @@ class Scenario:
                 await world.idle(instance)
 
     async def finish(self, instance):
+        if self.exits is not None and self.exits.random() < 0.3:
+            await self.exit_without_close(instance)
+            return
         if self.chance(0.7):
             await self.world.close(instance)
             return
@@ -89,6 +93,20 @@ class Scenario:
             instance.stop.set()
         await asyncio.sleep(self.random.choice((0, 0.3, 2)) * self.random.random())
         self.world.kill(instance)
+
+    async def exit_without_close(self, instance):
+        """The application's exit handlers run after the store's own, and before it is closed."""
+        world = self.world
+        await world.begin_exit(instance)
+        handler = self.exits.choice(("deletes the directory", "writes", "does nothing"))
+        world.note(f"exit handler {handler}", instance.name)
+        if handler == "deletes the directory":
+            world.end(instance)
+            world.lose_volume(instance.machine)
+            return
+        if handler == "writes":
+            await world.write(instance)
+        await world.close(instance)
 
     async def clean_run(self, machine):
         instance = self.world.start(machine)
@@ -256,12 +274,12 @@ class Scenario:
         await self.clean_run(machine)
 
 
-def simulate(seed):
+def simulate(seed, *, has_exit_handlers=True):
     """Run one seed and return its World. An error has the last events as a note."""
     with SimLoop() as loop, pytest.MonkeyPatch.context() as patch:
         patch.setattr(verify, "sleep", pause)
         patch.delattr(s3, "connect")  # code that bypasses its Env must fail, and not reach a real service
-        scenario = Scenario(loop, seed)
+        scenario = Scenario(loop, seed, has_exit_handlers)
         world = scenario.world
         try:
             loop.run(scenario.run(), limit_s=3600)

@@ -14,9 +14,15 @@ ONLY_A_KILLED_START_IS_LEFT = 137
 """Both sides of a conflict are retired. `latest` then means a first timeline that never uploaded any log."""
 
 
-@pytest.mark.parametrize("seed", [*range(8), IDLE_SIBLINGS, ONLY_A_KILLED_START_IS_LEFT])
+@pytest.mark.parametrize("seed", range(8))
 def test_the_rule_holds(seed):
     simulate(seed)
+
+
+@pytest.mark.parametrize("seed", [IDLE_SIBLINGS, ONLY_A_KILLED_START_IS_LEFT])
+def test_the_rule_holds_in_a_rare_history(seed):
+    """Exit handlers would give these seeds another history."""
+    simulate(seed, has_exit_handlers=False)
 
 
 def test_a_seed_repeats_exactly():

@@ -139,6 +139,9 @@ class World:
         self.step(f"verdict {status['verdict']}", instance.name, *sorted(steps))
         self.checker.saw_tokens(instance, await instance.keys(TOKENS))
 
+    async def begin_exit(self, instance):
+        self._answered("upload before exit", instance, await instance.upload_before_exit())
+
     async def close(self, instance):
         error = await instance.close()
         self._answered("close", instance, error)
