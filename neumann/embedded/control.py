@@ -16,9 +16,11 @@ from neumann.embedded.control_messages import (
     ATTACHED,
     DETACH,
     DETACHED,
+    EXITING,
     LOG,
     OUTDATED,
     STARTING,
+    UPLOADED,
     Attach,
     Attached,
     Environment,
@@ -26,6 +28,7 @@ from neumann.embedded.control_messages import (
     Rank,
     parse,
 )
+from neumann.errors import NeumannError
 from neumann.format import rpc
 
 LINGER_S = 2.0
@@ -37,13 +40,15 @@ class Applications(logging.Handler):
     """Sets `stop` when no application needs this process any more. As a log handler, it passes the node's
     records to the application that has been attached the longest.
 
-    The node sets `ports`, which it listens on; `reload`, which reads its certificates again; and
-    `on_abandoned`, for when the last application that needs it has ended without detaching."""
+    The node sets `ports`, which it listens on; `reload`, which reads its certificates again; `upload`, for
+    when the last application begins to exit; and `on_abandoned`, for when the last application that needs it
+    has ended without detaching."""
 
     def __init__(self, identity: str, rank: Rank, environment: str | None, restores: bool) -> None:
         super().__init__()
         self.ports: list[int] = []
         self.reload: Callable[[], asyncio.Task[None]] | None = None
+        self.upload: Callable[[], asyncio.Task[NeumannError | None]] | None = None
         self.on_abandoned: Callable[[], None] = lambda: None
         self.stop = asyncio.Event()
         self.first_attached = asyncio.Event()
@@ -128,7 +133,8 @@ class Applications(logging.Handler):
             self._linger = self._loop.call_later(LINGER_S, self.stop.set)
         offered = Environment.decode(request.environment)
         has_fewer = offered.credential_count < Environment.decode(self._environment).credential_count
-        connection.send([ATTACHED, *Attached(self._is_own(connection), has_fewer, has_same_identity)])
+        reply = Attached(self._is_own(connection), has_fewer, has_same_identity, knows_exiting=True)
+        connection.send([ATTACHED, *reply])
         if self._warning is not None:
             connection.send(self._warning)
         if self.reload is not None and has_same_identity:  # `open` returns after it
@@ -137,10 +143,43 @@ class Applications(logging.Handler):
             connection.send(self._state)
         self.first_attached.set()
 
+    def prepare_exit(self, connection: _Connection) -> None:
+        """Tell an exiting application when its remaining handlers may run. Only the last one waits."""
+        if not connection.is_exiting:
+            connection.is_exiting = True
+            self._upload_if_last(connection)
+
     def detach(self, connection: _Connection) -> None:
         """Let an application leave, and stop if no other one needs this process."""
         connection.is_leaving = True
-        if not self._is_wanted_by([one for one in self._attached if one is not connection]):
+        if not connection.is_exiting and self._are_all_ending and self._is_wanted_without(connection):
+            # The others began to exit while this one stayed, so they have not waited for an upload.
+            self._upload_if_last(connection, then=lambda: self._release(connection))
+        else:
+            self._release(connection)
+
+    @property
+    def _are_all_ending(self) -> bool:
+        return all(one.is_exiting or one.is_leaving for one in self._attached)
+
+    def _upload_if_last(self, connection: _Connection, then: Callable[[], None] = lambda: None) -> None:
+        """A stop does the upload instead. The last application then waits for the end of its connection."""
+
+        def reply(error: NeumannError | None) -> None:
+            connection.send([UPLOADED] if error is None else [UPLOADED, rpc.error_to_wire(error)])
+            then()
+
+        def reply_unless_stopped(upload: asyncio.Task[NeumannError | None]) -> None:
+            if not self.stop.is_set() and not upload.cancelled():
+                reply(upload.result())
+
+        if self.upload is None or not self._are_all_ending:
+            reply(None)
+        elif not self.stop.is_set():
+            self.upload().add_done_callback(reply_unless_stopped)
+
+    def _release(self, connection: _Connection) -> None:
+        if not self._is_wanted_without(connection):
             self.stop.set()  # it stays attached, and sees the connection end when this process does
         elif connection in self._attached:
             self._attached.remove(connection)
@@ -160,6 +199,9 @@ class Applications(logging.Handler):
         """Whether the application has the same settings and environment as this process."""
         return (connection.identity, connection.environment) == (self._identity, self._environment)
 
+    def _is_wanted_without(self, connection: _Connection) -> bool:
+        return self._is_wanted_by([one for one in self._attached if one is not connection])
+
     def _is_wanted_by(self, attached: list[_Connection]) -> bool:
         """Whether this process should keep running for these applications: one of them has its settings and
         environment, or all have a lower priority, as scripts do. Otherwise it stops. For example, when the
@@ -174,6 +216,8 @@ class _Connection(asyncio.Protocol):
         self.identity = ""
         self.rank = Rank(0, 0)
         self.environment: str | None = None
+        self.is_exiting = False
+        """Whether the application is running its exit handlers, which may still use the store."""
         self.is_leaving = False
         self._applications = applications
         self._unpacker = rpc.new_unpacker()
@@ -195,6 +239,8 @@ class _Connection(asyncio.Protocol):
         for kind, *fields in self._unpacker:
             if kind == ATTACH:
                 self._applications.attach(self, parse(Attach, fields))
+            elif kind == EXITING:
+                self._applications.prepare_exit(self)
             elif kind == DETACH:
                 self._applications.detach(self)
 

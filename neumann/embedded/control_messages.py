@@ -3,12 +3,14 @@
 They are MessagePack arrays. Releases replace each other through them, so a field is only ever added at the
 end, with a default for the releases that do not send it.
 
-    to the node process     [ATTACH, *Attach], [DETACH]
+    to the node process     [ATTACH, *Attach], [EXITING], [DETACH]
     its reply               [ATTACHED, *Attached] or [OUTDATED, *Outdated]
     then                    [STARTING] every second until the node runs, [WAITING, error, steps], [READY],
                             [FAILED, error], [LOG, logger, level, text], [DETACHED], [STOPPED]
+    its reply to EXITING    [UPLOADED], or [UPLOADED, error] if the repository may lack writes
 
 `steps` grows while a member restores or catches up. Releases up to 0.5.0 do not send it.
+UPLOADED also precedes DETACHED if all other applications are exiting.
 """
 
 from __future__ import annotations
@@ -18,6 +20,8 @@ from typing import Any, NamedTuple, TypeVar
 
 ATTACH = "attach"
 DETACH = "detach"
+EXITING = "exiting"
+UPLOADED = "uploaded"
 STARTING = "starting"
 WAITING = "waiting"
 READY = "ready"
@@ -72,6 +76,8 @@ class Attached(NamedTuple):
     """Whether both the identity and the environment match."""
     has_fewer_credentials: bool = False
     has_same_identity: bool = False
+    knows_exiting: bool = False
+    """Whether the node process replies to EXITING, which release 0.11.0 added."""
 
 
 class Outdated(NamedTuple):

@@ -257,9 +257,7 @@ class SharedTransport(RpcTransport):
         deadline = asyncio.get_running_loop().time() + CLOSE_S
         while not attachment.has_ended:
             if asyncio.get_running_loop().time() > deadline:
-                return Unavailable(
-                    f"the node process of {self._data_dir} has not stopped after {CLOSE_S:g} s"
-                )
+                return attachment.timeout_error()
             await pause(_POLL_S)
         self._leaving = None
         return attachment.final_error

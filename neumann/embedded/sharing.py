@@ -174,7 +174,7 @@ def _close_in_process_stores() -> None:
     with ExitStack() as closing:
         for store in _stores.copy():
             if not isinstance(store.store, Client):
-                closing.callback(store.close)
+                closing.callback(at_exit.attempt, store.path, store.close)
 
 
 at_exit.register(_close_in_process_stores)

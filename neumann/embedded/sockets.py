@@ -54,7 +54,8 @@ class Sockets:
                 if stop.is_set():
                     return
                 if names is None:
-                    log.warning("the node process stops: %s was deleted or replaced", self._run)
+                    if os.path.isdir(self._data_dir):  # Otherwise the node reports the loss when it stops.
+                        log.warning("the node process stops: %s was deleted or replaced", self._run)
                     return stop.set()
                 for name in served.intersection(self._served).difference(names):
                     self.serve(name, self._served[name][0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -66,7 +67,8 @@ class Runner:
 
     def close(self) -> None:
         """Close the store, and end its thread."""
-        at_exit.unregister(self.close)
+        at_exit.unregister(self._close_at_exit)
+        atexit.unregister(self._upload_at_exit)
         with self._opening:
             thread = self.thread
             self.thread = None
@@ -95,8 +97,20 @@ class Runner:
         if self._data_dir:
             self.files = sharing.file_ids(self._data_dir)
         if isinstance(self.store, Client):  # It may serve peers or a port, even without a reference.
-            at_exit.register(self.close)
+            at_exit.register(self._close_at_exit)
+        else:
+            atexit.register(self._upload_at_exit)
         return thread
+
+    def _close_at_exit(self) -> None:
+        at_exit.attempt(self.store.transport.location, self.close)
+
+    def _upload_at_exit(self) -> None:
+        """See at_exit.py. For a shared store, its attachment does this."""
+        store, thread = self.store, self.thread
+        assert not isinstance(store, Client)
+        if thread is not None and thread.is_alive and not self.is_forked:
+            at_exit.attempt(self._data_dir, lambda: thread.run(store.node.host.upload_before_exit()))
 
     def _use(self, thread: LoopThread) -> LoopThread:
         if not isinstance(self.store, Client):

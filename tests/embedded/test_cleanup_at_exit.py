@@ -1,0 +1,209 @@
+"""An `atexit` handler from before the `open` finds the last upload done, and the store still open."""
+
+import gc
+import json
+import os
+import signal
+import sys
+import weakref
+from contextlib import ExitStack
+
+import pytest
+
+import neumann.sync
+from tests.embedded.outage import Outage, is_uploaded
+from tests.released.releases import check_out
+from tests.support.apps import App, node_pid
+from tests.support.cluster import run
+from tests.support.polling import wait_until
+
+pytestmark = pytest.mark.integration
+
+PREAMBLE = """
+import asyncio, atexit, json, logging, os, shutil, sys, threading, time, neumann.sync
+logging.basicConfig(format="%(levelname)s %(name)s %(message)s")
+data, settings = sys.argv[1], json.loads(sys.argv[2])
+wait = asyncio.new_event_loop().run_until_complete
+"""
+CLEANUP = "atexit.register(shutil.rmtree, data, ignore_errors=True)"
+OPEN = "db = neumann.sync.open(data, **settings)"
+WRITE = "db.put('t', 'first', 1); time.sleep(0.2); db.put('t', 'k', 1)"
+"""The first write starts the upload interval, which then holds back the second."""
+ASYNC_JOB = "db = wait(neumann.open(data, **settings)); wait(db.put('t', 'k', 1))"
+LAST_HANDLER = """
+import atexit, signal, neumann
+atexit.register(lambda: (print('"exiting"', flush=True), signal.pause()))
+"""
+"""Keeps an App between the store's own handler and its closing."""
+EVERY_KIND = pytest.mark.parametrize("kind", ["protect", "command", "shared command"])
+
+
+def settings_for(kind, root):
+    (root / "repo/wal").mkdir(parents=True, exist_ok=True)
+    if kind == "protect":
+        settings = {"protect": str(root / "repo"), "restore_if_missing": True, "upload_interval": 60}
+    else:
+        settings = {"archive_command": f"cp %p {root}/repo/wal/%f", "shared": kind == "shared command"}
+    return settings | {"timeout_s": 60}
+
+
+def run_job(root, kind, *lines):
+    """Returns the errors that the job has logged."""
+    program = "\n".join([PREAMBLE, *lines])
+    ended = run([sys.executable, "-c", program, root / "data", json.dumps(settings_for(kind, root))])
+    assert ended.code == 0 and "Traceback" not in ended.err, ended.err
+    return [line for line in ended.err.splitlines() if line.startswith("ERROR")]
+
+
+def reports_missing_writes(errors):
+    return any(line.startswith("ERROR neumann.embedded ") for line in errors)
+
+
+def break_repository(root):
+    return f"os.rename('{root}/repo', '{root}/away'); open('{root}/repo', 'w').close()"
+
+
+@EVERY_KIND
+def test_the_cleanup_loses_no_write_and_is_no_error(tmp_path, kind):
+    assert run_job(tmp_path, kind, CLEANUP, OPEN, WRITE) == []
+    assert is_uploaded(tmp_path / "repo", "k")
+
+
+def test_an_async_store_needs_no_event_loop_for_it(tmp_path):
+    assert run_job(tmp_path, "protect", CLEANUP, ASYNC_JOB) == []
+    assert is_uploaded(tmp_path / "repo", "k")
+
+
+def test_short_runs_continue_each_other_and_take_backups(tmp_path):
+    for number in range(1, 4):
+        count = f"assert db.update('t', 'runs', lambda count: (count or 0) + 1) == {number}"
+        assert run_job(tmp_path, "protect", CLEANUP, OPEN, count) == []
+    assert any(backup.verified for backup in neumann.Repository(tmp_path / "repo").list().backups)
+
+
+def test_writes_before_a_pause_are_archived(tmp_path):
+    pause = "db.transport.wait(db.transport.inner.node.pause_writes())"
+    assert run_job(tmp_path, "command", CLEANUP, OPEN, WRITE, pause) == []
+    assert is_uploaded(tmp_path / "repo", "k")
+
+
+@EVERY_KIND
+def test_a_write_between_the_upload_and_the_cleanup_is_reported(tmp_path, kind):
+    late = "atexit.register(lambda: db.put('t', 'late', 1))"
+    assert reports_missing_writes(run_job(tmp_path, kind, CLEANUP, late, OPEN, WRITE))
+
+
+@EVERY_KIND
+def test_a_handler_that_writes_and_closes_loses_nothing(tmp_path, kind):
+    late = "atexit.register(lambda: (db.put('t', 'late', 1), db.close()))"
+    assert run_job(tmp_path, kind, CLEANUP, late, OPEN, WRITE) == []
+    assert is_uploaded(tmp_path / "repo", "late")
+
+
+@EVERY_KIND
+def test_a_cleanup_from_after_the_open_is_reported(tmp_path, kind):
+    assert reports_missing_writes(run_job(tmp_path, kind, OPEN, WRITE, CLEANUP))
+
+
+def test_an_async_store_that_has_lost_its_directory_earlier_is_reported(tmp_path):
+    lose = "os.rename(data, data + '.moved')\nwhile threading.active_count() > 1: time.sleep(0.01)"
+    assert reports_missing_writes(run_job(tmp_path, "protect", ASYNC_JOB, lose))
+
+
+@EVERY_KIND
+def test_a_thread_keeps_writing_during_the_upload(tmp_path, kind):
+    writer = """
+stop = threading.Event()
+def work():
+    while not stop.wait(0.001):
+        db.put("t", "progress", 1)
+    db.put("t", "late", 1)
+thread = threading.Thread(target=work, daemon=True)
+atexit.register(lambda: (stop.set(), thread.join()))
+"""
+    assert run_job(tmp_path, kind, writer, OPEN, WRITE, "thread.start()") == []
+    assert is_uploaded(tmp_path / "repo", "late")
+
+
+@EVERY_KIND
+def test_an_outage_is_reported_before_the_cleanup(tmp_path, kind):
+    last = "atexit.register(lambda: (logging.disable(), shutil.rmtree(data, ignore_errors=True)))"
+    lines = last, OPEN, "db.wait_protected()", break_repository(tmp_path), WRITE
+    assert reports_missing_writes(run_job(tmp_path, kind, *lines))
+
+
+@EVERY_KIND
+def test_an_outage_is_no_error_for_a_run_without_writes(tmp_path, kind):
+    run_job(tmp_path, kind, OPEN, WRITE)
+    assert run_job(tmp_path, kind, CLEANUP, OPEN, "db.get('t', 'k')", break_repository(tmp_path)) == []
+
+
+@EVERY_KIND
+def test_a_forked_child_leaves_the_store_of_its_parent_alone(tmp_path, kind):
+    fork = "os.fork() or sys.exit(); assert os.wait()[1] == 0; db.put('t', 'late', 1)"
+    assert run_job(tmp_path, kind, OPEN, WRITE, fork) == []
+    assert is_uploaded(tmp_path / "repo", "late")
+
+
+def test_close_removes_the_handler(tmp_path):
+    with neumann.sync.open(tmp_path) as db:
+        runner = weakref.ref(db.transport.runner)
+    del db
+    gc.collect()
+    assert runner() is None
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Starts workers of one store, which stop in their last handler."""
+    with ExitStack() as stack:
+
+        def start(kind):
+            worker = App(tmp_path / "data", before=LAST_HANDLER, **settings_for(kind, tmp_path))
+            return stack.enter_context(worker)
+
+        yield start
+
+
+def test_of_workers_that_exit_together_one_uploads(tmp_path, start):
+    workers = [start("shared command") for _ in range(4)]
+    for number, worker in enumerate(workers):
+        worker.opened()(f"db.put('t', 'k{number}', 1)")
+    for worker in workers:
+        worker.send("sys.exit()")
+    assert [worker.reply() for worker in workers] == ["exiting"] * 4
+    assert all(is_uploaded(tmp_path / "repo", f"k{number}") for number in range(4))
+
+
+def test_a_close_beside_an_exiting_worker_is_the_last(tmp_path, start):
+    exiting, closing = start("shared command").opened(), start("shared command").opened()
+    closing("db.wait_protected()")
+    exiting("db.put('t', 'k', 1)")
+    exiting.send("sys.exit()")
+    assert exiting.reply() == "exiting" and not is_uploaded(tmp_path / "repo", "k")
+    closing("db.close()")
+    assert is_uploaded(tmp_path / "repo", "k")
+
+
+@pytest.mark.parametrize("stop_signal", [None, signal.SIGKILL, signal.SIGTERM])
+def test_the_upload_outlasts_a_short_outage_and_its_node_process(tmp_path, start, capfd, stop_signal):
+    worker = start("protect").opened()
+    worker("db.wait_protected()")
+    wait_until(lambda: worker("bool(db.status().protection.last_verification)"), "a backup is verified")
+    outage = Outage(tmp_path / "repo")
+    worker("db.put('t', 'k', 1)")
+    worker.send("sys.exit()")
+    wait_until(lambda: "upload" in capfd.readouterr().err, "the upload has failed")
+    if stop_signal is not None:
+        os.kill(node_pid(tmp_path / "data"), stop_signal)
+    outage.end()
+    assert worker.reply() == "exiting" and is_uploaded(tmp_path / "repo", "k")
+
+
+def test_a_node_process_of_an_earlier_release_is_not_asked(tmp_path, tmp_path_factory):
+    release = check_out(tmp_path_factory.mktemp("release"), "0.10.0")
+    before = f"import sys; sys.path.insert(0, '{release.directory}')"
+    with App(tmp_path / "data", before=before, shared=True) as old:
+        assert old.opened()("neumann.__version__") == release.version
+        assert run_job(tmp_path, "protect", "settings = {'timeout_s': 60}", OPEN, WRITE) == []
+        old("db.close()")
