@@ -82,6 +82,8 @@ def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_
     ):
         if not (archive.repo or archive.wal_dir) and call.config and root != call.config.node.data_dir:
             check_same_cluster(env.disk, root, plan)  # the repository is the configured node's
+        for warning in plan.warnings:
+            output.remark(warning)
         call.note(f"reading the rows of index {plan.path.cut.index:,}, {time_text(plan.path.cut.time_ns)}")
         with output.progress("replaying", quiet=call.quiet) as progress:
             return open_in_place(env, plan, progress)

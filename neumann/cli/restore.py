@@ -171,6 +171,9 @@ def _run(
             return summary, None
         for line in plan_lines(summary):
             call.note(line)
+        if call.quiet:
+            for warning in plan.warnings:
+                output.remark(warning)
         if plan.set_aside_bytes and sys.stdin.isatty():
             call.confirm("Continue?", yes)
         report = _execute(env, plan, roster, call)

@@ -57,6 +57,8 @@ from neumann.progress import Progress
 from neumann.storage.snapshot.publish import list_published, table_path
 from neumann.storage.wal.segment_file import End, SegmentScan
 
+TRUNCATION = "truncation"
+"""In the `detail` of a refusal: describes the segment at which the log stops, if that has lost its end."""
 RESTORABLE_INDEX = "restorable_index"
 """In the detail of a gap or corruption that blocks `latest`: the last index that can be restored."""
 
@@ -445,12 +447,14 @@ def _refusal(
             )
             if reach.note:
                 reach.error.remedy += f"; {reach.note}"
+                reach.error.detail[TRUNCATION] = reach.note
         return reach.error
     end = time_text(reach.time_ns) if reach.time_ns else "the empty initial state"
     what = f"{target.text} is after the archive's end, {end} (index {reach.cursor.index})"
+    refusal = _outside(catalog, snapshots, stretches, f"{what}; {reach.note}" if reach.note else what)
     if reach.note:
-        what += f"; {reach.note}"
-    return _outside(catalog, snapshots, stretches, what)
+        refusal.detail[TRUNCATION] = reach.note
+    return refusal
 
 
 def _outside(

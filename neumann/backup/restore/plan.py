@@ -101,6 +101,11 @@ class Plan:
     memberships: tuple[Membership, ...]
     """The memberships at the snapshots that were read, which include the newest."""
 
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The notes that even a quiet command prints."""
+        return tuple(note for note in self.notes if note.startswith("warning: "))
+
     def __enter__(self) -> Self:
         return self
 
@@ -272,7 +277,7 @@ def plan_without_base(plan: Plan, error: Corrupt) -> Plan:
     again = plan.finder.plan(plan.request, plan.catalog, corrupt)
     if again.path.cut.history != plan.path.cut.history:
         raise Unavailable("the archive's timelines changed during the restore", remedy="run it again")
-    return again
+    return replace(again, notes=(*again.notes, *plan.warnings))
 
 
 def check_repository_alone(plan: Plan) -> None:

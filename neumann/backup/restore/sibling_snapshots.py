@@ -14,12 +14,13 @@ from neumann.backends.location import normalize
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import TargetKind
 from neumann.backup.restore.destination import RestorePlan, with_destination
-from neumann.backup.restore.path import Snapshot, snapshots_in
+from neumann.backup.restore.path import TRUNCATION, Snapshot, snapshots_in
 from neumann.backup.restore.plan import PathFinder, Plan, Request
 from neumann.env.interfaces import Env, Files
 from neumann.env.owner import check_links
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, NeumannError, WrongHistory
 from neumann.format import names
+from neumann.remedy import admin_command
 
 _NAME_IT = "if you have other snapshots, name their directory with --snapshot-dir"
 _READ_BESIDE_THE_LOG = re.compile(f"{names.SNAPSHOTS}|{names.TABLES}")
@@ -72,6 +73,8 @@ def _plan_again(files: Files, finder: PathFinder, request: Request, refusal: Neu
     try:
         if directory and _snapshots(files, directory, Catalog(files, normalize(request.wal_dir))):
             plan = finder.plan(replace(request, snapshot_dir=directory))
+            if corruption := _corruption_in(refusal):
+                plan = _around_corruption(plan, corruption)
             note = f"the target needs a snapshot from {directory}, which was found beside the log"
             return replace(plan, notes=(*plan.notes, note))
     except (NeumannError, OSError) as error:
@@ -83,6 +86,25 @@ def _plan_again(files: Files, finder: PathFinder, request: Request, refusal: Neu
             note = f"{directory} is not used: {error}"
     refusal.remedy = "; ".join(filter(None, [refusal.remedy, note, _NAME_IT]))
     raise refusal
+
+
+def _corruption_in(refusal: NeumannError) -> str:
+    """Describes the corrupt file that caused the refusal. Empty if files are only missing."""
+    return refusal.message if isinstance(refusal, Corrupt) else str(refusal.detail.get(TRUNCATION, ""))
+
+
+def _around_corruption(plan: Plan, corruption: str) -> Plan:
+    """Add the warning. Raises WrongHistory if the snapshots lead away from the archived timelines, as a
+    rehearsal's do: with an intact log, the same command would restore other rows."""
+    request, timeline = plan.request, plan.path.cut.history.timeline
+    if not request.timeline and timeline not in plan.catalog.timelines:
+        raise WrongHistory(f"it leads to timeline {timeline}, which has no log in {request.wal_dir}")
+    check = admin_command("wal-verify", "--wal-dir", request.wal_dir)
+    warning = (
+        f"warning: the plan avoids a corrupt file, which other targets may need: {corruption}; "
+        f"copy that file again, and check the whole log with {check}"
+    )
+    return replace(plan, notes=(*plan.notes, warning))
 
 
 def _notes_on_later_state(files: Files, plan: Plan) -> list[str]:

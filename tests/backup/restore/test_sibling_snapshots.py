@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import errno
+import os
 import shutil
 from pathlib import Path
 
 import pytest
 
-from neumann.backup.archive.targets import LATEST
+from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.restore.sibling_snapshots import sibling_of
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt
 from neumann.format import journal
 from neumann.format.ids import VOTER, Configuration, Member
-from neumann.format.names import Paths
+from neumann.format.names import Paths, table_name
+from neumann.format.segment import SEGMENT_HEADER_BYTES
 from tests.backup.restore.restoring import DISK, by_time, request
 from tests.support.cli import flip, run_admin
 from tests.support.histories import SECOND, Cluster, make_env, rows_in, segment_files
@@ -238,3 +240,64 @@ def test_it_stays_optional_after_an_interrupted_swap(cluster, tmp_path, is_reada
 
     keys, plan = restore(cluster, LATEST, damage)
     assert keys == "abc" and bool(plan.path.snapshot.directory) == is_readable
+
+
+def corrupt(path, fault):
+    size = path.stat().st_size
+    if fault == "flipped bit":
+        flip(path, size // 2)
+    else:
+        os.truncate(path, {"empty": 0, "torn": size - 5, "only a header": SEGMENT_HEADER_BYTES}[fault])
+    return str(path)
+
+
+ANY_FAULT = pytest.mark.parametrize("fault", ["flipped bit", "empty", "torn", "only a header"])
+
+
+@ANY_FAULT
+@pytest.mark.parametrize("position", range(3))
+def test_the_plan_names_the_corrupt_segment_that_it_avoids(cluster, monkeypatch, fault, position):
+    path = corrupt(segment_files(cluster.archive)[position], fault)
+    assert path in wal_replay(cluster, monkeypatch, "--dry-run").out
+    ended = wal_replay(cluster, monkeypatch, "--quiet", "--format", "json")
+    assert ended.code == 0 and path in ended.err
+    assert any(note.startswith("warning") and path in note for note in ended.json["plan"]["notes"])
+
+
+def test_a_read_of_the_past_names_it_too(cluster, monkeypatch):
+    path = corrupt(segment_files(cluster.archive)[0], "flipped bit")
+    words = ("export", "t", "--wal-dir", cluster.archive, "--until", "latest")
+    ended = run_admin(words, {}, monkeypatch)
+    assert ended.code == 0 and path in ended.err
+
+
+def test_the_warning_stays_if_the_restore_changes_its_snapshot(cluster):
+    path = corrupt(segment_files(cluster.archive)[0], "flipped bit")
+
+    def damage(plan):
+        newest = plan.path.snapshot.manifest.tables[0]
+        flip(Path(plan.path.snapshot.directory, table_name(newest.digest)), 20)
+
+    keys, plan = restore(cluster, LATEST, damage)
+    [warning] = plan.warnings
+    assert keys == "abc" and plan.corrupt and path in warning
+
+
+def test_expired_log_is_no_reason_for_a_warning(cluster):
+    segment_files(cluster.archive)[0].unlink()
+    assert not restore(cluster, LATEST)[1].warnings
+
+
+@ANY_FAULT
+def test_corruption_does_not_lead_to_a_timeline_without_log(cluster, tmp_path, fault):
+    root = f"{cluster.root}-restored"
+    restore(cluster, parse_target(until_index=2))
+    for snapshot in Path(Paths(root).snapshots).glob("[0-9]*"):
+        shutil.copytree(snapshot, tmp_path / "backups/snapshots" / snapshot.name)
+    shutil.rmtree(root)
+    assert restore(cluster, LATEST)[0] == "abc"
+    shutil.rmtree(root)
+    path = corrupt(segment_files(cluster.archive)[1], fault)
+    with pytest.raises((ArchiveGap, Corrupt)) as refused:
+        restore(cluster, LATEST)
+    assert path in str(refused.value) and not Path(root).exists()
