@@ -9,7 +9,7 @@ import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.expire import delete_backup, fits, mark
 from neumann.backup.files.header_cache import open_log
-from neumann.backup.files.latest_backup import latest_backup
+from neumann.backup.files.latest_backup import Latest, latest_backup
 from neumann.backup.files.repository import PIN, Backup, RepositoryFiles
 from neumann.backup.restore.path import Snapshot, Window, all_windows, empty_snapshots
 from neumann.backup.retention import inventory, policy
@@ -36,9 +36,9 @@ class DeletedBackup(NamedTuple):
     overridden: tuple[str, ...]
 
 
-def pin(repository: RepositoryFiles, wanted: str, until_ns: int | None = None) -> Pin:
+def pin(repository: RepositoryFiles, wanted: str, until_ns: int | None = None, running: str = "") -> Pin:
     """Keep the backup with this id or name regardless of its age. This replaces an earlier pin."""
-    backup = _find(repository, wanted)
+    backup = _find(repository, wanted, running)
     write_pin(repository, backup.id, FOREVER_NS if until_ns is None else until_ns)
     if backup.id not in {other.id for other in repository.backups(with_records=False)}:
         repository.remove_record(PIN, backup.id)
@@ -52,9 +52,9 @@ def write_pin(repository: RepositoryFiles, backup_id: str, until_ns: int) -> Non
     repository.write_record(PIN, backup_id, {"until": until})
 
 
-def unpin(repository: RepositoryFiles, wanted: str) -> str:
+def unpin(repository: RepositoryFiles, wanted: str, running: str = "") -> str:
     """Let retention apply to the backup again, and return its id."""
-    backup = _find(repository, wanted)
+    backup = _find(repository, wanted, running)
     repository.remove_record(PIN, backup.id)
     return backup.id
 
@@ -66,15 +66,12 @@ def delete(
 
     Without `force`, raises RefusedByState if the backup is pinned, is the last verified one, or is the only
     base of a restorable window. `detail["reasons"]` then lists "pinned", "last_verified" or "only_base".
-    Raises BadInput for `latest` if the newest backup is not the one that a check or a pin would choose.
+    Raises BadInput for `latest` if timelines conflict, or if the newest backup is not the one that a check or
+    a pin would choose.
     """
     backup = repository.find(wanted)
-    if wanted == "latest" and (current := _find(repository, wanted, running)).id != backup.id:
-        raise BadInput(
-            f"`latest` is ambiguous: the newest backup is {backup.id}, but the newest one that a restore of "
-            f"`latest` can use is {current.id}",
-            remedy="name the backup to delete by its id",
-        )
+    if wanted == "latest":
+        _refuse_ambiguous(backup, _latest(repository, running))
     catalog = open_log(repository)
     reasons = _refusals(repository, inventory.take(repository, running, catalog), catalog, backup, now_ns)
     if reasons and not force:
@@ -92,10 +89,25 @@ def delete(
     return DeletedBackup(backup.id, backup.name, tuple(reasons.values()))
 
 
-def _find(repository: RepositoryFiles, wanted: str, running: str = "") -> Backup:
+def _refuse_ambiguous(newest: Backup, latest: Latest) -> None:
+    if latest.conflict or latest.backup.id != newest.id:
+        cause = latest.conflict or (
+            f"the newest backup is {newest.id}, but the newest one that a restore of `latest` can use is "
+            f"{latest.backup.id}"
+        )
+        raise BadInput(f"`latest` is ambiguous: {cause}", remedy="name the backup to delete by its id")
+
+
+def _find(repository: RepositoryFiles, wanted: str, running: str) -> Backup:
     if wanted != "latest":
         return repository.find(wanted)
+    backup, conflict = _latest(repository, running)
+    if conflict:
+        _log.warning("%s", conflict)
+    return backup
 
+
+def _latest(repository: RepositoryFiles, running: str) -> Latest:
     def warn(error: Exception) -> None:
         _log.warning("the newest backup may not be on the timeline of `latest`: %s", error)
 

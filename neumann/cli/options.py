@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from neumann.backup.restore.coverage import ClusterView
 
 _QUERY_TIMEOUT_S = 3.0
+_UNKNOWN_TIMELINE = "the timeline of the running cluster is unknown"
 _ARCHIVE_OPTIONS = (
     click.option(
         "--repo", metavar="R", help="Repository with wal/ and snapshots/: DIR, HOST:PATH or s3://BUCKET/..."
@@ -216,10 +217,9 @@ def query_cluster(call: Call, timeout_s: float = _QUERY_TIMEOUT_S) -> ClusterVie
     The default timeout suits a command that can do without the node, as in a disaster."""
     from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, archived_in, archived_on_disk
 
-    if call.admin is None and call.config is None and call.node_dir is None:
-        return NO_CLUSTER
     try:
-        status = replace(call, timeout_s=min(call.timeout_s, timeout_s)).node.get("/admin/status").body
+        if (status := _query_status(call, timeout_s)) is None:
+            return NO_CLUSTER
         if "cluster_id" in status:
             is_caught_up = status["archive"]["on"] and not status["archive"]["lag_entries"]
             return ClusterView(archived_in(status), is_running=True, is_caught_up=is_caught_up)
@@ -228,6 +228,30 @@ def query_cluster(call: Call, timeout_s: float = _QUERY_TIMEOUT_S) -> ClusterVie
         failure = error
     stored = archived_on_disk(RealDisk(), Paths(call.config.node.data_dir)) if call.config else None
     return ClusterView(stored, is_running=False, failure=failure)
+
+
+def serving_cluster(call: Call) -> ClusterView:
+    """The configured node's cluster if it is known to serve, for a command that needs no node. A node without
+    a leader may have missed a restore, so the repository alone then decides what `latest` means."""
+    from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, archived_in
+    from neumann.cli.http_client import is_unanswered
+
+    try:
+        status = _query_status(call, _QUERY_TIMEOUT_S)
+    except NeumannError as error:
+        if is_unanswered(error) or not isinstance(error, Unavailable):  # A node is there.
+            call.note(f"{_UNKNOWN_TIMELINE}: {error}")
+        return NO_CLUSTER
+    if status is None or "cluster_id" not in status or status["verdict"] == "DOWN":
+        return NO_CLUSTER
+    return ClusterView(archived_in(status), is_running=True)
+
+
+def _query_status(call: Call, timeout_s: float) -> Any:
+    """The status of the configured node, or None if no node is configured."""
+    if call.admin is None and call.config is None and call.node_dir is None:
+        return None
+    return replace(call, timeout_s=min(call.timeout_s, timeout_s)).node.get("/admin/status").body
 
 
 def running_timeline(call: Call, *, is_guard: bool = False) -> str:
@@ -240,13 +264,12 @@ def running_timeline(call: Call, *, is_guard: bool = False) -> str:
     cluster = query_cluster(call, call.timeout_s if is_guard else _QUERY_TIMEOUT_S)
     failure = cluster.failure
     if failure is not None and (cluster.refusal is not None or is_unanswered(failure)):
-        unknown = "the timeline of the running cluster is unknown"
         if is_guard and is_unanswered(failure):
             raise Unavailable(
-                f"nothing was changed, because {unknown}: {failure.message}",
+                f"nothing was changed, because {_UNKNOWN_TIMELINE}: {failure.message}",
                 remedy="give a longer --timeout, or name another node with --admin",
             ) from failure
-        call.note(f"{unknown}: {failure}")
+        call.note(f"{_UNKNOWN_TIMELINE}: {failure}")
     return cluster.timeline
 
 

@@ -204,9 +204,15 @@ def meanings(catalog: Catalog, target: Target, running: str = "") -> list[Timeli
 def current(catalog: Catalog, running: str = "") -> History | None:
     """The timeline that `latest` means, for work that a conflict must not stop: then it is the highest side.
     None if no timeline is live."""
+    sides = latest_sides(catalog, running)
+    return sides[-1] if sides else None
+
+
+def latest_sides(catalog: Catalog, running: str = "") -> list[History]:
+    """The `meanings` of `latest`. Empty if no timeline is live."""
     if not any(is_live(catalog, timeline) for timeline in sorted(catalog.histories, reverse=True)):
-        return None
-    return catalog.histories[meanings(catalog, LATEST, running)[-1]]
+        return []
+    return [catalog.histories[side] for side in meanings(catalog, LATEST, running)]
 
 
 def is_live(catalog: Catalog, timeline: Timeline) -> bool:

@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.repository import Backup, RepositoryFiles, complete_on
 from neumann.errors import NeumannError
+from neumann.remedy import admin_command, repository_options
+
+
+class Latest(NamedTuple):
+    """The backup. If timelines conflict, `conflict` is a warning that names them and explains the choice."""
+
+    backup: Backup
+    conflict: str = ""
 
 
 def latest_backup(
@@ -17,13 +26,28 @@ def latest_backup(
     running: str,
     on_unreadable_log: Callable[[Exception], None],
     catalog: Catalog | None = None,
-) -> Backup:
+) -> Latest:
     """The newest backup on the lineage that a restore follows. One that a restore has abandoned may have a
-    higher index. If that lineage has no backup, or the log is unreadable, it is the newest of all."""
+    higher index. If that lineage has no backup, or the log is unreadable, it is the newest of all.
+
+    In a conflict that no `running` cluster decides, no side counts as abandoned. Time then orders the
+    backups, because a restore makes the indexes jump: a rehearsal's backup would stay the newest forever."""
     try:
-        history = timelines.current(catalog or with_histories(open_log(repository), backups), running)
+        sides = timelines.latest_sides(catalog or with_histories(open_log(repository), backups), running)
     except (NeumannError, OSError) as error:
         on_unreadable_log(error)
-        history = None
-    own = {backup.id for backup in complete_on(history, backups)} if history is not None else set()
-    return repository.find("latest", sorted(backups, key=lambda backup: backup.id not in own))
+        sides = []
+    is_conflict = len(sides) > 1
+    if is_conflict:
+        backups = sorted(backups, key=lambda backup: backup.published.time_ns, reverse=True)
+    own = {backup.id for side in sides for backup in complete_on(side, backups)}
+    chosen = repository.find("latest", sorted(backups, key=lambda backup: backup.id not in own))
+    if not is_conflict:
+        return Latest(chosen)
+    options = repository_options(repository.location, repository.key_file)
+    return Latest(
+        chosen,
+        f"the timelines {' and '.join(str(side.timeline) for side in sides)} conflict, and the most recent "
+        f"backup of any of them is {chosen.id}; to see how to end the conflict, run "
+        + admin_command("backup-list", *options),
+    )

@@ -22,7 +22,7 @@ from neumann.backup.verify import QUICK
 from neumann.cli import output
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import local, open_repository, repo_option, running_timeline
+from neumann.cli.options import local, open_repository, repo_option, running_timeline, serving_cluster
 from neumann.config.keys import Config
 from neumann.errors import BadInput
 from neumann.format import names
@@ -177,8 +177,9 @@ def backup_pin(call: Call, wanted: str, until: str | None, remove: bool, repo: s
         raise BadInput("--until and --remove are mutually exclusive")
     until_ns = None if until is None else parse_time(f"{until} 00:00Z" if _DATE.fullmatch(until) else until)
     with open_repository(call, repo) as repository:
-        pin = None if remove else manage.pin(repository, wanted, until_ns)
-        backup_id = manage.unpin(repository, wanted) if pin is None else pin.id
+        running = serving_cluster(call).timeline if wanted == "latest" else ""
+        pin = None if remove else manage.pin(repository, wanted, until_ns, running)
+        backup_id = manage.unpin(repository, wanted, running) if pin is None else pin.id
     end = "you unpin it" if until_ns is None else time_text(until_ns, 0)
     text = f"{backup_id} is {'not pinned' if remove else f'pinned until {end}'}"
     call.show({"id": backup_id, "pinned": listing.pin_json(pin)}, lambda: text)

@@ -18,7 +18,7 @@ from neumann.backup.textfile import write_textfile
 from neumann.backup.verify import Scope, Verification
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import open_repository, query_cluster, repo_option
+from neumann.cli.options import open_repository, query_cluster, repo_option, serving_cluster
 from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.env import priority
 from neumann.format.times import time_text
@@ -94,7 +94,10 @@ def check(
     """Run the verification engine, with a progress bar. A Source is read through `files`."""
     if scope.restore:
         exit_with_error_on_sigterm()
-    cluster = query_cluster(call, call.timeout_s) if scope.log else NO_CLUSTER
+    if scope.log:
+        cluster = query_cluster(call, call.timeout_s)
+    else:
+        cluster = serving_cluster(call) if scope.backup == "latest" else NO_CLUSTER
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as progress:
         return engine.verify(repository, scope, env=file_env(files), cluster=cluster, progress=progress)
 
@@ -130,7 +133,10 @@ def _show(call: Call, report: Verification, scope: Scope) -> None:
         "seconds": report.seconds,
         "damage": [{"error": error.message, "remedy": error.remedy} for error in report.problems],
         "not_recorded": report.not_recorded,
+        "warnings": list(report.warnings),
     }
+    for warning in report.warnings:
+        output.remark(f"warning: {warning}")
     if report.not_recorded:  # even with --quiet, because nothing expires without verified backups
         click.echo(f"warning: {engine.NOT_RECORDED}: {output.one_line(report.not_recorded)}", err=True)
     if scope.restore == "drill":

@@ -1,0 +1,94 @@
+"""Which backup `latest` means after a rehearsal has written to production's archive."""
+
+import pytest
+
+import neumann.sync
+from neumann.errors import BadInput, Corrupt
+from tests.backup.months import files_in
+from tests.support.cli import flip, run_admin
+from tests.support.cluster import Cluster
+from tests.support.polling import wait_until
+
+pytestmark = pytest.mark.integration
+
+
+class Site:
+    """Production and its rehearsal, which share a repository. Production has written since the restore."""
+
+    def __init__(self, root, monkeypatch):
+        self.root, self.repo, self._monkeypatch = root, root / "repo", monkeypatch
+        (self.repo / "wal").mkdir(parents=True)
+        self.run("production")
+        neumann.Repository(self.repo).restore(root / "rehearsal", until="latest")
+        self.run("rehearsal", backs_up=False)
+        self.production_backup = self.run("production")
+
+    def open(self, name, **options):
+        command = f"cp %p {self.repo}/wal/%f"
+        return neumann.sync.open(self.root / name, archive_command=command, timeout_s=60, **options)
+
+    def run(self, name, backs_up=True):
+        with self.open(name, shared=False) as db:
+            db.update("runs", name, lambda count: (count or 0) + 1)
+            backup = db.backup(self.repo).id if backs_up else None
+            db.wait_protected()
+        return backup
+
+    def admin(self, *words):
+        return run_admin((*words, "--repo", self.repo, "--quiet", "--format", "json"), {}, self._monkeypatch)
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    return Site(tmp_path, monkeypatch)
+
+
+def test_a_corrupt_backup_from_after_the_rehearsal_fails_the_check(site):
+    for table in (site.repo / "snapshots" / site.production_backup).glob("*.table"):
+        if table.stat().st_nlink == 1:  # The earlier backup stays intact.
+            table.chmod(0o600)
+            flip(table, 20)
+    assert site.admin("backup-verify").code == Corrupt.exit_code
+
+
+def test_the_most_recent_backup_of_any_side_is_checked_and_pinned_but_not_deleted(site, caplog):
+    for side in ("rehearsal", "production"):
+        backup = site.run(side)
+        checked = site.admin("backup-verify")
+        [warning] = checked.json["warnings"]
+        assert (checked.code, checked.json["id"]) == (0, backup) and warning in checked.err
+        assert site.admin("backup-pin", "latest").json["id"] == backup
+        assert warning in caplog.messages
+        before = files_in(site.repo)
+        assert site.admin("backup-delete", "latest", "--force").code == BadInput.exit_code
+        assert files_in(site.repo) == before
+
+
+def test_a_serving_cluster_decides(site):
+    rehearsed = site.run("rehearsal")
+    node = ("--data-dir", site.root / "production")
+    with site.open("production", shared=True):
+        checked = site.admin("backup-verify", *node).json
+        assert (checked["id"], checked["warnings"]) == (site.production_backup, [])
+        for words in ((), ("--remove",)):
+            assert site.admin("backup-pin", "latest", *words, *node).json["id"] == site.production_backup
+        assert site.admin("backup-delete", "latest", "--force", *node).code == BadInput.exit_code
+        assert site.admin("backup-delete", rehearsed, "--force", *node).code == 0
+        assert site.admin("backup-delete", "latest", "--force", *node).json["id"] == site.production_backup
+
+
+def test_a_check_and_a_pin_need_neither_a_quorum_nor_a_node(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+        survivor, *others = cluster.members
+        (tmp_path / "backups").mkdir()
+        repo = ("--repo", tmp_path / "backups")
+        survivor.must_admin("backup", *repo)
+        for member in others:
+            member.stop()
+        wait_until(lambda: survivor.status()["verdict"] == "DOWN", "the quorum is lost")
+        survivor.must_admin("backup-verify", *repo)
+        survivor.must_admin("backup-pin", "latest", *repo)
+        survivor.stop()
+        survivor.must_admin("backup-verify", *repo)
