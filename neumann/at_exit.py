@@ -10,15 +10,12 @@ opens, in which its node does the last upload and keeps serving (embedded/attach
 from __future__ import annotations
 
 import atexit
-import logging  # Its handler closes the log files, and must run after the stores are closed.
+import logging  # noqa: F401 - its handler closes the log files, and must run after the stores are closed.
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 
-from neumann.errors import CLEANUP_AT_EXIT, NeumannError
-
-_log = logging.getLogger("neumann.embedded")
 _steps: dict[Callable[[], None], None] = {}
 _handlers: weakref.WeakSet[Callable[[], None]] = weakref.WeakSet()
 """Only `atexit` refers to the handler, so this is empty once `atexit` has dropped it."""
@@ -35,20 +32,6 @@ def register(step: Callable[[], None]) -> None:
 def unregister(step: Callable[[], None]) -> None:
     """Forget `step`, if it is registered."""
     _steps.pop(step, None)
-
-
-def attempt(location: str, work: Callable[[], None]) -> None:
-    """Do some work for the store at this location, and report its failure."""
-    try:
-        work()
-    except NeumannError as error:
-        report(location, error)
-
-
-def report(location: str, error: NeumannError) -> None:
-    """Log a failure of the store at this location. At exit, no caller is left to handle it."""
-    if CLEANUP_AT_EXIT not in error.detail:
-        _log.error("the program is exiting, and the last writes to %s may be missing: %s", location, error)
 
 
 def _add_handler() -> None:

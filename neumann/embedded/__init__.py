@@ -11,6 +11,7 @@ sharing.py          the open stores that the handles of `neumann.sync.open` shar
 lifecycle.py        one run of a shared store: compare, restore, serve, last upload
 own_log.py          waits while a starting node replays its log
 closing.py          the last upload, at close and at exit
+exit_errors.py      logs the failures of a store at exit
 protection_note.py  remembers that a directory is protected
 leftover.py         compares a directory from an earlier run with the repository
 attachment.py       starts and supervises the node process; env/local.py has its files

@@ -18,9 +18,9 @@ from neumann.embedded.control_messages import (
     DETACHED,
     EXITING,
     LOG,
+    MAY_EXIT,
     OUTDATED,
     STARTING,
-    UPLOADED,
     Attach,
     Attached,
     Environment,
@@ -41,8 +41,8 @@ class Applications(logging.Handler):
     records to the application that has been attached the longest.
 
     The node sets `ports`, which it listens on; `reload`, which reads its certificates again; `upload`, for
-    when the last application begins to exit; and `on_abandoned`, for when the last application that needs it
-    has ended without detaching."""
+    when the last application begins to exit; `expects_cleanup`, which tells whether the directory may then be
+    deleted; and `on_abandoned`, for when the last application that needs it has ended without detaching."""
 
     def __init__(self, identity: str, rank: Rank, environment: str | None, restores: bool) -> None:
         super().__init__()
@@ -50,6 +50,9 @@ class Applications(logging.Handler):
         self.reload: Callable[[], asyncio.Task[None]] | None = None
         self.upload: Callable[[], asyncio.Task[NeumannError | None]] | None = None
         self.on_abandoned: Callable[[], None] = lambda: None
+        self.expects_cleanup: Callable[[], bool] = lambda: False
+        self.arrivals = 0
+        """How many applications have attached so far."""
         self.stop = asyncio.Event()
         self.first_attached = asyncio.Event()
         self._identity = identity
@@ -127,6 +130,7 @@ class Applications(logging.Handler):
         connection.rank = rank
         connection.environment = request.environment
         self._attached.append(connection)
+        self.arrivals += 1
         if self._is_wanted_by(self._attached):
             self._linger.cancel()
         elif self._linger.cancelled():  # only scripts kept it running
@@ -145,9 +149,8 @@ class Applications(logging.Handler):
 
     def prepare_exit(self, connection: _Connection) -> None:
         """Tell an exiting application when its remaining handlers may run. Only the last one waits."""
-        if not connection.is_exiting:
-            connection.is_exiting = True
-            self._upload_if_last(connection)
+        connection.is_exiting = True
+        self._upload_if_last(connection)
 
     def detach(self, connection: _Connection) -> None:
         """Let an application leave, and stop if no other one needs this process."""
@@ -166,7 +169,7 @@ class Applications(logging.Handler):
         """A stop does the upload instead. The last application then waits for the end of its connection."""
 
         def reply(error: NeumannError | None) -> None:
-            connection.send([UPLOADED] if error is None else [UPLOADED, rpc.error_to_wire(error)])
+            connection.send([MAY_EXIT] if error is None else [MAY_EXIT, rpc.error_to_wire(error)])
             then()
 
         def reply_unless_stopped(upload: asyncio.Task[NeumannError | None]) -> None:
@@ -183,7 +186,7 @@ class Applications(logging.Handler):
             self.stop.set()  # it stays attached, and sees the connection end when this process does
         elif connection in self._attached:
             self._attached.remove(connection)
-            connection.send([DETACHED])
+            connection.send([DETACHED, self.expects_cleanup()])
 
     def lose(self, connection: _Connection) -> None:
         """Forget an application whose connection has ended."""

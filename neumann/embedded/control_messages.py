@@ -6,11 +6,13 @@ end, with a default for the releases that do not send it.
     to the node process     [ATTACH, *Attach], [EXITING], [DETACH]
     its reply               [ATTACHED, *Attached] or [OUTDATED, *Outdated]
     then                    [STARTING] every second until the node runs, [WAITING, error, steps], [READY],
-                            [FAILED, error], [LOG, logger, level, text], [DETACHED], [STOPPED]
-    its reply to EXITING    [UPLOADED], or [UPLOADED, error] if the repository may lack writes
+                            [FAILED, error], [LOG, logger, level, text], [DETACHED, expects_cleanup],
+                            [STOPPED]
+    its reply to EXITING    [MAY_EXIT], or [MAY_EXIT, error] if the repository may lack writes
 
 `steps` grows while a member restores or catches up. Releases up to 0.5.0 do not send it.
-UPLOADED also precedes DETACHED if all other applications are exiting.
+MAY_EXIT also precedes DETACHED if all other applications are exiting. With `expects_cleanup`, which release
+0.11.0 added, their upload has covered every write, so a deleted directory is no error.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from typing import Any, NamedTuple, TypeVar
 ATTACH = "attach"
 DETACH = "detach"
 EXITING = "exiting"
-UPLOADED = "uploaded"
+MAY_EXIT = "may exit"
 STARTING = "starting"
 WAITING = "waiting"
 READY = "ready"

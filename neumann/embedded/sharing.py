@@ -13,6 +13,7 @@ from weakref import WeakSet, WeakValueDictionary
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann import at_exit
 from neumann.client import Client
+from neumann.embedded import exit_errors
 from neumann.env import local
 from neumann.errors import NeumannError
 from neumann.format.names import Paths
@@ -174,7 +175,7 @@ def _close_in_process_stores() -> None:
     with ExitStack() as closing:
         for store in _stores.copy():
             if not isinstance(store.store, Client):
-                closing.callback(at_exit.attempt, store.path, store.close)
+                closing.callback(exit_errors.attempt, store.path, store.close)
 
 
 at_exit.register(_close_in_process_stores)

@@ -11,7 +11,7 @@ from neumann.client import Client
 from neumann.client.lifetime import store_closed
 from neumann.client.row_cache import NO_CACHE, Cached
 from neumann.client.rpc.blocking import BlockingLink
-from neumann.embedded import sharing
+from neumann.embedded import exit_errors, sharing
 from neumann.env.blocking_connection import can_block
 from neumann.env.loop_thread import LoopThread, Turns
 from neumann.env.mutex import Mutex
@@ -67,6 +67,7 @@ class Runner:
 
     def close(self) -> None:
         """Close the store, and end its thread."""
+        # At exit, the upload precedes the handlers from before the `open`, and the closing follows them.
         at_exit.unregister(self._close_at_exit)
         atexit.unregister(self._upload_at_exit)
         with self._opening:
@@ -103,14 +104,14 @@ class Runner:
         return thread
 
     def _close_at_exit(self) -> None:
-        at_exit.attempt(self.store.transport.location, self.close)
+        exit_errors.attempt(self.store.transport.location, self.close)
 
     def _upload_at_exit(self) -> None:
         """See at_exit.py. For a shared store, its attachment does this."""
         store, thread = self.store, self.thread
         assert not isinstance(store, Client)
         if thread is not None and thread.is_alive and not self.is_forked:
-            at_exit.attempt(self._data_dir, lambda: thread.run(store.node.host.upload_before_exit()))
+            exit_errors.attempt(self._data_dir, lambda: thread.run(store.node.host.upload_before_exit()))
 
     def _use(self, thread: LoopThread) -> LoopThread:
         if not isinstance(self.store, Client):

@@ -56,7 +56,7 @@ def run_job(root, kind, *lines):
 
 
 def reports_missing_writes(errors):
-    return any(line.startswith("ERROR neumann.embedded ") for line in errors)
+    return any(line.startswith("ERROR neumann.embedded.exit_errors ") for line in errors)
 
 
 def break_repository(root):
@@ -143,6 +143,46 @@ def test_a_forked_child_leaves_the_store_of_its_parent_alone(tmp_path, kind):
     fork = "os.fork() or sys.exit(); assert os.wait()[1] == 0; db.put('t', 'late', 1)"
     assert run_job(tmp_path, kind, OPEN, WRITE, fork) == []
     assert is_uploaded(tmp_path / "repo", "late")
+
+
+@EVERY_KIND
+def test_a_close_after_the_cleanup_is_no_error(tmp_path, kind):
+    assert run_job(tmp_path, kind, "atexit.register(lambda: db.close())", CLEANUP, OPEN, WRITE) == []
+
+
+def test_a_second_async_store_of_the_directory_uploads_too(tmp_path):
+    first = "first = wait(neumann.open(data, **settings))"
+    assert run_job(tmp_path, "shared command", first, CLEANUP, ASYNC_JOB) == []
+    assert is_uploaded(tmp_path / "repo", "k")
+
+
+def test_stores_upload_together_and_again_after_a_later_write(tmp_path):
+    handler = f"""
+def write():
+    with neumann.Repository("{tmp_path}/repo").open_at("latest") as past:
+        assert past.get("t", "k")
+    db.put("t", "late", 1)
+atexit.register(write)
+"""
+    other = "neumann.sync.open(data + '-other', shared=True, timeout_s=60)"
+    assert run_job(tmp_path, "shared command", CLEANUP, OPEN, WRITE, handler, other) == []
+    assert is_uploaded(tmp_path / "repo", "late")
+
+
+def test_a_write_of_a_handler_that_cannot_be_archived_is_an_error(tmp_path):
+    handler = f"def write(): {break_repository(tmp_path)}; db.put('t', 'late', 1)"
+    assert run_job(tmp_path, "command", handler, "atexit.register(write)", OPEN, WRITE)
+
+
+def test_a_killed_node_process_is_restarted_for_its_archive_command(tmp_path):
+    kill = "os.kill(int(open(data + '/lock').read()), 9)"
+    assert run_job(tmp_path, "shared command", CLEANUP, OPEN, "db.wait_protected()", WRITE, kill) == []
+    assert is_uploaded(tmp_path / "repo", "k")
+
+
+def test_the_node_does_not_replace_a_lock_file_that_the_cleanup_has_deleted(tmp_path):
+    run_job(tmp_path, "command", "atexit.register(os.unlink, data + '/lock')", OPEN, WRITE)
+    assert not (tmp_path / "data/lock").exists()
 
 
 def test_close_removes_the_handler(tmp_path):

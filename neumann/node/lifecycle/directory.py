@@ -181,7 +181,10 @@ class DirectoryWatch:
         started_ns = self._clock.monotonic_ns()
         io_thread = self._io_thread if replica is None else replica.io_threads.wal
         wal = None if replica is None else replica.wal
-        await io_thread.run(partial(self._directory.check_and_renew_lock, wal))
+        if replica is not None and replica.archiving.expects_cleanup:  # A new lock file would make that fail.
+            await io_thread.run(partial(self._directory.check, wal))
+        else:
+            await io_thread.run(partial(self._directory.check_and_renew_lock, wal))
         self._checked(started_ns)
 
     def _checked(self, started_ns: int) -> None:

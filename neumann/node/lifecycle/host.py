@@ -341,13 +341,13 @@ class Host:
         if not self.failed.done():
             self.failed.set_result(failure_of(error))
 
-    async def upload_before_exit(self) -> None:
-        """Do for the archive what `stop` would, and keep serving. Unavailable if it may lack writes.
+    async def upload_before_exit(self, is_exiting: Callable[[], bool] = lambda: True) -> None:
+        """Do for the archive what `stop` would, and keep serving; see `LeaderArchiving.upload_before_exit`.
 
         A node that has failed does nothing, and leaves the report of that failure to its stop."""
         await self._directory_watch.check()
         if self.replica is not None and not self.failed.done():
-            await self.replica.archiving.catch_up()
+            await self.replica.archiving.upload_before_exit(is_exiting)
 
     async def stop(self) -> None:
         """Stop in order; a leader hands over first. Everything is closed, even if a part of it fails."""

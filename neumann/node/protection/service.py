@@ -121,8 +121,8 @@ class Protection:
     # --- the last upload of a node without peers ---------------------------------------------------
 
     def expect_last_upload(self, known_index: int, *, retries: bool) -> None:
-        """Make `finish` and `catch_up` confirm their upload, and with `retries` try until their deadline. An
-        earlier run has protected the writes through `known_index`."""
+        """Make `finish` and `upload_before_exit` confirm their upload, and with `retries` try until their
+        deadline. An earlier run has protected the writes through `known_index`."""
         self._confirms_last_upload = True
         self._retries_last_upload = retries
         self._known_index = known_index
@@ -223,7 +223,7 @@ class Protection:
                     raise
             await asyncio.sleep(_RETRY_S)
 
-    async def catch_up(self, replica: Context, through: int) -> None:
+    async def upload_before_exit(self, replica: Context, through: int) -> None:
         assert isinstance(replica, Replica)
         if self._confirms_last_upload and (leadership := self._current()) is not None:
             await self._wait_for_confirmation(leadership, through)

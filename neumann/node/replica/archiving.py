@@ -6,8 +6,8 @@ writes that arrived in between, and nodes that stop together, where no quorum is
 An embedded job without a volume may get `OVERTIME_S` more between the two, once its log is uploaded.
 A single node may also wait for a merge there (lifecycle/overdue_merge.py).
 
-`catch_up` takes both steps while the node keeps serving. An application requests it when it begins to exit,
-because its exit handlers may delete the data directory before the store is closed.
+`upload_before_exit` takes both steps while the node keeps serving. An application requests it when it begins
+to exit, because its exit handlers may delete the data directory before the store is closed.
 
 The other functions here let a leader fetch segments that its own log lacks from other members.
 """
@@ -110,7 +110,7 @@ class Protector(Protocol):
         """Upload the halted replica's log through this index. Raises NeumannError or OSError on failure."""
         ...
 
-    async def catch_up(self, replica: Context, through: int) -> None:
+    async def upload_before_exit(self, replica: Context, through: int) -> None:
         """Like `finish`, for a replica that keeps running. `through` is its last client write."""
         ...
 
@@ -119,12 +119,12 @@ class Protector(Protocol):
         ...
 
 
-class _CaughtUp(NamedTuple):
-    """A successful `catch_up`: the last client write that it covers, and its times on the event loop."""
+class _ExitUpload(NamedTuple):
+    """A successful `upload_before_exit`: the last client write that it covers, and its deadline."""
 
     write_index: int
-    ended_s: float
     deadline_s: float
+    is_exiting: Callable[[], bool]
 
 
 class LeaderArchiving:
@@ -147,8 +147,8 @@ class LeaderArchiving:
         """The event loop's time by which the shutdown must end, or None before a shutdown."""
         self._has_seen_leader = False
         self._led_while_stopping = False
-        self._running_catch_ups = 0
-        self._caught_up: _CaughtUp | None = None
+        self._waiting_exits = 0
+        self._exit_upload: _ExitUpload | None = None
         self._pushing_tail = asyncio.Lock()
 
     def update(self) -> None:
@@ -224,15 +224,24 @@ class LeaderArchiving:
     @property
     def is_urgent(self) -> bool:
         """Whether a shutdown or an exiting application is waiting for the archive."""
-        return self.is_stopping or self._running_catch_ups > 0
+        return self.is_stopping or self._waiting_exits > 0
 
     @property
-    def has_just_caught_up(self) -> bool:
-        """Whether a `catch_up` has succeeded in the last seconds, and no client has written since."""
-        done = self._caught_up
-        if done is None or done.write_index != self._log.last_write_index():
+    def expects_cleanup(self) -> bool:
+        """Whether the exiting application may delete the directory: it has no write left to archive."""
+        if self._upload_of_this_exit() is None:
             return False
-        return asyncio.get_running_loop().time() - done.ended_s < SHUTDOWN_S
+        # Other members keep writing. Their leader archives that, or reports that it has not.
+        is_following = self._context.raft.leader not in ("", self._context.identity.node_id)
+        return is_following or self._is_uploaded_for_exit()
+
+    def _upload_of_this_exit(self) -> _ExitUpload | None:
+        done = self._exit_upload
+        return done if done is not None and done.is_exiting() else None
+
+    def _is_uploaded_for_exit(self) -> bool:
+        done = self._upload_of_this_exit()
+        return done is not None and done.write_index == self._log.last_write_index()
 
     async def flush(self) -> None:
         """The first step of a clean shutdown; see the module. Later calls do nothing."""
@@ -241,9 +250,9 @@ class LeaderArchiving:
         now_s = asyncio.get_running_loop().time()
         self._deadline_s = now_s + SHUTDOWN_S
         self.update()
-        if self._caught_up is not None and self.has_just_caught_up:
+        if self._exit_upload is not None and self._is_uploaded_for_exit():
             # One exit must not wait twice for a slow backup, or for a repository that hangs.
-            self._deadline_s = max(self._caught_up.deadline_s, now_s + _FINISH_S)
+            self._deadline_s = max(self._exit_upload.deadline_s, now_s + _FINISH_S)
         else:
             self._deadline_s = await self._flush(self._deadline_s)
 
@@ -271,23 +280,25 @@ class LeaderArchiving:
             await asyncio.wait_for(protector.flush(), OVERTIME_S)
         return asyncio.get_running_loop().time() + _FINISH_S
 
-    async def catch_up(self) -> None:
-        """Archive what a shutdown would, within its limits, and keep serving.
+    async def upload_before_exit(self, is_exiting: Callable[[], bool]) -> None:
+        """Archive what a shutdown would, within its limits, and keep serving. The result counts for as long
+        as `is_exiting()`, which ends if another application opens the store.
 
         Raises Unavailable if the archive may lack a write from before this call."""
+        if self._is_uploaded_for_exit():
+            return
         if self._log.settings().destination and not (self.is_active and self._has_seen_leader):
             return  # This node can archive nothing, so its directory may still have the only copy.
-        loop = asyncio.get_running_loop()
         written = self._log.last_write_index()
-        self._running_catch_ups += 1
+        self._waiting_exits += 1
         try:
-            deadline_s = await self._flush(loop.time() + SHUTDOWN_S)
-            if self._has_no_other_leader():
+            deadline_s = await self._flush(asyncio.get_running_loop().time() + SHUTDOWN_S)
+            if self.is_active and not self._has_other_leader():
                 async with asyncio.timeout_at(deadline_s):
                     if self._log.settings().command:
                         await self._push_while_serving(written)
                     elif (protector := self._log.protector()) is not None:
-                        await protector.catch_up(self._context, written)
+                        await protector.upload_before_exit(self._context, written)
         except (NeumannError, OSError) as error:
             cause = self._cause_of_delay(written) if isinstance(error, TimeoutError) else error
             raise Unavailable(
@@ -296,8 +307,8 @@ class LeaderArchiving:
                 "call wait_protected",
             ) from error
         finally:
-            self._running_catch_ups -= 1
-        self._caught_up = _CaughtUp(written, loop.time(), deadline_s)
+            self._waiting_exits -= 1
+        self._exit_upload = _ExitUpload(written, deadline_s, is_exiting)
 
     def _cause_of_delay(self, index: int) -> str:
         if self._log.settings().command or (protector := self._log.protector()) is None:
@@ -347,18 +358,18 @@ class LeaderArchiving:
 
     def is_last_resort(self) -> bool:
         """Whether this stopping node may have committed entries that no other node will archive."""
-        return self.is_stopping and self._has_no_other_leader()
-
-    def _has_no_other_leader(self) -> bool:
-        context, leader = self._context, self._context.raft.leader
-        if not self._has_seen_leader or not self.is_active:
+        if not self.is_stopping or not self._has_seen_leader or not self.is_active:
             return False
-        if self._led_while_stopping or leader in ("", context.identity.node_id):
-            return True
-        return context.silent_ns(leader) > context.config.raft.election_timeout_ms * 1_000_000 // 2
+        return self._led_while_stopping or not self._has_other_leader()
+
+    def _has_other_leader(self) -> bool:
+        context, leader = self._context, self._context.raft.leader
+        if leader in ("", context.identity.node_id):
+            return False
+        return context.silent_ns(leader) <= context.config.raft.election_timeout_ms * 1_000_000 // 2
 
     async def finish(self) -> None:
-        """The second step of a clean shutdown; see the module. A failure is only a warning, because the
+        """The second step of a clean shutdown; see the module. A failure is only logged, because the
         entries are still in this node's log."""
         assert self._deadline_s is not None
         context, archiver = self._context, self.archiver
@@ -374,7 +385,9 @@ class LeaderArchiving:
                 elif (protector := self._log.protector()) is not None:
                     await protector.finish(context, through)
         except (NeumannError, OSError) as error:
-            _log.warning(
+            has_written_at_exit = self._upload_of_this_exit() is not None and not self._is_uploaded_for_exit()
+            _log.log(
+                logging.ERROR if has_written_at_exit else logging.WARNING,
                 "the log through index %d could not be archived before the shutdown: %s. Keep %s until the "
                 "cluster has run again, or restore with --include-tail",
                 through,

@@ -370,7 +370,7 @@ class Replica(Context):
         if (
             isinstance(error, StorageFailed)
             and "lost_directory" in error.detail
-            and self.archiving.has_just_caught_up
+            and self.archiving.expects_cleanup
         ):
             error.detail[CLEANUP_AT_EXIT] = True
         if self.failure is not None or self.has_ended:

@@ -30,7 +30,13 @@ FAULTS = {
     "cleanup-at-exit-overtakes-the-upload": Fault(
         0,
         ("lost",),
-        [_patch("embedded.closing:upload_before_exit", "await node.host.upload_before_exit()", "pass")],
+        [
+            _patch(
+                "embedded.closing:upload_before_exit",
+                "await node.host.upload_before_exit(is_exiting)",
+                "pass",
+            )
+        ],
     ),
     "protected-on-a-retired-timeline": Fault(
         7, ("lost",), [_patch("backup.standing:standing_of", "timeline)), has_writes=False)", "timeline)))")]

@@ -12,8 +12,8 @@ from tests.node.protection.simulated import BOTH, simulated
 pytestmark = pytest.mark.integration
 
 
-async def begin_exit(host):
-    await host.process.call(upload_before_exit(host.node))
+async def begin_exit(host, is_exiting=lambda: True):
+    await host.process.call(upload_before_exit(host.node, is_exiting))
 
 
 @BOTH
@@ -47,13 +47,13 @@ async def test_the_last_member_uploads_without_a_quorum(it, kind):
 
 
 @simulated
-async def test_a_follower_leaves_the_upload_to_its_leader(it):
+async def test_a_follower_leaves_later_writes_to_its_leader(it):
     await it.start(nodes=3)
-    it.world.link.is_black = True
+    follower = next(host for host in it.world.hosts if host is not it.world.leader())
+    await begin_exit(follower)
     await it.world.write()
-    started_s = it.world.loop.time()
-    await begin_exit(next(host for host in it.world.hosts if host is not it.world.leader()))
-    assert it.world.loop.time() - started_s < 1
+    await asyncio.sleep(1)
+    assert follower.node.replica.archiving.expects_cleanup
 
 
 @pytest.mark.parametrize("writes", [False, True])
@@ -75,15 +75,19 @@ async def test_a_repository_that_hangs_is_awaited_twice_only_for_missing_writes(
 
 
 @simulated
-async def test_it_vouches_neither_for_a_later_write_nor_for_a_later_stop(it):
+async def test_a_cleanup_is_expected_until_a_write_or_another_application(it):
     await it.start()
-    [host] = it.world.hosts
+    [host], newcomers = it.world.hosts, []
     archiving = host.node.replica.archiving
-    for afterwards in (it.world.write, lambda: asyncio.sleep(SHUTDOWN_S + 1)):
-        await begin_exit(host)
-        assert archiving.has_just_caught_up
-        await afterwards()
-        assert not archiving.has_just_caught_up
+    await begin_exit(host)
+    await asyncio.sleep(600)
+    assert archiving.expects_cleanup
+    await it.world.write()
+    assert not archiving.expects_cleanup
+    await begin_exit(host, is_exiting=lambda: not newcomers)
+    assert archiving.expects_cleanup
+    newcomers.append("worker")
+    assert not archiving.expects_cleanup
 
 
 @simulated
