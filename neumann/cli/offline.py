@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from neumann.backup.restore.notes import warnings_in
 from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import planned
 from neumann.cli import output, settings
@@ -82,7 +83,7 @@ def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_
     ):
         if not (archive.repo or archive.wal_dir) and call.config and root != call.config.node.data_dir:
             check_same_cluster(env.disk, root, plan)  # the repository is the configured node's
-        for warning in plan.warnings:
+        for warning in warnings_in(plan.notes):
             output.remark(warning)
         call.note(f"reading the rows of index {plan.path.cut.index:,}, {time_text(plan.path.cut.time_ns)}")
         with output.progress("replaying", quiet=call.quiet) as progress:

@@ -15,6 +15,7 @@ from neumann.backup.restore.destination import Destination, RestorePlan
 from neumann.backup.restore.entries import EntrySummary, entries_around
 from neumann.backup.restore.execute import RestoreReport, execute_plan
 from neumann.backup.restore.make_latest import require_repeatable, upload_history
+from neumann.backup.restore.notes import warnings_in
 from neumann.backup.restore.peers import PeerReplies, query_peers
 from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import planned_restore
@@ -172,7 +173,7 @@ def _run(
         for line in plan_lines(summary):
             call.note(line)
         if call.quiet:
-            for warning in plan.warnings:
+            for warning in warnings_in(summary["notes"]):
                 output.remark(warning)
         if plan.set_aside_bytes and sys.stdin.isatty():
             call.confirm("Continue?", yes)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 from itertools import pairwise
 
 from neumann.backup.archive import timelines
@@ -90,3 +91,8 @@ def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
         f"the running cluster is on timeline {timeline}; when it is stopped for the restore, add --timeline "
         f"{timeline}"
     ]
+
+
+def warnings_in(notes: Iterable[str]) -> list[str]:
+    """The notes that even a quiet command prints."""
+    return [note for note in notes if note.startswith("warning: ")]

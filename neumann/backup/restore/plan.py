@@ -27,7 +27,7 @@ from neumann.backup.restore.base_tables import check_tables, find_tables
 from neumann.backup.restore.bases import CANDIDATES, has_nearer_base, unlikely_backups
 from neumann.backup.restore.clock_errors import refuse_unreliable_time
 from neumann.backup.restore.membership import Membership
-from neumann.backup.restore.notes import notes_on_missing_log, notes_on_path
+from neumann.backup.restore.notes import notes_on_missing_log, notes_on_path, warnings_in
 from neumann.backup.restore.path import (
     RecoveryPath,
     Snapshot,
@@ -100,11 +100,6 @@ class Plan:
     """The directories of the snapshots that have turned out to be corrupt, each with its error."""
     memberships: tuple[Membership, ...]
     """The memberships at the snapshots that were read, which include the newest."""
-
-    @property
-    def warnings(self) -> tuple[str, ...]:
-        """The notes that even a quiet command prints."""
-        return tuple(note for note in self.notes if note.startswith("warning: "))
 
     def __enter__(self) -> Self:
         return self
@@ -277,7 +272,7 @@ def plan_without_base(plan: Plan, error: Corrupt) -> Plan:
     again = plan.finder.plan(plan.request, plan.catalog, corrupt)
     if again.path.cut.history != plan.path.cut.history:
         raise Unavailable("the archive's timelines changed during the restore", remedy="run it again")
-    return replace(again, notes=(*again.notes, *plan.warnings))
+    return replace(again, notes=(*again.notes, *warnings_in(plan.notes)))
 
 
 def check_repository_alone(plan: Plan) -> None:

@@ -11,6 +11,7 @@ import re
 from dataclasses import replace
 
 from neumann.backends.location import normalize
+from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import TargetKind
 from neumann.backup.restore.destination import RestorePlan, with_destination
@@ -71,12 +72,10 @@ def sibling_of(wal_dir: str) -> str:
 def _plan_again(files: Files, finder: PathFinder, request: Request, refusal: NeumannError) -> Plan:
     directory, note = sibling_of(request.wal_dir), ""
     try:
-        if directory and _snapshots(files, directory, Catalog(files, normalize(request.wal_dir))):
+        if directory and _snapshots(files, directory, log := Catalog(files, normalize(request.wal_dir))):
             plan = finder.plan(replace(request, snapshot_dir=directory))
-            if corruption := _corruption_in(refusal):
-                plan = _around_corruption(plan, corruption)
             note = f"the target needs a snapshot from {directory}, which was found beside the log"
-            return replace(plan, notes=(*plan.notes, note))
+            return replace(plan, notes=(*plan.notes, *_check_detour(plan, log, refusal), note))
     except (NeumannError, OSError) as error:
         if isinstance(error, ArchiveGap | BeyondArchive) and not isinstance(refusal, Corrupt):
             refusal = error  # Its remedy lists all that can be restored.
@@ -88,23 +87,25 @@ def _plan_again(files: Files, finder: PathFinder, request: Request, refusal: Neu
     raise refusal
 
 
-def _corruption_in(refusal: NeumannError) -> str:
-    """Describes the corrupt file that caused the refusal. Empty if files are only missing."""
-    return refusal.message if isinstance(refusal, Corrupt) else str(refusal.detail.get(TRUNCATION, ""))
-
-
-def _around_corruption(plan: Plan, corruption: str) -> Plan:
-    """Add the warning. Raises WrongHistory if the snapshots lead away from the archived timelines, as a
-    rehearsal's do: with an intact log, the same command would restore other rows."""
+def _check_detour(plan: Plan, log: Catalog, refusal: NeumannError) -> list[str]:
+    """The warnings for a plan that avoids the cause of this refusal. Raises WrongHistory if corruption leads
+    it to a timeline without log, such as a rehearsal's: with an intact log, it would restore other rows."""
     request, timeline = plan.request, plan.path.cut.history.timeline
+    corruption = refusal.message if isinstance(refusal, Corrupt) else refusal.detail.get(TRUNCATION)
     if not request.timeline and timeline not in plan.catalog.timelines:
-        raise WrongHistory(f"it leads to timeline {timeline}, which has no log in {request.wal_dir}")
+        problem = f"{request.snapshot_dir} leads to timeline {timeline}, which has no log in {log.directory}"
+        choices = " or ".join(f"--timeline {side.timeline}" for side in timelines.latest_sides(log))
+        error = WrongHistory(problem, remedy=choices and f"to follow the archive, add {choices}")
+        if corruption:
+            raise error
+        return [f"warning: {error}"]
+    if not corruption:
+        return []
     check = admin_command("wal-verify", "--wal-dir", request.wal_dir)
-    warning = (
+    return [
         f"warning: the plan avoids a corrupt file, which other targets may need: {corruption}; "
         f"copy that file again, and check the whole log with {check}"
-    )
-    return replace(plan, notes=(*plan.notes, warning))
+    ]
 
 
 def _notes_on_later_state(files: Files, plan: Plan) -> list[str]:

@@ -11,6 +11,7 @@ import pytest
 
 from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.restore.execute import execute_plan
+from neumann.backup.restore.notes import warnings_in
 from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.restore.sibling_snapshots import sibling_of
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt
@@ -279,17 +280,17 @@ def test_the_warning_stays_if_the_restore_changes_its_snapshot(cluster):
         flip(Path(plan.path.snapshot.directory, table_name(newest.digest)), 20)
 
     keys, plan = restore(cluster, LATEST, damage)
-    [warning] = plan.warnings
+    [warning] = warnings_in(plan.notes)
     assert keys == "abc" and plan.corrupt and path in warning
 
 
 def test_expired_log_is_no_reason_for_a_warning(cluster):
     segment_files(cluster.archive)[0].unlink()
-    assert not restore(cluster, LATEST)[1].warnings
+    assert not warnings_in(restore(cluster, LATEST)[1].notes)
 
 
 @ANY_FAULT
-def test_corruption_does_not_lead_to_a_timeline_without_log(cluster, tmp_path, fault):
+def test_corruption_does_not_lead_to_a_timeline_without_log(cluster, tmp_path, monkeypatch, fault):
     root = f"{cluster.root}-restored"
     restore(cluster, parse_target(until_index=2))
     for snapshot in Path(Paths(root).snapshots).glob("[0-9]*"):
@@ -301,3 +302,12 @@ def test_corruption_does_not_lead_to_a_timeline_without_log(cluster, tmp_path, f
     with pytest.raises((ArchiveGap, Corrupt)) as refused:
         restore(cluster, LATEST)
     assert path in str(refused.value) and not Path(root).exists()
+
+    option = f"--timeline {cluster.manifest.history.timeline}"
+    assert option in refused.value.remedy
+    words = ("wal-replay", "--wal-dir", cluster.archive, "--until", "latest", "--to", root, *option.split())
+    assert run_admin(words, {}, monkeypatch).code == 0 and rows_in(DISK, root) == cluster.rows
+    shutil.rmtree(root)
+    Path(path).unlink()  # Missing log may have expired, so it is only a warning.
+    [warning] = warnings_in(restore(cluster, LATEST)[1].notes)
+    assert option in warning
