@@ -90,12 +90,15 @@ def delete(
 
 
 def _refuse_ambiguous(newest: Backup, latest: Latest) -> None:
-    if latest.conflict or latest.backup.id != newest.id:
-        cause = latest.conflict or (
-            f"the newest backup is {newest.id}, but the newest one that a restore of `latest` can use is "
-            f"{latest.backup.id}"
+    remedy = "name the backup to delete by its id"
+    if latest.conflict:
+        raise BadInput("`latest` is ambiguous, because timelines conflict", remedy=remedy)
+    if latest.backup.id != newest.id:
+        raise BadInput(
+            f"`latest` is ambiguous: the backup with the highest index is {newest.id}, but the newest one "
+            f"that a restore of `latest` can use is {latest.backup.id}",
+            remedy=remedy,
         )
-        raise BadInput(f"`latest` is ambiguous: {cause}", remedy="name the backup to delete by its id")
 
 
 def _find(repository: RepositoryFiles, wanted: str, running: str) -> Backup:

@@ -3,7 +3,7 @@
 import pytest
 
 import neumann.sync
-from neumann.errors import BadInput, Corrupt
+from neumann.errors import BadInput, Corrupt, WrongHistory
 from tests.backup.months import files_in
 from tests.support.cli import flip, run_admin
 from tests.support.cluster import Cluster
@@ -34,6 +34,9 @@ class Site:
             db.wait_protected()
         return backup
 
+    def verified(self):
+        return [backup.id for backup in neumann.Repository(self.repo).list().backups if backup.verified]
+
     def admin(self, *words):
         return run_admin((*words, "--repo", self.repo, "--quiet", "--format", "json"), {}, self._monkeypatch)
 
@@ -43,12 +46,28 @@ def site(tmp_path, monkeypatch):
     return Site(tmp_path, monkeypatch)
 
 
-def test_a_corrupt_backup_from_after_the_rehearsal_fails_the_check(site):
+@pytest.mark.parametrize("command", ["backup-verify", "verify"])
+def test_a_corrupt_backup_from_after_the_rehearsal_fails_the_check(site, command):
+    assert site.admin("backup-verify").code == 0
     for table in (site.repo / "snapshots" / site.production_backup).glob("*.table"):
         if table.stat().st_nlink == 1:  # The earlier backup stays intact.
             table.chmod(0o600)
             flip(table, 20)
-    assert site.admin("backup-verify").code == Corrupt.exit_code
+    assert site.admin(command).code == Corrupt.exit_code
+    assert not site.verified()
+
+
+@pytest.mark.parametrize("command", ["verify", "drill"])
+def test_the_conflict_is_recorded_neither_as_a_failed_nor_as_a_passed_check(site, command):
+    for verified in ([], [site.production_backup]):
+        assert site.admin(command).code == WrongHistory.exit_code
+        assert site.verified() == verified
+        site.admin("backup-verify")
+
+
+def test_expire_advises_ending_the_conflict_instead_of_another_check(site):
+    site.admin("backup-verify")
+    assert "timeline-retire" in site.admin("expire").out
 
 
 def test_the_most_recent_backup_of_any_side_is_checked_and_pinned_but_not_deleted(site, caplog):

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
+from neumann.errors import NeumannError
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.remedy import admin_command
@@ -76,3 +77,8 @@ class Conflict(NamedTuple):
             if others
         ]
         return "; ".join(steps)
+
+
+def is_conflict(error: NeumannError) -> bool:
+    """Whether the error has the `detail` of a Conflict."""
+    return "retire" in error.detail

@@ -44,10 +44,10 @@ def latest_backup(
     chosen = repository.find("latest", sorted(backups, key=lambda backup: backup.id not in own))
     if not is_conflict:
         return Latest(chosen)
-    options = repository_options(repository.location, repository.key_file)
+    named = " and ".join(str(side.timeline) for side in sides)
+    listing = admin_command("backup-list", *repository_options(repository.location, repository.key_file))
     return Latest(
         chosen,
-        f"the timelines {' and '.join(str(side.timeline) for side in sides)} conflict, and the most recent "
-        f"backup of any of them is {chosen.id}; to see how to end the conflict, run "
-        + admin_command("backup-list", *options),
+        f"the timelines {named} conflict, so `latest` means the most recent backup of any side, {chosen.id}; "
+        f"to see how to end the conflict, run {listing}",
     )

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from neumann.backends import activity
 from neumann.backends.location import resolve
+from neumann.backup.archive.conflict import is_conflict
 from neumann.backup.archive.repairable import repairable_kind
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import opened_in
@@ -81,7 +82,7 @@ def restore_latest(
             reporter.planned()
             executed = execute_automatic(env, plan, reporter.replayed, reporter.copied)
     except WrongHistory as error:
-        if "retire" in error.detail:
+        if is_conflict(error):
             error.remedy = f"two instances have written to this repository; {error.remedy}"
         raise
     except (NotFound, BeyondArchive) as error:  # without an unused claim, the repository has lost its files

@@ -54,6 +54,8 @@ def backup_verify(call: Call, wanted: str, restores: bool, repo: str | None) -> 
     repository. Then it rebuilds the state of this backup from the previous backup and the log, and compares
     the rows. That needs disk space in TMPDIR, or else in /var/tmp.
 
+    For `latest`, it queries the configured node, and follows its timeline if the cluster serves.
+
     Exits 4 if log is missing, 5 for corruption, 6 for files of another cluster, and 10 if there is no such
     backup.
     """
