@@ -41,8 +41,8 @@ class Applications(logging.Handler):
     records to the application that has been attached the longest.
 
     The node sets `ports`, which it listens on; `reload`, which reads its certificates again; `upload`, for
-    when the last application begins to exit; `expects_cleanup`, which tells whether the directory may then be
-    deleted; and `on_abandoned`, for when the last application that needs it has ended without detaching."""
+    when the last application begins to exit; `is_uploaded`, which tells whether that has covered every write;
+    and `on_abandoned`, for when the last application that needs it has ended without detaching."""
 
     def __init__(self, identity: str, rank: Rank, environment: str | None, restores: bool) -> None:
         super().__init__()
@@ -50,7 +50,7 @@ class Applications(logging.Handler):
         self.reload: Callable[[], asyncio.Task[None]] | None = None
         self.upload: Callable[[], asyncio.Task[NeumannError | None]] | None = None
         self.on_abandoned: Callable[[], None] = lambda: None
-        self.expects_cleanup: Callable[[], bool] = lambda: False
+        self.is_uploaded: Callable[[], bool] = lambda: False
         self.arrivals = 0
         """How many applications have attached so far."""
         self.stop = asyncio.Event()
@@ -76,6 +76,10 @@ class Applications(logging.Handler):
         """Whether a remaining application will start the same node in another environment."""
         others = (one for one in self._attached if not one.is_leaving and not self._is_own(one))
         return any(one.identity == self._identity and one.rank.priority >= 0 for one in others)
+
+    def expects_cleanup(self) -> bool:
+        """Whether an exit handler may be deleting the directory, and loses nothing by that."""
+        return self._are_all_ending and self.is_uploaded()
 
     def accept(self) -> asyncio.Protocol:
         return _Connection(self)

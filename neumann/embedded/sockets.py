@@ -43,9 +43,9 @@ class Sockets:
         finally:
             self._served.pop(name)[1].cancel()
 
-    async def keep(self, stop: asyncio.Event) -> None:
+    async def keep(self, stop: asyncio.Event, expects_cleanup: Callable[[], bool]) -> None:
         """Create deleted sockets again. If their directory is gone, so are this process's locks: it stops,
-        and the attached applications start another one."""
+        and the attached applications start another one. Either would defeat a cleanup at exit."""
         thread = RealIoThread("sockets")
         while True:
             await asyncio.sleep(_CHECK_S)
@@ -53,9 +53,10 @@ class Sockets:
                 served, names = set(self._served), await thread.run(self._list)
                 if stop.is_set():
                     return
+                if expects_cleanup():
+                    continue
                 if names is None:
-                    if os.path.isdir(self._data_dir):  # Otherwise the node reports the loss when it stops.
-                        log.warning("the node process stops: %s was deleted or replaced", self._run)
+                    log.warning("the node process stops: %s was deleted or replaced", self._run)
                     return stop.set()
                 for name in served.intersection(self._served).difference(names):
                     self.serve(name, self._served[name][0])

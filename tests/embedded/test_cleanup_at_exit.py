@@ -180,9 +180,12 @@ def test_a_killed_node_process_is_restarted_for_its_archive_command(tmp_path):
     assert is_uploaded(tmp_path / "repo", "k")
 
 
-def test_the_node_does_not_replace_a_lock_file_that_the_cleanup_has_deleted(tmp_path):
-    run_job(tmp_path, "command", "atexit.register(os.unlink, data + '/lock')", OPEN, WRITE)
-    assert not (tmp_path / "data/lock").exists()
+def test_the_node_replaces_nothing_that_a_slow_cleanup_has_deleted(tmp_path):
+    cleanup = (
+        "atexit.register(lambda: (os.unlink(data + '/lock'), shutil.rmtree(data + '/.run'), time.sleep(1)))"
+    )
+    assert run_job(tmp_path, "shared command", cleanup, OPEN, WRITE) == []
+    assert not {"lock", ".run"} & set(os.listdir(tmp_path / "data"))
 
 
 def test_close_removes_the_handler(tmp_path):
