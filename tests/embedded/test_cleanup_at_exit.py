@@ -188,6 +188,14 @@ def test_the_node_replaces_nothing_that_a_slow_cleanup_has_deleted(tmp_path):
     assert not {"lock", ".run"} & set(os.listdir(tmp_path / "data"))
 
 
+@pytest.mark.parametrize("error", ["FileNotFoundError", "PermissionError"])
+def test_only_a_missing_file_counts_as_part_of_the_cleanup(tmp_path, error):
+    """A real cleanup hits a temporary file of the node only once in some hundred runs."""
+    fail = f"async def fail(): db.transport.inner.node.fail({error}())"
+    handler = "atexit.register(lambda: db.transport.wait(fail()))"
+    assert bool(run_job(tmp_path, "command", fail, handler, OPEN, WRITE)) == (error == "PermissionError")
+
+
 def test_close_removes_the_handler(tmp_path):
     with neumann.sync.open(tmp_path) as db:
         runner = weakref.ref(db.transport.runner)

@@ -34,6 +34,7 @@ from neumann.errors import (
     Paused,
     StorageFailed,
     Unavailable,
+    directory_lost,
 )
 from neumann.format import node_files
 from neumann.format.frame import FrameHeader
@@ -367,12 +368,7 @@ class Replica(Context):
 
     def fail(self, error: BaseException) -> None:
         """End this replica. Only the first error is kept and reported."""
-        if (
-            isinstance(error, StorageFailed)
-            and "lost_directory" in error.detail
-            and self.archiving.expects_cleanup
-        ):
-            error.detail[CLEANUP_AT_EXIT] = True
+        error = self._marking_cleanup(error)
         if self.failure is not None or self.has_ended:
             return
         cause = error if isinstance(error, Exception) else f"it was interrupted by {type(error).__name__}"
@@ -381,6 +377,19 @@ class Replica(Context):
         log.log(logging.INFO if CLEANUP_AT_EXIT in self.failure.detail else logging.ERROR, "%s", text)
         self._halt(Unavailable(text, remedy="see the node's log"))
         self.changed()
+
+    def _marking_cleanup(self, error: BaseException) -> BaseException:
+        """Mark the loss of a directory that an exiting application was free to delete. While that deletion is
+        in progress, background work may miss only a single file."""
+        if isinstance(error, FileNotFoundError) and self.archiving.expects_cleanup:
+            error = directory_lost(self.paths.root, f"{error.filename} was deleted")
+        if (
+            isinstance(error, StorageFailed)
+            and "lost_directory" in error.detail
+            and self.archiving.expects_cleanup
+        ):
+            error.detail[CLEANUP_AT_EXIT] = True
+        return error
 
     def _halt(self, error: NeumannError) -> None:
         self.has_ended = True
