@@ -82,9 +82,9 @@ class Scenario:
             elif self.chance(0.05):
                 await world.idle(instance)
 
-    async def finish(self, instance):
+    async def finish(self, instance, *, keeps_volume=False):
         if self.exits is not None and self.exits.random() < 0.3:
-            await self.exit_without_close(instance)
+            await self.exit_without_close(instance, keeps_volume)
             return
         if self.chance(0.7):
             await self.world.close(instance)
@@ -94,11 +94,12 @@ class Scenario:
         await asyncio.sleep(self.random.choice((0, 0.3, 2)) * self.random.random())
         self.world.kill(instance)
 
-    async def exit_without_close(self, instance):
+    async def exit_without_close(self, instance, keeps_volume):
         """The application's exit handlers run after the store's own, and before it is closed."""
         world = self.world
         await world.begin_exit(instance)
-        handler = self.exits.choice(("deletes the directory", "writes", "does nothing"))
+        handlers = ("writes", "does nothing")
+        handler = self.exits.choice(handlers if keeps_volume else ("deletes the directory", *handlers))
         world.note(f"exit handler {handler}", instance.name)
         if handler == "deletes the directory":
             world.end(instance)
@@ -270,7 +271,7 @@ class Scenario:
         instance.link.slow_uploads = ".table"
         if await world.open(instance):
             await self.work(instance)
-            await self.finish(instance)
+            await self.finish(instance, keeps_volume=True)  # Without that backup, it has the only copy.
         await self.clean_run(machine)
 
 
