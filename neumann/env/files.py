@@ -5,17 +5,21 @@ from __future__ import annotations
 import errno
 import posixpath
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any, cast
 
 from neumann.env.interfaces import Disk, Openable, WritableFile, WritableFiles
-from neumann.errors import Corrupt, DiskFull
+from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format import names
 from neumann.format.segment import SEGMENT_MAGIC
 
 FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 """The numbers of an OSError that mean: there is no disk space for what was to be written."""
 _NO_SPACE = FULL - {errno.EFBIG}
+FREE_SPACE = "free disk space, or inodes (df -i)"
+"""The remedy for a full disk. The operating system reports both with the same error."""
+_NO_LINKS = frozenset({errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EXDEV})
+_NO_DIRECTORY_SYNC = frozenset({errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP})
 _AGAIN_BYTES = 1024 * 1024
 _RECORD_BYTES_MAX = 32 * 1024 * 1024
 """No manifest, history, vote or note comes near it."""
@@ -78,6 +82,24 @@ def write_new(disk: WritableFiles, path: str, data: bytes) -> None:
         file.close()
 
 
+def sync_file(disk: Disk, path: str) -> None:
+    """Sync a file that another program may have written: tar, rsync and mv leave it in the page cache."""
+    with closing(disk.open(path)) as file:
+        file.sync()
+
+
+def try_sync_parent(disk: Disk, path: str) -> bool:
+    """Make a name durable in a directory that is not ours. False if this user may not read that directory,
+    or if its file system does not sync directories."""
+    try:
+        disk.sync_dir(posixpath.dirname(path))
+    except OSError as error:
+        if error.errno not in _NO_DIRECTORY_SYNC:
+            raise
+        return False
+    return True
+
+
 def write_again(file: WritableFile, begin: int, end: int) -> None:
     """Write the same bytes once more; the caller then syncs. After a failed fsync the system takes pages for
     clean that never reached the disk, and another fsync alone would not write them (R9)."""
@@ -131,6 +153,29 @@ class _LateNames:
         self.unsynced[path] = None
 
 
+def hard_link(disk: Disk, source: str, target: str) -> None:
+    """Link a file within a data directory. StorageFailed if the file system does not allow that."""
+    try:
+        disk.link(source, target)
+    except OSError as error:
+        if error.errno not in _NO_LINKS:
+            raise
+        # Linux also refuses a link to another user's file, with the same error.
+        raise StorageFailed(
+            f"cannot create hard links from {posixpath.dirname(source)} to {posixpath.dirname(target)}: "
+            f"{error.strerror}",
+            remedy="stop the node, and move the whole data directory to one local file system with hard "
+            "links, which loses no row; its files must belong to the user that runs neumann",
+            detail={"reason": "no_hard_links"},
+        ) from error
+
+
+def sync_and_link(disk: Disk, source: str, target: str) -> None:
+    """`hard_link` for a file that another program may have written."""
+    sync_file(disk, source)
+    hard_link(disk, source, target)
+
+
 def link_over(disk: Disk, source: str, target: str) -> bool:
     """Make `target` a hard link to `source`, atomically, and replace any file there. If it is that link
     already, do nothing and return False. Durable only after sync_dir."""
@@ -139,7 +184,7 @@ def link_over(disk: Disk, source: str, target: str) -> bool:
     temporary = target + names.TEMPORARY
     if disk.exists(temporary):
         disk.unlink(temporary)
-    disk.link(source, temporary)
+    hard_link(disk, source, temporary)
     disk.rename(temporary, target)
     return True
 

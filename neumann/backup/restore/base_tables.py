@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from neumann.backends.router import find_cold, is_cold, require_warm
 from neumann.backup.restore.download import Original, download, locate
+from neumann.env.files import sync_and_link
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import names
@@ -69,7 +70,7 @@ def copy_tables(
     copied = {}
     for ref, original in find_tables(files, source, absent).items():
         if linked := original.path if is_linked(source, root) else _intact_copy(disk, reuse, ref):
-            disk.link(linked, f"{target}/{names.table_name(ref.digest)}")
+            sync_and_link(disk, linked, f"{target}/{names.table_name(ref.digest)}")
         else:
             copied[ref] = original
     with _naming_cold(files, copied):

@@ -8,7 +8,7 @@ from functools import partial
 from typing import NamedTuple
 
 from neumann.env.files import is_full
-from neumann.errors import Corrupt
+from neumann.errors import Corrupt, StorageFailed
 from neumann.format.frame import FrameHeader
 from neumann.format.manifest import Manifest
 from neumann.format.special import Marker, Publish
@@ -245,7 +245,7 @@ class Snapshots:
             return
         try:
             missing = await self._io_thread.run(partial(publish.audit, self._disk, self._paths, published))
-        except OSError as error:
+        except (OSError, StorageFailed) as error:
             log.warning("cannot check the files of the newest published snapshot: %s", error)
             return
         self._metrics.snapshot_files_missing += missing

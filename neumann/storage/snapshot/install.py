@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from neumann.env.files import link_over, read_file, write_durable
+from neumann.env.files import link_over, read_file, sync_and_link, write_durable
 from neumann.env.interfaces import Disk, IoThread, Net
 from neumann.errors import Corrupt
 from neumann.format import manifest as manifest_format
@@ -179,7 +179,7 @@ def _reuse(
             continue
         for directory in directories:
             if disk.exists(f"{directory}/{name}") and _is_good(verify, f"{directory}/{name}", ref):
-                disk.link(f"{directory}/{name}", path)
+                sync_and_link(disk, f"{directory}/{name}", path)
                 break
         else:
             missing.append(ref)

@@ -24,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from neumann.backends.prefetch import read_each
-from neumann.env.files import link_over, read_file, write_new
+from neumann.env.files import hard_link, link_over, read_file, sync_and_link, write_new
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import Corrupt, FormatTooNew, NotFound
 from neumann.format import manifest as manifest_format
@@ -71,7 +71,7 @@ def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False
         disk.make_dirs(building)
         for ref in manifest.tables:
             name = names.table_name(ref.digest)
-            disk.link(f"{paths.store}/{name}", f"{building}/{name}")
+            hard_link(disk, f"{paths.store}/{name}", f"{building}/{name}")
         if asked:
             write_new(disk, f"{building}/{REQUESTED}", b"")
         write_new(disk, f"{building}/{names.MANIFEST}", manifest_format.encode(manifest))
@@ -146,7 +146,7 @@ def put_back(disk: Disk, paths: Paths, published: Published) -> None:
     for ref in published.manifest.tables:
         name = names.table_name(ref.digest)
         if not disk.exists(f"{paths.store}/{name}"):
-            disk.link(table_path(disk, published.path, ref.digest), f"{paths.store}/{name}")
+            sync_and_link(disk, table_path(disk, published.path, ref.digest), f"{paths.store}/{name}")
     disk.sync_dir(paths.store)
 
 
@@ -201,7 +201,7 @@ def _repair_file(disk: Disk, paths: Paths, manifest: Manifest) -> int:
     for ref in manifest.tables:
         name = names.table_name(ref.digest)
         if not disk.exists(f"{directory}/{name}"):
-            disk.link(f"{paths.store}/{name}", f"{directory}/{name}")
+            hard_link(disk, f"{paths.store}/{name}", f"{directory}/{name}")
             missing += 1
     if not disk.exists(f"{directory}/{names.MANIFEST}"):
         building = f"{directory}/{names.MANIFEST}{names.TEMPORARY}"
