@@ -76,8 +76,12 @@ class Calls:
         return await self._hedge(works, patience_s, first_s=patience_s, interval_s=patience_s)
 
     async def upload(self, work: Callable[[], T], patience_s: float, size: int) -> T:
-        """Like `run`, for work that sends `size` bytes. Its first repeat is as early only if the last upload
-        has shown that the link is fast."""
+        """Like `run`, for work that sends `size` bytes.
+
+        It is repeated after the time that it needs on the slowest link. The first repeat waits only for
+        `patience_s` if the link has proved fast: the last upload was at least half as large, and took less
+        than a second.
+        """
         clock = self._env.clock
         interval_s = max(patience_s, size / _SLOWEST_BYTES_PER_S)
         first_s = patience_s if size <= 2 * self._fast_bytes else interval_s
