@@ -14,6 +14,7 @@ from tests.support.pages import DOCS, blocks
 from tests.support.ports import free_ports
 
 PAGE = DOCS / "guides/http.md"
+_PROGRAM = DOCS / "examples/web/visits.mjs"
 _PROXY = "127.0.0.1:8080"
 _NODES = ("10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090")
 _CA_FILE = "/etc/ssl/neumann-ca.pem"
@@ -58,7 +59,9 @@ BALANCERS = {"haproxy": behind_haproxy, "nginx": behind_nginx}
 
 
 def program(address: str) -> str:
-    return printed("A Node program", "js", {_PROXY: address})
+    text = _PROGRAM.read_text()
+    assert _PROXY in text, f"{_PROGRAM.name} no longer has {_PROXY}"
+    return text.replace(_PROXY, address)
 
 
 def library(address: str) -> str:
