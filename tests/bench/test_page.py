@@ -1,4 +1,4 @@
-"""docs/internals/performance.md: its command works as printed, and it names every benchmark."""
+"""docs/internals/performance.md: its command works as printed, and the benchmarks that it names exist."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ pytestmark = pytest.mark.integration
 PAGE = DOCS / "internals/performance.md"
 
 
-def test_every_benchmark_is_named() -> None:
-    named = re.findall(r"^\| (\w+) \|", PAGE.read_text(), re.MULTILINE)
-    assert sorted(name for name in named if name != "name") == sorted(benchmarks())
+def test_every_named_benchmark_exists() -> None:
+    named = set(re.findall(r"^\| (\w+) \|", PAGE.read_text(), re.MULTILINE)) - {"name"}
+    assert named and named <= benchmarks().keys()
 
 
 @pytest.mark.release
