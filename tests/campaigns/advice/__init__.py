@@ -5,4 +5,7 @@
     real.py         some on real servers and the real neumann-admin
 
 `scripts/campaign advice` runs them.
+
+A dead end comes from lost, wiped or corrupt disks, changed addresses and interrupted commands. The remedies
+run in order, all at once, or much too late.
 """

@@ -10,4 +10,10 @@ Live: once faults stop, the cluster returns to SAFE. An operator acts only on a 
 Patient: on a slow link, a node does not keep repeating a transfer that makes progress (`link.py`).
 
 `lasting.py` adds damage that stays, and judges everything that the repository lists: see `properties.py`.
+
+The ordinary faults are failing requests, slow links, lost and corrupt objects, leader changes, restores,
+second writers and jumps of months. `--lasting` adds flipped bits, bad sectors, zeroed seals, the loss of a
+timeline's newest or whole log, a backup of which only one of two corrupt files can be repaired, a full disk,
+wrong reads, copies and pauses. It also starts from copies that lack random files or were cut short in name
+order (`partial_copies.py`).
 """

@@ -1,4 +1,11 @@
-"""Replaces machines with `member-add` and `member-remove`, and leaves `peers` on the others as it was."""
+"""Replaces machines with `member-add` and `member-remove`, and leaves `peers` on the others as it was.
+
+One or two machines are replaced, often while a third is down or loses its disk. In most seeds, nodes refuse
+callers that they do not know, as with TLS. The operator corrects `peers` only for a restore, or when all
+peers of a node are gone and its remedy says so.
+
+`scripts/campaign sim --seeds 1..797 --step 4` runs 200 of these seeds.
+"""
 
 from __future__ import annotations
 

@@ -4,8 +4,23 @@ Safety is checked all the time. Liveness is checked at the end: once everything 
 served again, and all replicas become equal within a bounded time. Each run has at least OPERATIONS_MIN client
 operations and FAULTS_MIN faults. test_sim.py and campaign.py call it.
 
-Every fourth seed begins as one embedded store without a port, which then grows into the cluster. In another
-quarter of the seeds with drawn faults, machines are first replaced without an update of `peers`.
+faults.py describes each fault: power loss at any disk operation; slow, full, failing, corrupt and replaced
+disks; suspended processes; wrong clocks; partitions, firewalls and stale names; and lost, duplicated and
+reordered messages. operator.py works concurrently.
+
+Clients built on neumann/client read, write, watch, let rows expire and take locks. Some lock calls are
+cancelled at a random await; tests/client tries every await. Requests reach a node by RPC, through
+node/direct.py or through a row cache, and the report counts those that took a fast path for single-node
+clusters.
+
+Each seed draws how soon frames overlap, and how many bytes count as a heartbeat. Some seeds have more:
+
+- Half of them start at feature level 3, as in `sim-protection`, and the operator raises it.
+- A quarter begin as one embedded store without a port, which grows into the cluster under faults.
+- Another quarter of those with drawn faults first replace machines (replacing.py).
+- About one in seven has a disaster: one machine is restored from the archive, and the others return with
+  their old state.
+- In one in ten, a partitioned node is restored while the others keep running.
 """
 
 from __future__ import annotations

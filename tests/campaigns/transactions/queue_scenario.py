@@ -2,6 +2,8 @@
 
 Workers are stopped, cancelled and abandoned throughout. One steady worker shows how long due rows wait.
 At the same time, bad_jobs.py runs hanging and crashing jobs in a second queue.
+
+The run covers offers, `work`, `take`, unique keys and `cancel`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""One run: a few seconds of contention on three nodes, while the leader changes again and again."""
+"""One run: a few seconds of contention on three nodes, while the leader changes again and again.
+
+The real client's transactions, queue and counters run beside plain writes, under leader changes, partitions,
+restarts, snapshot installs, resends and cancellation. Transactions use every method, `one_of`, nested ranges
+and pinned views. During faults, half of the gets that skip the quorum round go to a random node, which may
+lag or be cut off.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A revert by writer agrees with a model of the merge, over random histories of two programs."""
+"""A revert by writer agrees with a model of the merge, over random histories of two programs.
+
+The model includes nested maps, expiry and undo files.
+"""
 
 import json
 import random

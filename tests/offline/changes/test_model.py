@@ -1,4 +1,8 @@
-"""`diff`, `history` and `revert` agree with a model, over random histories."""
+"""`diff`, `history` and `revert` agree with a model, over random histories.
+
+The histories have batches, failed conditions, resends, expiry and restores. A second model covers reverts of
+some writes, with `fields`, `by_value` and a concurrent writer.
+"""
 
 import random
 import time
