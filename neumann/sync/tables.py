@@ -144,7 +144,7 @@ class SyncTable(Generic[M]):
         reverse: bool = False,
         stale: bool = False,
     ) -> SyncRows[TypedRow[M]]:
-        """Iterate over rows in key order. Each page of up to 1,000 rows is a consistent view.
+        """Iterate over rows in key order. Each page of up to 1,000 rows or 8 MiB is a consistent view.
 
         Args:
             start: The lowest key, inclusive.

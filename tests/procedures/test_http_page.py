@@ -150,3 +150,20 @@ def test_an_event_source_is_reopened_after_a_502(tmp_path: Path) -> None:
         browser.wait("lists === 2")
         cluster["n1"].must_request("PUT", "/kv/t/later", 1)
         browser.wait("keys.includes('later')")
+
+
+def test_a_browser_gets_every_page_of_a_few_large_rows(tmp_path: Path) -> None:
+    """Bug: the example read only the first page, and said that this is enough for 1,000 rows."""
+    with (
+        Cluster(tmp_path, ids=("n1",), is_closed=False) as cluster,
+        Browser(tmp_path / "profile") as browser,
+    ):
+        cluster.start("--bootstrap")
+        node = cluster["n1"]
+        for number in range(10):
+            node.must_request("PUT", f"/kv/t/{number}", "x" * 1_000_000)
+        assert len(node.must_request("GET", "/kv/t")["rows"]) == 8  # 8 MiB
+        browser.open(f"http://{node.host}:{node.admin_port}/")
+        script = 'watch("/kv/t", (rows) => (window.listed = rows.length), () => {});'
+        browser.run(guide.printed("Watches", "js", {}) + script)
+        browser.wait("window.listed === 10")
