@@ -2,7 +2,7 @@
 
     python -m tests.support.awkward COMMAND [ARGUMENT ...]
 
-The command gets a dead proxy, stale NEUMANN_* and AWS_* variables, a strict umask and a narrow terminal.
+The command gets a dead proxy, stale NEUMANN_* and AWS_* variables, umask 077 and a terminal of 40 columns.
 If the machine allows new namespaces, it also gets a temporary directory on a tmpfs with noexec, a loopback
 without IPv6, and another program on the default ports. It then has no other network, so install first.
 

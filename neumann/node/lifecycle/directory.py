@@ -3,6 +3,10 @@
 The log is written through an open file, which keeps working without a name. Such writes would be
 acknowledged, and no later start would find them. Everything else goes by path, and would reach the files of
 whatever is there now.
+
+The directory, `store/`, `raft/wal/` and the open segment must still be the ones that the node opened. It
+checks twice a second, or once if it is idle, and checks the directories before it changes any name. A failed
+lookup is not a deletion.
 """
 
 from __future__ import annotations
