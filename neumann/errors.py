@@ -119,7 +119,7 @@ class DiskFull(Unavailable):
 
 
 class AccessDenied(Unavailable):
-    """The storage of a repository refused an operation. `detail` has the missing `permission`."""
+    """A repository's storage denied access. Grant the `permission` in `detail` before you retry."""
 
 
 class OutcomeUnknown(NeumannError):

@@ -20,11 +20,11 @@ from typing import Any, get_origin
 import click
 
 import neumann
+import neumann.errors
 from neumann.cli.call import Call
 from neumann.cli.commands import ALIASES, COMMANDS, example_of, group
 from neumann.cli.server import parser
 from neumann.config import SECTIONS
-from neumann.errors import all_error_classes
 from neumann.node.admin.inputs import Input
 from neumann.server import kv, query
 from neumann.server.access import ANYBODY
@@ -156,6 +156,8 @@ def flag(parameter: click.Parameter) -> tuple[str, str]:
 
 
 def errors() -> Iterator[str]:
+    members = inspect.getmembers(neumann.errors, inspect.isclass)
+    classes = [cls for _, cls in members if issubclass(cls, neumann.NeumannError)]
     yield "Each error has one class in Python, one `code` in JSON and RPC, one exit code and one HTTP status."
     yield "A command that succeeds exits 0. `status` exits 0 for SAFE, 1 for DEGRADED and 8 for DOWN."
     yield ""
@@ -163,7 +165,7 @@ def errors() -> Iterator[str]:
         ("class", "code", "exit", "HTTP", "meaning"),
         (
             (e.__name__, f"`{e.code}`", str(e.exit_code), str(e.http_status), inspect.getdoc(e) or "")
-            for e in sorted(all_error_classes().values(), key=lambda e: (e.exit_code, e.__name__))
+            for e in sorted(classes, key=lambda e: (e.exit_code, e.__name__))
         ),
     )
 

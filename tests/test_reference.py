@@ -46,6 +46,10 @@ def test_every_option_says_what_it_means(name: str) -> None:
     assert [option.name for option in options if not option.help] == []
 
 
+def test_an_error_that_shares_its_code_is_listed() -> None:
+    assert "| AccessDenied | `unavailable` |" in (_reference.FOLDER / "errors.md").read_text()
+
+
 def test_everything_else_says_what_it_means() -> None:
     assert [a.dest for a in parser()._actions if not a.help] == []
     assert [name for name, spec in METRICS.items() if not spec.text] == []
