@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from itertools import islice
-from typing import Any, Protocol
+from typing import Protocol
 
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
@@ -20,6 +19,7 @@ from neumann.errors import NeumannError, WrongHistory, WrongKey
 from neumann.format import names
 from neumann.format.ids import LogPoint
 from neumann.format.manifest import Manifest
+from neumann.format.status import StatusView
 from neumann.remedy import admin_command
 
 _EMBEDDED_ID = "embedded"
@@ -63,18 +63,19 @@ def admit(
 
 
 def refuse_clear_text(
-    backends: Backends, target: Backend, folder: str, status: Mapping[str, Any], *, is_local: bool = False
+    backends: Backends, target: Backend, folder: str, status: StatusView, *, is_local: bool = False
 ) -> None:
     """For a writer that has no key and did not ask for clear text: WrongKey if the node with this `status`
     has a key, and protects itself at `target`. For an embedded node also if `folder` there is still empty:
     its key is in no configuration file. `is_local` says that the node was reached through its directory."""
-    protect = (status.get("archive", {}).get("protect") or {}).get("place", "")
+    protect = status.leader.protect if status.leader is not None else None
     is_own = protect and target.location in (protect, f"{protect}/{names.WAL}")
-    is_embedded = status.get("is_embedded", is_local or status.get("served_by") == _EMBEDDED_ID)
-    if (key_file := status.get("encryption_key_file")) is None:  # a node of 0.3.0
-        may_have_key = is_embedded and protect and not _shows_clear_text(backends, protect)
+    if (is_embedded := status.is_embedded) is None:
+        is_embedded = is_local or status.served_by == _EMBEDDED_ID
+    if (key_file := status.encryption_key_file) is None:  # a node of 0.3.0
+        may_have_key = is_embedded and protect is not None and not _shows_clear_text(backends, protect)
     else:
-        may_have_key = key_file
+        may_have_key = bool(key_file)
     if may_have_key and (is_own or (is_embedded and not target.list(folder, limit=1))):
         has = "has" if key_file else "may have"
         raise WrongKey(

@@ -7,8 +7,9 @@ from typing import Any
 
 from neumann.backup.take import RowCount
 from neumann.env.clock import RealClock, sleep
-from neumann.errors import BadInput, Forbidden, NotFound
+from neumann.errors import BadInput, Forbidden, NotFound, Unavailable
 from neumann.format.ids import LogPoint
+from neumann.format.status import StatusView
 from neumann.format.times import NS_PER_S
 from neumann.storage.snapshot.transfer import CHUNK_BYTES_MAX
 
@@ -48,7 +49,10 @@ class RemoteCluster:
         return is_in_log
 
     def flush_archive(self) -> bool:
-        if not self._run("status", {})["archive"]["on"]:
+        status = StatusView.from_json(self._run("status", {}))
+        if status.cluster is None:
+            raise Unavailable(f"the node is no longer a member: {status.reason}", remedy=status.remedy)
+        if not status.cluster.is_archiving:
             return False
         self._run("archive_flush", {})
         return True

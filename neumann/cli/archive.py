@@ -44,7 +44,6 @@ from neumann.cli.row_keys import key_cell, key_json_option, key_of
 from neumann.env import Files
 from neumann.errors import ArchiveGap, NeumannError, NotFound
 from neumann.format import names
-from neumann.format.status import Status
 from neumann.format.times import time_text
 from neumann.remedy import admin_command
 
@@ -253,7 +252,7 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
     copy, window = None, None
     with open_backends() as files:
         repo = configured_repo(call, archive)
-        if repo and call.node.get("/admin/status").body["archive"].get("protect"):
+        if repo and (leader := call.status().leader) is not None and leader.protect:
             files.repository(repo, call.key_file).check_access()  # first: it names a missing permission
         if named:
             _check_destination(call, files, archive, begin)
@@ -302,8 +301,9 @@ def _wait_for_first_backup(call: Call) -> None:
     """A clone's log cannot be restored without a backup, which `protect` takes once archiving has started."""
     deadline = time.monotonic() + call.timeout_s
     while True:
-        status = Status(call.node.get("/admin/status").body)
-        if status.protection is not None and status.protection.window is not None:
+        status = call.status()
+        protection = status.leader.protection if status.leader is not None else None
+        if protection is not None and protection.window is not None:
             return
         if time.monotonic() >= deadline:
             raise ArchiveGap(

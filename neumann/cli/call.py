@@ -28,6 +28,7 @@ if TYPE_CHECKING:  # loaded by the commands that need a node; wal-push runs for 
 
     from neumann.cli.http_client import Endpoint
     from neumann.env.tls import Tls
+    from neumann.format.status import StatusView
 
 DEFAULT_TIMEOUT_S = 60.0
 
@@ -151,15 +152,21 @@ class Call:
         configured = self.config.backup if self.config is not None else BackupConfig()
         if not self.is_local or (self.config_path and configured.repo):
             return configured
-        reported = self._status.get("backup_settings", {})  # releases up to 0.4.0 report none
+        reported = self._first_status.backup_settings or {}  # releases up to 0.4.0 report none
         if not reported.get("repo"):
             return configured
         known = {field.name for field in fields(BackupConfig)}
         return BackupConfig(**{name: value for name, value in reported.items() if name in known})
 
+    def status(self) -> StatusView:
+        """Request the node's status."""
+        from neumann.format.status import StatusView
+
+        return StatusView.from_json(self.node.get("/admin/status").body)
+
     @cached_property
-    def _status(self) -> dict[str, Any]:
-        return dict(self.node.get("/admin/status").body)
+    def _first_status(self) -> StatusView:
+        return self.status()
 
     def _embedded_key_file(self) -> str:
         """The key file that the embedded store in --data-dir reports, or "". If the node does not respond,
@@ -168,7 +175,7 @@ class Call:
         if not self.is_local:
             return ""
         try:
-            key_file = self._status.get("encryption_key_file")
+            key_file = self._first_status.encryption_key_file
         except NeumannError:
             key_file = None
         if key_file is None:

@@ -18,6 +18,7 @@ from neumann.config import unknown_names
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, NeumannError, NotFound
 from neumann.format.peer_list import peers_line
+from neumann.format.status import MemberPart
 from neumann.remedy import admin_command
 
 
@@ -104,28 +105,29 @@ def _change_text(reply: dict[str, Any]) -> str:
 
 
 def _members_text(reply: dict[str, Any]) -> str:
-    rows = [
-        [member["node_id"], member["role"], member["address"], position(member)]
-        for member in reply.get("members", ())
-    ]
+    rows = []
+    for member in reply.get("members", ()):
+        # A leader that has removed itself no longer knows the positions.
+        log = position(MemberPart.from_json(member)) if "match" in member else ""
+        rows.append([member["node_id"], member["role"], member["address"], log])
     lines = [output.table(("id", "role", "address", "log"), rows)]
     if reply.get("removed"):
         lines.append(f"removed  {', '.join(reply['removed'])}")
     return "\n".join(lines)
 
 
-def position(member: dict[str, Any]) -> str:
+def position(member: MemberPart) -> str:
     """How much of the log a member has, as the responding node knows it."""
-    if member.get("joined") is False:
+    if not member.has_joined:
         return "has not joined yet"
-    if member.get("successor"):
+    if member.has_successor:
         return "lost its disk; the new one is catching up"
-    if member["role"] == "leader" and member.get("match") is not None:
-        return f"match {output.count(member['match'])}"
-    if member.get("lag_entries") is None:
-        return "no contact" if "lag_entries" in member else ""
-    age = member.get("contact_age_s")
-    lag = f"lag {output.count(member['lag_entries'])} entries"
+    if member.role == "leader" and member.match_index is not None:
+        return f"match {output.count(member.match_index)}"
+    if member.lag_entries is None:
+        return "no contact"
+    age = member.contact_age_s
+    lag = f"lag {output.count(member.lag_entries)} entries"
     return lag if age is None else f"{lag} ({output.duration(age)})"
 
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import Mapping
-from typing import Any
 
 import click
 
@@ -16,6 +14,7 @@ from neumann.env import local
 from neumann.env.tls import Credentials
 from neumann.errors import RefusedByState
 from neumann.format.names import Paths
+from neumann.format.status import StatusView
 from neumann.sync.store import Store
 
 connect_option = click.option(
@@ -29,7 +28,7 @@ def connect(call: Call, addresses: str | None = None) -> Store:
     if call.is_local:
         assert call.node_dir is not None
         return Store(Client([local.SCHEME + settings.absolute(call.node_dir)], call.timeout_s, writer=writer))
-    contact = arguments.addresses(addresses or _members(call.node.get("/admin/status").body))
+    contact = arguments.addresses(addresses or _members(call.status()))
     context = None
     if call.node.url.startswith("https:"):
         context = call.tls.now.client or ssl.create_default_context()
@@ -51,8 +50,8 @@ def is_stopped_store(call: Call) -> bool:
     )
 
 
-def _members(status: Mapping[str, Any]) -> list[str]:
-    addresses = [member["address"] for member in status.get("members", ()) if member["address"]]
+def _members(status: StatusView) -> list[str]:
+    addresses = [member.address for member in status.members if member.address]
     if not addresses:
         raise RefusedByState(
             "that node knows no member with a client port",

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from neumann.backup.archive.targets import Target
     from neumann.backup.files.repository import RepositoryFiles
     from neumann.backup.restore.coverage import ClusterView
+    from neumann.format.status import StatusView
 
 _QUERY_TIMEOUT_S = 3.0
 _UNKNOWN_TIMELINE = "the timeline of the running cluster is unknown"
@@ -215,15 +216,11 @@ def query_cluster(call: Call, timeout_s: float = _QUERY_TIMEOUT_S) -> ClusterVie
     """What the configured node knows about its archive: from its status, or else from its data directory.
 
     The default timeout suits a command that can do without the node, as in a disaster."""
-    from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, archived_in, archived_on_disk
+    from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, archived_on_disk, cluster_in
 
     try:
-        if (status := _query_status(call, timeout_s)) is None:
-            return NO_CLUSTER
-        if "cluster_id" in status:
-            is_caught_up = status["archive"]["on"] and not status["archive"]["lag_entries"]
-            return ClusterView(archived_in(status), is_running=True, is_caught_up=is_caught_up)
-        failure: NeumannError = Unavailable("the node is not a member of a cluster")
+        status = _query_status(call, timeout_s)
+        return NO_CLUSTER if status is None else cluster_in(status)
     except NeumannError as error:
         failure = error
     stored = archived_on_disk(RealDisk(), Paths(call.config.node.data_dir)) if call.config else None
@@ -242,16 +239,16 @@ def serving_cluster(call: Call) -> ClusterView:
         if is_unanswered(error) or not isinstance(error, Unavailable):  # A node is there.
             call.note(f"{_UNKNOWN_TIMELINE}: {error}")
         return NO_CLUSTER
-    if status is None or "cluster_id" not in status or status["verdict"] == "DOWN":
+    if status is None or not status.is_serving:
         return NO_CLUSTER
     return ClusterView(archived_in(status), is_running=True)
 
 
-def _query_status(call: Call, timeout_s: float) -> Any:
+def _query_status(call: Call, timeout_s: float) -> StatusView | None:
     """The status of the configured node, or None if no node is configured."""
     if call.admin is None and call.config is None and call.node_dir is None:
         return None
-    return replace(call, timeout_s=min(call.timeout_s, timeout_s)).node.get("/admin/status").body
+    return replace(call, timeout_s=min(call.timeout_s, timeout_s)).status()
 
 
 def running_timeline(call: Call, *, is_guard: bool = False) -> str:

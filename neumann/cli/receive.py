@@ -41,17 +41,16 @@ def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> No
     which wal-list and restore can read. It is safe to kill and restart this command, and to run it
     alongside archive_command. Exits 4 if the nodes have dropped log that it has not written yet.
     """
-    cluster = call.node.get("/admin/status").body
-    leader = cluster.get("leader")
-    members = sorted(cluster.get("members", ()), key=lambda member: member["node_id"] != leader)
-    addresses = [member["address"] for member in members]
+    status = call.status()
+    members = sorted(status.members, key=lambda member: member.role != "leader")
+    addresses = [member.address for member in members]
     if not addresses:
         raise Unavailable("that node knows no members", remedy="choose another with --admin")
     with open_backends() as files:
         target = files.archive(resolve_location(dest), call.key_file)
         target.probe(repair=True)
         if call.lacks_key:
-            refuse_clear_text(files, target, "", cluster, is_local=call.is_local)
+            refuse_clear_text(files, target, "", status, is_local=call.is_local)
         if call.key_file:
             target.make_directory()
         asyncio.run(_receive(call, addresses, target, status_interval, once))

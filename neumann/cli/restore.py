@@ -205,7 +205,7 @@ def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) ->
         return
     try:
         stats = call.node.get("/admin/stats").body
-        status = call.node.get("/admin/status").body
+        status = call.status()
     except NeumannError as error:
         call.note(f"not compared with the running cluster: {error.message}")
         return

@@ -18,9 +18,10 @@ from neumann.format.status import (
     COPY_STEP,
     CopyStatus,
     DamageStatus,
+    MemberPart,
     Problem,
     ProtectionStatus,
-    Status,
+    StatusView,
     StepResult,
     assess,
 )
@@ -63,49 +64,52 @@ def cluster_status(call: Call, wait_s: float, goal: str) -> None:
     _report(call, wait_s, goal, _status_text)
 
 
-def _report(call: Call, wait_s: float, goal: str, text_of: Callable[[Status], str]) -> None:
+def _report(call: Call, wait_s: float, goal: str, text_of: Callable[[StatusView], str]) -> None:
     """Print the first status that reaches the goal, or the last one after `wait_s`, and exit."""
     is_goal, deadline = _condition(goal), time.monotonic() + wait_s
     while True:
         is_last, pause_s = time.monotonic() >= deadline, _POLL_S
         try:
-            report = Status(call.node.get("/admin/status").body)
+            reply = call.node.get("/admin/status").body
         except Unavailable:
             if time.monotonic() >= deadline:
                 raise
         else:
-            if is_last or is_goal(report):
-                _check_repo(call, report)  # may turn SAFE into DEGRADED
+            if is_last or is_goal(StatusView.from_json(reply)):
+                _check_repo(call, reply)  # may turn SAFE into DEGRADED
+                report = StatusView.from_json(reply)
                 if is_last or is_goal(report):
                     break
                 pause_s = _REPOSITORY_POLL_S
         time.sleep(max(0.0, min(pause_s, deadline - time.monotonic())))
-    call.show(report, lambda: text_of(report))
+    call.show(reply, lambda: text_of(report))
     if wait_s and not is_goal(report):
         raise Unavailable(f"the cluster has not reached {goal!r} after {wait_s:g} s")
     if not wait_s:
         click.get_current_context().exit(_EXIT[report.verdict])
 
 
-def _condition(goal: str) -> Callable[[Status], bool]:
+def _condition(goal: str) -> Callable[[StatusView], bool]:
     if goal == "leader":
-        return lambda report: bool(report.leader)
+        return lambda report: report.is_serving  # The leader of a fenced cluster does not count.
     if goal == "healthy":
         return _is_healthy
     name, _, number = goal.partition("=")
     if name != "voters" or not number.isdecimal():
         raise BadInput(f"invalid --for {goal!r}", remedy="use leader, healthy or voters=3")
-    return lambda r: r.verdict != "DOWN" and sum(m["role"] != "learner" for m in r["members"]) == int(number)
+    return lambda r: r.is_serving and sum(member.role != "learner" for member in r.members) == int(number)
 
 
-def _is_healthy(report: Status) -> bool:
+def _is_healthy(report: StatusView) -> bool:
     return report.verdict == "SAFE" or {problem.step for problem in report.problems} == {COPY_STEP}
 
 
-def _check_repo(call: Call, report: Status) -> None:
-    """The leader does not know where an archive_command writes, so this reads [backup] repo for it."""
-    repo, archive = call.config.backup.repo if call.config else "", report.get("archive") or {}
-    if not repo or "repo" in archive or not archive.get("recoverable_until"):
+def _check_repo(call: Call, reply: dict[str, Any]) -> None:
+    """The leader does not know where an archive_command writes, so this reads [backup] repo for it, and adds
+    the result to the reply."""
+    report = StatusView.from_json(reply)
+    repo, leader = call.config.backup.repo if call.config else "", report.leader
+    if not repo or leader is None or leader.repository is not None or leader.recoverable_age_s is None:
         return
     results: list[dict[str, Any]] = []
     reading = threading.Thread(target=lambda: results.append(_read_repo(call, report)), daemon=True)
@@ -117,13 +121,13 @@ def _check_repo(call: Call, report: Status) -> None:
         else {"error": f"not read within {_READ_TIMEOUT_S:g} s; run neumann-admin wal-verify"}
     )
     remedy = result.pop("remedy", "")
-    archive["repo"] = {"place": repo, "windows": [], "is_good": None, "error": ""} | result
-    if remedy and report.verdict != "DOWN":
+    reply["archive"]["repo"] = {"place": repo, "windows": [], "is_good": None, "error": ""} | result
+    if remedy:
         problem = Problem(_REPOSITORY_STEP, result["error"], remedy)
-        report.update(assess([*report.problems, problem], report.get("redundancy", "")))
+        reply.update(assess([*report.problems, problem], report.redundancy or ""))
 
 
-def _read_repo(call: Call, report: Status) -> dict[str, Any]:
+def _read_repo(call: Call, report: StatusView) -> dict[str, Any]:
     from neumann.backup.restore.coverage import archived_in, recoverable
     from neumann.backup.restore.summary import window_json
     from neumann.cli.options import ArchiveOptions, find_source, open_backends
@@ -142,22 +146,22 @@ def _read_repo(call: Call, report: Status) -> dict[str, Any]:
     return {"is_good": True, "windows": [window_json(window) for window in windows]}
 
 
-def _summary_text(report: Status) -> str:
+def _summary_text(report: StatusView) -> str:
     return "\n".join(f"{label:<12}{output.one_line(text)}" for label, text in _rows(report))
 
 
-def _rows(report: Status) -> Iterator[tuple[str, str]]:
+def _rows(report: StatusView) -> Iterator[tuple[str, str]]:
     """The lines of `status`."""
-    summary = report.reason if report.verdict == "SAFE" else report.get("redundancy")
+    summary = report.reason if report.verdict == "SAFE" else report.redundancy
     headline = f"{report.verdict}, {summary}" if summary else report.verdict
     yield "cluster:", f"{headline}, no archive" if _has_no_archive(report) else headline
     if report.verdict != "SAFE":
         yield "cause:", "; ".join(problem.cause for problem in report.problems) or report.reason
-    for number, member in enumerate(report.get("members", ())):
+    for number, member in enumerate(report.members):
         yield "" if number else "members:", _member_line(member)
     if snapshot := _snapshot(report):
         yield "snapshot:", snapshot
-    protection = report.protection
+    protection = _protection(report)
     if protection is not None:
         yield "protection:", f"{protection.repository}, {_reach(protection)}"
         yield "backups:", _backups(protection)
@@ -173,11 +177,11 @@ def _rows(report: Status) -> Iterator[tuple[str, str]]:
         yield "remedy:", report.remedy
 
 
-def _status_text(report: Status) -> str:
-    archive, protection = report.get("archive") or {}, report.protection
+def _status_text(report: StatusView) -> str:
+    protection = _protection(report)
     reach = f"{protection.repository} is {_reach(protection)}" if protection else _archive_reach(report)
     lines = [f"{report.verdict:<8} {report.reason}"]
-    lines += [*_warnings(report), *map(_member_line, report.get("members", ()))]
+    lines += [*_warnings(report), *map(_member_line, report.members)]
     if snapshot := _snapshot(report):
         lines.append(f"snapshot {snapshot}")
     if _has_no_archive(report):
@@ -185,14 +189,7 @@ def _status_text(report: Status) -> str:
         lines.append(f"archive  {reach}")
     elif reach:
         lines[0] += f"; if all are lost: {reach}"
-    if archive.get("on"):
-        lines.append(f"archive  through {output.count(archive['through'])}")
-    if archive.get("on") and "backlog_segments" in archive:  # only the leader knows
-        lines[-1] += f", {archive['backlog_segments']} files waiting, lag {archive['lag_seconds']:.0f} s"
-        if archive["last_file"]:
-            lines[-1] += f", last {archive['last_file']} at {archive['last_success']}"
-    if archive.get("last_error"):
-        lines.append(f"archive  last failure at {archive['last_failure']}: {archive['last_error']}")
+    lines += [f"archive  {line}" for line in _archive_lines(report)]
     if protection:
         lines.append(f"backups  {_backups(protection)}")
         if protection.damage is not None:
@@ -205,16 +202,35 @@ def _status_text(report: Status) -> str:
     return "\n".join(map(output.one_line, lines))
 
 
-def _has_no_archive(report: Status) -> bool:
+def _archive_lines(report: StatusView) -> Iterator[str]:
+    cluster, leader = report.cluster, report.leader
+    if cluster is not None and cluster.is_archiving:
+        through = f"through {output.count(cluster.archived_index)}"
+        if leader is None:
+            yield f"{through}, lag unknown"
+        else:
+            last = f", last {leader.last_file} at {leader.last_success}" if leader.last_file else ""
+            yield f"{through}, {leader.backlog_segments} files waiting, lag {leader.lag_s:.0f} s{last}"
+    if leader is not None and leader.last_error:
+        yield f"last failure at {leader.last_failure}: {leader.last_error}"
+
+
+def _protection(report: StatusView) -> ProtectionStatus | None:
+    return report.leader.protection if report.leader is not None else None
+
+
+def _has_no_archive(report: StatusView) -> bool:
     """Only the leader knows that. An archive that is configured, but has not started yet, is not missing."""
-    return not report.get("protection") and _archive_reach(report) == _NO_PROTECTION
+    return _protection(report) is None and _archive_reach(report) == _NO_PROTECTION
 
 
-def _snapshot(report: Status) -> str:
+def _snapshot(report: StatusView) -> str:
     """Empty if the node does not report its snapshot, as 0.9.0 does not."""
-    if snapshot := report.get("snapshot"):
-        return f"{snapshot['id']}, published {output.duration(snapshot['age_s'])} ago"
-    return "none is published yet" if "snapshot" in report else ""
+    if report.cluster is None or not report.cluster.reports_snapshot:
+        return ""
+    if (snapshot := report.cluster.snapshot) is None:
+        return "none is published yet"
+    return f"{snapshot.id}, published {output.duration(snapshot.age_s)} ago"
 
 
 def _reach(protection: ProtectionStatus) -> str:
@@ -256,33 +272,34 @@ def _age(time_ns: int) -> str:
     return output.duration(max(0.0, time.time() - time_ns / 1e9))
 
 
-def _archive_reach(report: Status) -> str:
+def _archive_reach(report: StatusView) -> str:
     """What would be left without `protect` if all nodes were lost; "" from a node that knows no leader."""
-    archive = report.get("archive") or {}
-    if not archive.get("recoverable_until") or not archive["on"]:
+    cluster, leader = report.cluster, report.leader
+    if cluster is None or leader is None:
+        return ""
+    if leader.recoverable_age_s is None or not cluster.is_archiving:
         # A leader with `protect` reports trouble until its protection has started.
-        is_configured = archive.get("on") or archive.get("command") or archive.get("trouble")
-        text = "nothing is archived yet" if is_configured else _NO_PROTECTION
-        return text if "recoverable_until" in archive else ""
-    age, repo = output.duration(max(0.0, archive["recoverable_age_s"])), archive.get("repo")
+        is_configured = cluster.is_archiving or leader.archive_command or leader.archive_trouble
+        return "nothing is archived yet" if is_configured else _NO_PROTECTION
+    age, repo = output.duration(max(0.0, leader.recoverable_age_s)), leader.repository
     if repo is None:
         return f"archived up to {age} ago, not checked: [backup] repo is not set"
-    if repo["windows"]:
-        return f"{repo['place']} is restorable up to {repo['windows'][-1]['last_time']} ({age} ago)"
+    if repo.restorable_until is not None:
+        return f"{repo.location} is restorable up to {repo.restorable_until} ({age} ago)"
     is_shown = any(problem.step == _REPOSITORY_STEP for problem in report.problems)
-    return "" if is_shown else f"{repo['place']}: {repo['error']}"
+    return "" if is_shown else f"{repo.location}: {repo.error}"
 
 
-def _warnings(report: Status) -> Iterator[str]:
-    if paused := report.get("paused"):
-        yield f"writes are paused until {paused['until']} by {paused['owner']}: {paused['reason']}"
-    if expires := report.get("certificate_expires"):
+def _warnings(report: StatusView) -> Iterator[str]:
+    if report.cluster is not None and (pause := report.cluster.pause) is not None:
+        yield f"writes are paused until {pause.until} by {pause.owner}: {pause.reason}"
+    if expires := report.certificate_expires:
         left_s = datetime.fromisoformat(expires).timestamp() - time.time()
         if left_s < _EXPIRES_SOON_S:
             what = f"{'ends' if left_s > 0 else 'has ended'} at {expires}"
             yield f"the certificate chain of this node {what}: renew it, then neumann-admin reload"
 
 
-def _member_line(member: dict[str, Any]) -> str:
-    disk = f"disk {output.size(member['free_bytes'])} free" if member.get("free_bytes") is not None else ""
-    return f"{member['node_id']:<8} {member['role']:<8} {position(member):<28} {disk}".rstrip()
+def _member_line(member: MemberPart) -> str:
+    disk = f"disk {output.size(member.free_bytes)} free" if member.free_bytes is not None else ""
+    return f"{member.node_id:<8} {member.role:<8} {position(member):<28} {disk}".rstrip()

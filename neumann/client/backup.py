@@ -16,6 +16,7 @@ from neumann.env.owner import PathLike, absolute_path, path_text
 from neumann.env.threads import Bridge
 from neumann.errors import NeumannError, NotFound
 from neumann.format.names import SNAPSHOTS
+from neumann.format.status import StatusView
 from neumann.progress import Progress
 
 AdminCall = Callable[[str, Mapping[str, object]], Coroutine[Any, Any, Mapping[str, Any]]]
@@ -46,7 +47,7 @@ async def back_up(
                         bridge.wait(lambda: operation("archive_flush", {"timeout_s": _FIRST_UPLOAD_S}))
                 env, files = stack.enter_context(opened(location, key_path))
             if key_file is None:
-                status = bridge.wait(lambda: operation("status", {}))
+                status = StatusView.from_json(bridge.wait(lambda: operation("status", {})))
                 refuse_clear_text(files.files, files.backend, SNAPSHOTS, status)
             return take_backup(files, cluster, env.clock, name=name, progress=progress)
 

@@ -123,11 +123,12 @@ def test_a_dry_run_does_not_count_the_snapshots_of_this_node(
     assert local_admin(*replay, "--yes").code == 0
 
 
-@pytest.mark.parametrize(("leader", "code"), [("", 8), ("n1", 0)])
-def test_a_wait_for_a_leader_ends_with_0_only_if_there_is_one(
-    admin: Admin, monkeypatch: pytest.MonkeyPatch, leader: str, code: int
-) -> None:
-    status = {"verdict": "DOWN" if not leader else "DEGRADED", "reason": "as it is", "leader": leader}
+@pytest.mark.parametrize(
+    ("verdict", "leader", "code"), [("DOWN", "", 8), ("DOWN", "n1", 8), ("DEGRADED", "n1", 0)]
+)
+def test_a_wait_for_a_leader_ends_with_0_only_if_one_serves(admin, monkeypatch, verdict, leader, code):
+    """A fenced cluster is DOWN, although it has a leader."""
+    status = {"verdict": verdict, "reason": "as it is", "leader": leader}
     monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: Reply(200, status, {}))
     assert admin("cluster-status", "--wait", "0.3", "--for", "leader").code == code
 

@@ -10,6 +10,7 @@ from neumann.format.status import Problem, assess, down
 from tests.cli.sole_node import write
 from tests.support.cluster import Cluster
 from tests.support.histories import segment_files
+from tests.support.statuses import leader_status
 
 pytestmark = pytest.mark.integration
 
@@ -84,7 +85,9 @@ def test_a_node_without_an_archive_shows_that_and_its_published_snapshot(admin, 
 @pytest.mark.parametrize("command", ["status", "cluster-status"])
 def test_what_a_node_does_not_report_is_not_called_absent(admin, monkeypatch, command):
     """A node of 0.9.0 reports no snapshot. Without a leader, its view of the archive may be outdated."""
-    reply = Reply(200, {**down("no quorum", ""), "archive": {"on": False, "through": 0}}, {})
+    reply = Reply(
+        200, {**leader_status(), **down("no quorum", ""), "archive": {"on": False, "through": 0}}, {}
+    )
     monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
     printed = admin(command).out
     assert "DOWN" in printed and "snapshot" not in printed and "archive" not in printed
@@ -93,8 +96,7 @@ def test_what_a_node_does_not_report_is_not_called_absent(admin, monkeypatch, co
 @pytest.mark.parametrize("command", ["status", "cluster-status"])
 @pytest.mark.parametrize("setup", [{"command": "cp %p /wal/%f"}, {"trouble": "protection has not started"}])
 def test_an_archive_that_is_starting_is_not_called_absent(admin, monkeypatch, command, setup):
-    archive = {"on": False, "through": 0, "recoverable_until": None, **setup}
-    reply = Reply(200, {**assess([], "spare"), "archive": archive}, {})
+    reply = Reply(200, leader_status(**setup), {})
     monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
     printed = admin(command).out
-    assert "SAFE" in printed and "no archive" not in printed
+    assert "nothing is archived yet" in printed and "no archive" not in printed

@@ -14,11 +14,13 @@ from neumann.backup.admission import refuse_clear_text
 from neumann.backup.archive.writer import ensure_history
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable, WrongKey
+from neumann.format.status import StatusView
 from tests.campaigns.sim.disk import SimDisk
 from tests.support.cli import run_admin
 from tests.support.histories import Cluster
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
+from tests.support.statuses import leader_status
 
 pytestmark = pytest.mark.integration
 
@@ -90,7 +92,7 @@ def test_a_leader_stops_using_a_data_key_that_was_replaced(tmp_path):
 
 def is_refused(target, protect, *, is_local=False, **status):
     backends = Backends(RealDisk())
-    status["archive"] = {"protect": {"place": str(protect)}}
+    status = StatusView.from_json(leader_status(protect={"place": str(protect)}) | status)
     try:
         refuse_clear_text(backends, backends.backend(str(target)), "snapshots", status, is_local=is_local)
     except WrongKey:

@@ -17,6 +17,7 @@ from neumann.env.interfaces import Disk, Files
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.names import Paths
 from neumann.format.restored import Restored
+from neumann.format.status import StatusView
 from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
 
@@ -59,12 +60,22 @@ class ClusterView(NamedTuple):
 NO_CLUSTER = ClusterView(None, is_running=False)
 
 
-def archived_in(status: Mapping[str, Any]) -> Archived:
-    """From a response of `GET /admin/status`."""
-    archive, cluster_id = status["archive"], bytes.fromhex(status["cluster_id"])
-    through, chain = archive["through"] if archive["on"] else 0, archive.get("chain")
-    known = (through, chain) if through and chain is not None else None  # an older release names no chain
-    return Archived(cluster_id, status["timeline"], through, known)
+def archived_in(status: StatusView) -> Archived:
+    """From a node's status. Unavailable if the node is not a member."""
+    if (cluster := status.cluster) is None:
+        raise Unavailable("the node is not a member of a cluster")
+    through = cluster.archived_index if cluster.is_archiving else 0
+    chain = status.leader.archived_chain if status.leader is not None else None
+    known = (through, chain) if through and chain is not None else None
+    return Archived(bytes.fromhex(cluster.cluster_id), cluster.timeline, through, known)
+
+
+def cluster_in(status: StatusView) -> ClusterView:
+    """The view of a running node. Unavailable if the node is not a member."""
+    archived, leader = archived_in(status), status.leader
+    is_archiving = status.cluster is not None and status.cluster.is_archiving
+    is_caught_up = is_archiving and leader is not None and leader.lag_entries == 0
+    return ClusterView(archived, is_running=True, is_caught_up=is_caught_up)
 
 
 def archived_on_disk(disk: Disk, paths: Paths) -> Archived | None:
@@ -125,14 +136,14 @@ def check_rows(location: str, catalog: Catalog, own: Archived) -> None:
 
 
 def compare_restored(
-    restored: Restored, cluster_id: str, timeline: str, status: Mapping[str, Any], stats: Mapping[str, Any]
+    restored: Restored, cluster_id: str, timeline: str, status: StatusView, stats: Mapping[str, Any]
 ) -> bool:
     """WrongHistory if a running node has other rows than a restore of this cluster and timeline. False if
-    they cannot be compared, because the node is on another timeline or has written since."""
-    if (status.get("cluster_id"), status.get("timeline")) != (cluster_id, timeline):
+    they cannot be compared, because the node has no leader, is on another timeline or has written since."""
+    cluster, leader, index = status.cluster, status.leader, restored.reached_index
+    if cluster is None or leader is None or (cluster.cluster_id, cluster.timeline) != (cluster_id, timeline):
         return False
-    archive, index = status["archive"], restored.reached_index
-    if archive["lag_entries"] or not archive["through"] == index <= stats["index"]:
+    if leader.lag_entries or not cluster.archived_index == index <= stats["index"]:
         return False
     if stats["content_digest"] != restored.digest.hex():
         what = f"{restored.rows:,} rows were restored, and they are not the {stats['total_entries']:,}"

@@ -50,7 +50,7 @@ def backup_create(call: Call, name: str, init: bool, repo: str | None) -> None:
         output.progress("copying", quiet=call.quiet, in_bytes=True) as progress,
     ):
         if call.lacks_key:
-            status = call.node.get("/admin/status").body
+            status = call.status()
             refuse_clear_text(repository.files, repository.backend, SNAPSHOTS, status, is_local=call.is_local)
         cluster = RemoteCluster(partial(_over_http, call.node))
         done = take_backup(

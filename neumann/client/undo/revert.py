@@ -15,7 +15,6 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from neumann.backup.archive.targets import parse_time
 from neumann.client import arguments, reads
 from neumann.client.transport import Transport
 from neumann.client.undo.change import Change, change_of
@@ -40,6 +39,7 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.format import command, limits
+from neumann.format.status import StatusView
 from neumann.format.times import NS_PER_S
 from neumann.progress import UNKNOWN, Progress, no_progress
 
@@ -232,13 +232,14 @@ class Revert:
     async def _read_status(self) -> str:
         """Note the leader's clock and its limit on batches, and return the id of the cluster."""
         await self._transport.read(*reads.READY_ROW, False)  # Unlike the status, a read waits for a leader.
-        status = await self._transport.request("status", ())
-        if not status.get("cluster_id"):
+        status = StatusView.from_json(await self._transport.request("status", ()))
+        if status.cluster is None:
             raise Unavailable("the node is not a member of a cluster yet", remedy="try again")
-        if leader_time := status.get("leader_time"):  # Releases up to 0.4.0 do not report it.
-            self._leader_ahead_ns = parse_time(leader_time) - self._context.wall_ns()
-        self._batch_rows_max = status.get("batch_rows_max") or limits.BATCH_ROWS_MAX
-        return str(status["cluster_id"])
+        if (leader := status.leader) is not None:
+            if leader.time_ns is not None:  # Releases up to 0.4.0 do not report it.
+                self._leader_ahead_ns = leader.time_ns - self._context.wall_ns()
+            self._batch_rows_max = leader.batch_rows_max or limits.BATCH_ROWS_MAX
+        return status.cluster.cluster_id
 
     def _now_ns(self) -> int:
         """Return the leader's time. By a fast clock of the client, live rows would seem to have expired."""

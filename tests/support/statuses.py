@@ -1,0 +1,19 @@
+"""Replies of `/admin/status` for states that pass too quickly to be observed on a real node."""
+
+
+def leader_status(**archive):
+    """The status of a healthy leader without an archive, with only the keys that every release has."""
+    idle = {"on": False, "through": 0, "backlog_segments": 0, "lag_entries": 0, "lag_seconds": 0.0}
+    idle |= dict.fromkeys(["command", "trouble", "last_file", "last_error"], "")
+    idle |= dict.fromkeys(["recoverable_until", "recoverable_age_s", "last_success", "last_failure"])
+    return {
+        "verdict": "SAFE",
+        "reason": "single node, no redundancy",
+        "cluster_id": "ab" * 16,
+        "timeline": "1-0123abcd",
+        "leader": "n1",
+        "commit_index": 1,
+        "members": [],
+        "paused": None,
+        "archive": idle | archive,
+    }
