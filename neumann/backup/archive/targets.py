@@ -15,7 +15,7 @@ from neumann.format.times import NS_PER_S, time_text
 
 _TIME = re.compile(
     r"(\d{4})-?(\d\d)-?(\d\d)(?:[Tt]| +)(\d\d):?(\d\d)(?::?(\d\d)(?:[.,](\d{1,9}))?)?"
-    r" *(?:([Zz]|UTC|GMT)|([+-]\d\d):?(\d\d)?(?: [A-Z]+)?|([A-Za-z][\w/+-]*))?"
+    r" *(?:([Zz]|UTC|GMT)|([+-]\d\d):?(\d\d)?(?: [A-Z]+)?|(?P<zone>[A-Za-z][\w/+-]*))?"
 )
 _EPOCH = re.compile(r"@?(\d{9,10})(?:[.,](\d{1,9}))?")
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
@@ -29,6 +29,8 @@ _WITH_WEEKDAY = re.compile(
 _AGO = re.compile(
     r"([0-9]{1,9}) *(s|secs?|seconds?|m|mins?|minutes?|h|hours?|d|days?|w|weeks?) +ago", re.IGNORECASE
 )
+_SHIFTED_CLOCK = re.compile(r"\d *(?:[ap]\.?m\b|[a-z/]+ ?[+-]\d)", re.IGNORECASE)
+"""As in 10:30 PM or 10:30 UTC+2. A hint that repeated those digits with a Z would name another time."""
 _UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
 _LATEST = "latest"
 _LIKE = "write it like 2024-01-15T10:30:00Z"
@@ -108,6 +110,11 @@ def parse_time(text: str, now_ns: int = 0) -> int:
     if (epoch := _EPOCH.fullmatch(text)) is not None:
         return int(epoch[1]) * NS_PER_S + _fraction_ns(epoch[2])
     match = _TIME.fullmatch(_as_iso(text) or text)
+    if (match is None or match["zone"]) and _SHIFTED_CLOCK.search(text):
+        raise BadInput(
+            f"invalid time {text!r}",
+            remedy="write it as YYYY-MM-DDTHH:MM:SS+HH:MM, with the 24-hour clock and your offset from UTC",
+        )
     if match is None:
         raise BadInput(f"invalid time {text!r}", remedy=_LIKE)
     year, month, day, hour, minute, second, fraction, utc, offset_h, offset_min, zone = match.groups()

@@ -72,6 +72,25 @@ def test_without_a_zone_the_right_form_is_shown(text: str) -> None:
 
 
 @pytest.mark.parametrize(
+    "clock",
+    [
+        "10:30 PM",
+        "12:30am",
+        "10:30 p.m.",
+        "10:30 PM UTC",
+        "10:30 UTC+2",
+        "10:30 GMT-03:30",
+        "10:30 Etc/GMT+2",
+    ],
+)
+def test_a_hint_names_no_other_time(clock: str) -> None:
+    """Bug: the hint for 10:30 PM was 10:30:00Z, twelve hours earlier."""
+    with pytest.raises(BadInput) as refused:
+        parse_time(f"2024-01-15 {clock}")
+    assert "2024-01-15" not in refused.value.remedy
+
+
+@pytest.mark.parametrize(
     "text",
     [
         "",
