@@ -7,6 +7,8 @@ import http.client
 import json
 import os
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self
 
@@ -82,6 +84,16 @@ class Browser:
     def open(self, url: str) -> None:
         """Show this page."""
         self._request("POST", "/url", {"url": url})
+
+    @contextmanager
+    def hidden(self) -> Iterator[None]:
+        """Minimize the window, which hides the page as a switch to another tab does."""
+        rectangle = self._request("GET", "/window/rect")
+        self._request("POST", "/window/minimize", {})
+        try:
+            yield
+        finally:
+            self._request("POST", "/window/rect", rectangle)
 
     def run(self, script: str, *values: object) -> Any:
         """What this function body returns in the page; it may return a promise."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import threading
 import time
 from collections.abc import Iterator
@@ -86,6 +87,46 @@ def test_a_failed_listing_is_not_shown_as_an_empty_one(browser, tmp_path):
         browser.open(down["n1"].admin_url)
         browser.wait("document.getElementById('no-backups').innerText.includes('unmounted')")
         browser.wait("reason.innerText.endsWith(', no archive')")
+
+
+def test_without_a_leader_the_lag_is_unknown(browser, tmp_path):
+    """Bug: it said that every write was archived."""
+    repo = tmp_path / "repo"
+    (repo / "wal").mkdir(parents=True)
+    sections = {"wal": {"archive_command": f"cp %p {repo}/wal/%f"}, "backup": {"repo": str(repo)}}
+    with Cluster(tmp_path, sections=sections) as failing:
+        failing.start("--bootstrap")
+        failing.wait_voters(3)
+        survivor, *others = failing.members
+        survivor.must_request("PUT", "/kv/t/k", "archived")
+        survivor.must_request("POST", "/admin/archive/flush")
+        survivor.must_request("PUT", "/kv/t/k", "not archived")
+        for member in others:
+            member.kill()
+        for _ in range(2):  # After a restart, it does not even know that it archives.
+            browser.open(survivor.admin_url)
+            browser.wait("verdict.innerText == 'DOWN' && reach.innerText.includes('Restorable')")
+            [claim] = texts(browser, "#reach")
+            assert "unknown" in claim and "Every write" not in claim and "no WAL archive" not in claim
+            survivor.kill()
+            survivor.start()
+            survivor.wait_live()
+
+
+def test_safe_is_withdrawn_while_it_is_not_confirmed(browser, tmp_path):
+    """Bug: it stayed in the title of a hidden tab, and on the page of a frozen node."""
+    is_safe = "(document.title + verdict.innerText).includes('SAFE')"
+    with Cluster(tmp_path, ["n1"]) as single:
+        single.start("--bootstrap")
+        browser.open(single["n1"].admin_url)
+        browser.wait(is_safe)
+        with browser.hidden():
+            browser.wait(f"!{is_safe}")
+        browser.wait(is_safe)
+        single["n1"].process.send(signal.SIGSTOP)
+        browser.wait(f"!{is_safe}")
+        single["n1"].process.send(signal.SIGCONT)
+        browser.wait(is_safe)
 
 
 def test_it_shows_the_off_site_copy(browser, tmp_path):
@@ -174,6 +215,24 @@ def test_a_click_gives_the_command_that_restores(browser: Browser, tmp_path: Pat
         command = browser.run("return document.getElementById('command').innerText")
         assert "--timeline 1-" in command
         must(["bash", "-c", f"{command} --dry-run"], environ)
+
+
+def test_the_command_follows_the_target_field(browser, tmp_path):
+    """Bug: a time from the table of backups was refused, and the command of the previous target stayed."""
+    with Cluster(tmp_path, ["n1"], {"backup": {"protect": str(tmp_path / "repo")}}) as protected:
+        protected.start("--bootstrap")
+        time.sleep(1)  # The table prints whole seconds, and this one must be after the cluster's start.
+        protected["n1"].must_request("PUT", "/kv/t/k", 1)
+        protected["n1"].must_admin("backup", "--name", "nightly")
+        browser.open(protected["n1"].admin_url)
+        printed = browser.wait(
+            "[...backups.rows].find(row => /nightly/.test(row.innerText))?.cells[1].innerText"
+        )
+        browser.type("#moment", printed)
+        day, clock, _ = printed.split()
+        assert texts(browser, "#command")[0].endswith(f"--until {day}T{clock}Z")
+        browser.type("#moment", "+2")
+        assert texts(browser, "#command") == [""] and browser.run("return how.hidden && obstacle.innerText")
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 const LISTING_EVERY_MS = 10_000;
 const S3_LISTING_EVERY_MS = 600_000; // S3 bills each request; a backup, a check or an action also renews the listing
+const SILENCE_MAX_MS = 10_000;
 const MINUTE = 60; // samples
 // A command in a remedy ends at punctuation, or where the sentence continues.
 const PROSE = "on|at|in|to|or|if|is|and|for|then|there|once|with|until|after|first|again|shows|lists|begins|starts";
@@ -9,6 +10,7 @@ const WORD = String.raw`(?:'[^']*'|"[^"]*"|[^\s'"(),;]*[^\s'"(),;.:])+`;
 const COMMAND = new RegExp(String.raw`neumann-admin(?: (?!(?:${PROSE})(?![\w/:=-]))${WORD})+`, "g");
 const UNPROTECTED = "This cluster has no WAL archive. To protect it, set "
   + '[backup] protect = "s3://backups/neumann" (or a directory, or host:path) on every node.';
+const UNKNOWN_LAG = "Without a leader, the archive lag is unknown. The newest writes may be only on the nodes.";
 const NO_REPOSITORY = "To see what can be restored, set [backup] repo to the location of the archive.";
 
 let repositoryState = "";
@@ -86,10 +88,13 @@ function showRecovery() {
   // The text and the time bar name the same end: the last entry that a restore can reach.
   const line = listing?.lines.find((each) => each.timeline === status.timeline);
   const end = (line ? windowsOf(line).at(-1) : protection?.window)?.last_time;
+  // Only a leader knows the lag. After a restart, another node may not even know that archiving is on.
+  const lag = protection?.lag_seconds ?? archive.lag_entries, isKnown = lag != null && status.verdict !== "DOWN";
   put(at("reach"), [
-    !archive.on && !protection && UNPROTECTED,
+    isKnown && !archive.on && !protection && UNPROTECTED,
     end ? `Restorable up to ${utc(ms(end))}.` : until && !line && `WAL archived up to ${utc(ms(until))}.`,
-    end && !(protection?.lag_seconds ?? archive.lag_entries) && !problems.some(Boolean) && "Every write is archived.",
+    !isKnown && UNKNOWN_LAG,
+    isKnown && end && lag === 0 && !problems.some(Boolean) && "Every write is archived.",
     until && archive.lag_entries && age >= 1 && `The writes of the last ${duration(age * 1000)} are not archived yet.`,
   ].filter(Boolean).join(" "));
   update(at("trouble"), problems.filter(Boolean).map((problem) => element("li", {}, problem)));
@@ -192,13 +197,24 @@ async function refreshListing() {
 
 // --- polling -------------------------------------------------------------------------------------
 
+function showFailure(verdict, reason) {
+  showVerdict("silent", verdict, at("main").hidden ? reason : `${reason}; the data below is out of date`);
+}
+
+// A frozen node keeps its connections open. The request is not aborted, so the page also works on a slow link.
+function watchedRequest(path) {
+  const timer = setTimeout(showFailure, SILENCE_MAX_MS, "NO RESPONSE", `no reply for ${duration(SILENCE_MAX_MS)}`);
+  return request(path).finally(() => clearTimeout(timer));
+}
+
 async function refresh() {
-  status = await request("/admin/status?cached=true");
+  status = await watchedRequest("/admin/status?cached=true");
+  if (document.hidden) return; // it was hidden during the request
   showStatus();
   const wasHidden = at("main").hidden;
   at("main").hidden = at("tabs").hidden = !status.members; // a node that has not joined knows only its reason
   if (wasHidden) showView();
-  const metrics = await request("/metrics"), started = /^process_start_time_seconds .+$/m.exec(metrics)?.[0];
+  const metrics = await watchedRequest("/metrics"), started = /^process_start_time_seconds .+$/m.exec(metrics)?.[0];
   put(at("version"), /^neumann_build_info\{.*version="(.+?)"/m.exec(metrics)?.[1] ?? "");
   if (!status.members) return;
   const gets = [...metrics.matchAll(/^neumann_get_seconds_count\{.*\} (.+)$/gm)];
@@ -212,7 +228,10 @@ async function refresh() {
 }
 
 async function poll() {
-  if (isPolling || document.hidden || !at("login").hidden) return;
+  if (!at("login").hidden) return;
+  // A hidden tab does not poll, but its title and icon are still visible.
+  if (document.hidden) showVerdict("stale", "NOT UPDATED", "this tab was in the background");
+  if (isPolling || document.hidden) return;
   isPolling = true;
   try {
     await refresh();
@@ -222,8 +241,7 @@ async function poll() {
       at("main").hidden = at("tabs").hidden = true;
       showVerdict("", "SIGN IN", token ? "needs another token" : "needs a token");
     } else {
-      const stale = at("main").hidden ? "" : "; the data below is out of date";
-      showVerdict("silent", error.status ? "REFUSED" : "NO RESPONSE", `${error.message}${stale}`);
+      showFailure(error.status ? "REFUSED" : "NO RESPONSE", error.message);
     }
   }
   at("logout").hidden = !token || !at("login").hidden;
@@ -288,5 +306,6 @@ at("point").onsubmit = (event) => {
   });
 };
 addEventListener("hashchange", showView);
+document.addEventListener("visibilitychange", poll);
 setInterval(poll, 1000);
 poll();

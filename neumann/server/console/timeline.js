@@ -90,10 +90,21 @@ function obstacle({ line, time, until, kind }) {
     + `${skewed.first_index} to ${skewed.last_index}; wal-search lists them.` : "";
 }
 
-function choose(line, mark, group = []) {
-  chosen = { ...mark, line };
+function choose(line, mark, group) {
   at("moment").value = mark.time;
-  at("moment").setCustomValidity("");
+  showChoice(line, mark, group);
+}
+
+function clearChoice(why) {
+  chosen = null;
+  for (const id of ["there", "nearby", "command"]) put(at(id), "");
+  put(at("obstacle"), why);
+  at("how").hidden = true;
+  draw();
+}
+
+function showChoice(line, mark, group = []) {
+  chosen = { ...mark, line };
   const point = ms(mark.time), others = marksOf(line).filter((other) => other.until && other.time !== mark.time);
   const before = others.findLast((other) => ms(other.time) <= point);
   const after = others.find((other) => ms(other.time) > point);
@@ -131,12 +142,12 @@ function pick(event) {
 
 // An entered time means the newest timeline on which it can be restored.
 function enter() {
-  const field = at("moment"), time = field.value.trim(), lines = [...listing.lines].reverse();
+  const time = at("moment").value.trim().replace(/ UTC$/, "Z").replace(" ", "T"); // as the tables print it
   const isTime = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)$/.test(time) && ms(time);
-  field.setCustomValidity(isTime ? "" : "Enter a time with its zone, like 2024-01-15T10:30:00Z");
-  if (!field.reportValidity()) return;
+  if (!isTime) return clearChoice(time && "Enter a time with its zone, like 2024-01-15T10:30:00Z.");
+  const lines = [...listing.lines].reverse();
   const line = lines.find((each) => !obstacle({ line: each, time })) ?? lines[0];
-  choose(line, marksOf(line).find((mark) => mark.time === time) ?? { time });
+  return showChoice(line, marksOf(line).find((mark) => mark.time === time) ?? { time });
 }
 
 // --- drawing -------------------------------------------------------------------------------------
@@ -247,6 +258,6 @@ function listEvents() {
 
 // Not onclick: a redraw between press and release replaces the pressed element, and the click is lost.
 at("picture").onpointerup = (event) => event.button === 0 && pick(event);
-at("moment").onchange = enter;
+at("moment").oninput = enter;
 at("span").onchange = draw;
 addEventListener("resize", draw);
