@@ -10,13 +10,15 @@ import click
 
 from neumann.backends.base import Backend
 from neumann.backup.admission import refuse_clear_text
-from neumann.backup.archive.receive import Closer, ReceiverLag, receive
+from neumann.backup.archive.receive import CONFIRMATION_WAIT_S, Closer, ReceiverLag, UnknownLag, receive
+from neumann.backup.archive.receive_source import Source
 from neumann.cli import output
 from neumann.cli.call import Call, key_option, subcommand
 from neumann.cli.options import open_backends, resolve_location
 from neumann.env.io_thread import RealIoThread
 from neumann.env.net import RealNet
 from neumann.errors import Unavailable
+from neumann.format.status import StatusView
 
 _CLOSE_DELAY_S = 5.0
 
@@ -40,11 +42,12 @@ def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> No
     DEST is a directory, HOST:PATH (ssh) or s3://BUCKET/PREFIX. The unsealed end of the log is in .part files,
     which wal-list and restore can read. It is safe to kill and restart this command, and to run it
     alongside archive_command. Exits 4 if the nodes have dropped log that it has not written yet.
+
+    Without a leader it keeps polling, and warns that the lag is unknown. With --once it then writes what is
+    committed, waits up to 15 seconds for a leader, and exits 8 if there is none.
     """
     status = call.status()
-    members = sorted(status.members, key=lambda member: member.role != "leader")
-    addresses = [member.address for member in members]
-    if not addresses:
+    if not status.members:
         raise Unavailable("that node knows no members", remedy="choose another with --admin")
     with open_backends() as files:
         target = files.archive(resolve_location(dest), call.key_file)
@@ -53,35 +56,42 @@ def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> No
             refuse_clear_text(files, target, "", status, is_local=call.is_local)
         if call.key_file:
             target.make_directory()
-        asyncio.run(_receive(call, addresses, target, status_interval, once))
+        asyncio.run(_receive(call, status, target, status_interval, once))
 
 
-async def _receive(call: Call, addresses: list[str], target: Backend, interval_s: float, once: bool) -> None:
+async def _receive(call: Call, status: StatusView, target: Backend, interval_s: float, once: bool) -> None:
     net, loop, task = RealNet(call.tls, call.token), asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, task.cancel)
-    newest: ReceiverLag | None = None
+    members = sorted(status.members, key=lambda member: member.role != "leader")
+    source = Source(net.call, [member.address for member in members], call.token or "", status)
+    newest: ReceiverLag | UnknownLag | None = None
     shown_s = loop.time()
 
-    def update(lag: ReceiverLag) -> None:
+    def update(lag: ReceiverLag | UnknownLag) -> None:
         nonlocal newest, shown_s
+        has_become_unknown = isinstance(lag, UnknownLag) and not isinstance(newest, UnknownLag)
         newest = lag
-        if 0 < interval_s <= loop.time() - shown_s:
+        if (has_become_unknown and not once) or 0 < interval_s <= loop.time() - shown_s:
             shown_s = loop.time()
             _show(call, lag)
 
     try:
         with contextlib.suppress(asyncio.CancelledError):
             closer = Closer(target, RealIoThread("close"), 0.0 if once else _CLOSE_DELAY_S)
-            await receive(net.call, addresses, target, update, closer=closer, once=once)
+            wait_s = min(call.timeout_s, CONFIRMATION_WAIT_S)
+            await receive(source, target, update, closer=closer, once=once, confirmation_wait_s=wait_s)
     finally:
         await net.close()
     if newest is not None:
         _show(call, newest)
 
 
-def _show(call: Call, lag: ReceiverLag) -> None:
+def _show(call: Call, lag: ReceiverLag | UnknownLag) -> None:
+    if isinstance(lag, UnknownLag):
+        output.remark(f"warning: received through {lag.last_index:,}; without a leader, the lag is unknown")
+        return
     behind = f"{lag.entries:,} entries ({lag.seconds:.2f} s) behind"
     text = f"received through {lag.last_index:,}, {behind}, {output.size(lag.part_bytes)} in the part"
     call.show(lag._asdict(), lambda: text)

@@ -19,12 +19,13 @@ It may run beside archive_command. The nodes keep no log for it, so after a long
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from neumann.backends.base import Backend
 from neumann.backup.archive.push import push_bytes
+from neumann.backup.archive.receive_source import Source
 from neumann.env.interfaces import IoThread
 from neumann.errors import ArchiveGap, Corrupt, FormatTooNew, NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import history as history_format
@@ -34,18 +35,16 @@ from neumann.format.frame import Frame, decode_run
 from neumann.format.history import History
 from neumann.format.ids import LogPoint
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
+from neumann.remedy import admin_command
 from neumann.storage.wal.segment import is_seal
 from neumann.storage.wal.segment_file import intact_frames
 
 READ_BYTES_MAX = 4 * 1024 * 1024
+CONFIRMATION_WAIT_S = 15.0
 _WAIT_S = 1.0
-_CALL_TIMEOUT_S = 10.0
 _AGAIN_S = 0.3
 _PATIENCE = 50
 _CLOSING_MAX = 4
-
-Rpc = Callable[[str, str, list[object], float], Awaitable[Any]]
-"""An RPC: (address, method, params, time limit in seconds)."""
 
 
 class ReceiverLag(NamedTuple):
@@ -56,6 +55,12 @@ class ReceiverLag(NamedTuple):
     seconds: float
     part: str
     part_bytes: int
+
+
+class UnknownLag(NamedTuple):
+    """Where the archive ends, while no node can tell where the log does."""
+
+    last_index: int
 
 
 class LogDescription(NamedTuple):
@@ -136,6 +141,7 @@ class Parts:
 
     def __init__(self, target: Backend, log: LogDescription, closer: Closer | None = None) -> None:
         self._closer = closer
+        self.history = log.history
         self.last = log.base
         self.name = ""
         self._target = target
@@ -261,46 +267,39 @@ class Parts:
 
 
 async def receive(
-    call: Rpc,
-    addresses: Sequence[str],
+    source: Source,
     target: Backend,
-    report: Callable[[ReceiverLag], None],
+    report: Callable[[ReceiverLag | UnknownLag], None],
     *,
     closer: Closer | None = None,
     once: bool = False,
+    confirmation_wait_s: float = CONFIRMATION_WAIT_S,
 ) -> None:
-    """Receive until cancelled, or with `once` until everything committed is received. Calls `report` after
-    each response. NeumannError if waiting does not help. If a node does not respond, the next of `addresses`
-    is tried. Without a `closer`, nothing is received while a segment is closed."""
-    turn = 0
+    """Receive until cancelled, and `report` the progress. NeumannError if waiting does not help. If a node
+    does not respond, the next is tried. Without a `closer`, nothing is received while a segment is closed.
+
+    With `once`, return at a commit index that a leader has confirmed. Unavailable if the nodes respond for
+    `confirmation_wait_s` without leading there."""
+    loop = asyncio.get_running_loop()
     parts: Parts | None = None
     failures = 0
+    waited_s = 0.0
     while True:
-        address = addresses[turn % len(addresses)]
+        started_s = loop.time()
         try:
-            if parts is None:
-                log = await _describe(call, address)
-                push_bytes(
-                    names.history_name(log.history.timeline), history_format.encode(log.history), target
-                )
-                parts = Parts(target, log, closer)
-                parts.resume()
-                identity: list[object] = [log.history.cluster_id, str(log.history.timeline)]
-            last = parts.last
-            params = [*identity, last.index, last.chain, READ_BYTES_MAX, _WAIT_S]
-            commit, now_ns, data = await call(address, "log.read", params, _CALL_TIMEOUT_S)
-            frames = decode_run(data) if data else ()
-            parts.accept(frames)
+            parts = parts or await _resume(source, target, closer)
+            before = parts.last
+            lag = await _read(source, parts)
             if closer is not None:
-                await closer.wait(0 if once and commit == parts.last.index else _CLOSING_MAX)
+                await closer.wait(0 if once and not lag.entries else _CLOSING_MAX)
             failures = 0
         except (Unavailable, OutcomeUnknown, FileNotFoundError, FileExistsError):
             # The destination may have taken a part of the data, or another program has changed it. So look
             # again at what is there.
             failures += 1
-            turn += 1
+            source.move_to_next()
             parts = None
-            if failures >= _PATIENCE * len(addresses):
+            if failures >= _PATIENCE * len(source.addresses):
                 raise
             await asyncio.sleep(_AGAIN_S)
             continue
@@ -308,17 +307,56 @@ async def receive(
             raise Unavailable(
                 f"{target.location} could not be written: {error}", remedy="run it again"
             ) from error
-        behind = commit - parts.last.index
-        seconds = max(0, now_ns - frames[-1].header.time_ns) / 1e9 if behind and frames else 0.0
-        report(ReceiverLag(parts.last.index, behind, seconds, parts.name, parts.part_bytes))
-        if once and not behind:
-            return
-        if frames and target.append_interval_s:
+
+        is_at_end = once and not lag.entries
+        if is_at_end:
+            commit = await source.confirmed_commit(parts.history)
+            if commit is not None and lag.last_index >= commit:
+                report(lag)
+                return
+            if waited_s >= confirmation_wait_s:
+                raise Unavailable(
+                    f"received through {lag.last_index:,}, but no leader confirms that the log ends there",
+                    remedy=f"keep the nodes' data directories, and see {admin_command('status')}",
+                )
+        is_idle = parts.last == before
+        if is_idle or not source.has_leader:
+            await source.check_leader()
+        if is_idle and not source.has_leader and await source.move_to_node_with_leader():
+            parts = None  # That node may be on another timeline.
+        else:
+            report(lag if source.has_leader and not is_at_end else UnknownLag(lag.last_index))
+        if not is_idle and target.append_interval_s:
             await asyncio.sleep(target.append_interval_s)
+        if is_at_end:
+            waited_s += loop.time() - started_s
 
 
-async def _describe(call: Rpc, address: str) -> LogDescription:
-    match await call(address, "log.describe", [], _CALL_TIMEOUT_S):
+async def _resume(source: Source, target: Backend, closer: Closer | None) -> Parts:
+    """Store the history of the source's timeline, and find the end of that timeline in `target`."""
+    log = await _describe(source)
+    push_bytes(names.history_name(log.history.timeline), history_format.encode(log.history), target)
+    parts = Parts(target, log, closer)
+    parts.resume()
+    return parts
+
+
+async def _read(source: Source, parts: Parts) -> ReceiverLag:
+    """Request the next frames, and write them."""
+    history, last = parts.history, parts.last
+    commit, now_ns, data = await source.call(
+        "log.read", history.cluster_id, str(history.timeline), last.index, last.chain, READ_BYTES_MAX, _WAIT_S
+    )
+    frames = decode_run(data) if data else ()
+    parts.accept(frames)
+    behind = max(0, commit - parts.last.index)  # A follower may have less than the archive.
+    seconds = max(0, now_ns - frames[-1].header.time_ns) / 1e9 if behind and frames else 0.0
+    return ReceiverLag(parts.last.index, behind, seconds, parts.name, parts.part_bytes)
+
+
+async def _describe(source: Source) -> LogDescription:
+    address = source.address
+    match await source.call("log.describe"):
         case (bytes() as history, (int() as index, int() as term, int() as chain)):
             return LogDescription(history_format.decode(history, address), LogPoint(index, term, chain))
     raise NeumannError(f"{address} does not know log.describe", remedy="is it of an older release?")

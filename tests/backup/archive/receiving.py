@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from neumann.backends.directory import DirectoryBackend
-from neumann.backup.archive.receive import ReceiverLag, receive
+from neumann.backup.archive.receive import ReceiverLag, UnknownLag, receive
+from neumann.backup.archive.receive_source import Source
 from neumann.env.disk import RealDisk
 from neumann.env.net import RealNet
 
@@ -33,14 +34,14 @@ class Receiving:
             return await net.call(address, method, params, timeout_s)
 
         try:
-            await receive(ask, [self.address], self.target(), self.report)
+            await receive(Source(ask, [self.address]), self.target(), self.report)
         finally:
             await net.close()
 
     def target(self) -> Any:
         return DirectoryBackend(DISK, str(self.archive), b"12345678")
 
-    def report(self, lag: ReceiverLag) -> None:
+    def report(self, lag: ReceiverLag | UnknownLag) -> None:
         self.through = lag.last_index
 
     @contextlib.asynccontextmanager

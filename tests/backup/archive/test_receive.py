@@ -22,6 +22,7 @@ from neumann.backends.router import Backends
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
 from neumann.backup.archive.receive import Closer, LogDescription, Parts, receive
+from neumann.backup.archive.receive_source import Source
 from neumann.backup.archive.sources import source
 from neumann.backup.restore.path import survey
 from neumann.env.files import write_new
@@ -116,7 +117,7 @@ async def test_the_next_segment_is_received_while_one_is_closed(tmp_path: Path) 
         slow = SlowToClose(DISK, str(receiving.archive), b"87654321")
         closer, target = Closer(slow, io_thread), receiving.target()
         task = asyncio.create_task(
-            receive(net.call, [receiving.address], target, receiving.report, closer=closer)
+            receive(Source(net.call, [receiving.address]), target, receiving.report, closer=closer)
         )
         seal(node)
         await until(lambda: len(closer.waiting) == 1, "a segment is being closed")
@@ -232,10 +233,10 @@ async def test_to_another_host_and_to_a_store(
             for _ in range(2):
                 await write_rows(node, range(20))
                 target = places.backend(place)
-                await receive(net.call, [receiving.address], target, receiving.report, once=True)
+                await receive(Source(net.call, [receiving.address]), target, receiving.report, once=True)
                 assert receiving.through >= commit_of(node) - 1
                 seal(node)
-            await receive(net.call, [receiving.address], target, receiving.report, once=True)
+            await receive(Source(net.call, [receiving.address]), target, receiving.report, once=True)
             found = survey(places, source(places, wal_dir=place), bodies=True)
             assert not found.check.problems and found.check.ranges[0].last_index == receiving.through
             assert any(names.parse_segment(name) for name in target.list())
