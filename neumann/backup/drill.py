@@ -11,9 +11,9 @@ from neumann.backup.integrity import compare_rows
 from neumann.backup.restore.content import ContentSummary
 from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_plan
-from neumann.backup.restore.path import Survey
 from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import backup_target, planned_restore
+from neumann.backup.restore.survey import Survey
 from neumann.config import Config, NodeConfig
 from neumann.env.interfaces import Env
 from neumann.env.owner import absolute_path

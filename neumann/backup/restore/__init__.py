@@ -13,7 +13,8 @@ init_cluster.py   bootstraps a cluster from one node
 Planning, in which prepare.py calls plan.py, and that calls path.py:
 
 plan.py           `Request` and `Plan`; lists the source, and tries its snapshots until one is usable
-path.py           follows the log from a snapshot to the target; finds the restorable windows
+path.py           follows the log from a snapshot to the target
+survey.py         finds the restorable windows of all timelines
 bases.py          preselects backups by their names
 newest_backup.py  `latest` in a backups-only copy
 lost_end.py       refuses `latest` if the end of the log is known to be missing

@@ -12,29 +12,25 @@ stops short of its target.
     ArchiveGap      something between the snapshot and the target is missing, or the timeline's history
     Corrupt         a needed file is corrupt, empty or short before the target
     WrongHistory    files of two clusters, or two timelines that took writes at one time (timelines.py)
-
-`survey` finds what an archive can restore, with the same functions. So it promises exactly what a restore
-accepts (R14).
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from neumann.backup.archive import backups_only, timelines, writes
-from neumann.backup.archive.catalog import Catalog, LogPart, describe_gap, describe_lost_log, restore_points
+from neumann.backup.archive import timelines, writes
+from neumann.backup.archive.catalog import Catalog, LogPart, describe_gap, restore_points
 from neumann.backup.archive.contradiction import contradiction
-from neumann.backup.archive.log_check import LogCheck, check_log
+from neumann.backup.archive.log_check import check_log
 from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.archive.repairable import mark_repairable
-from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
-from neumann.backup.archive.timelines import Lineage, Position, Stretch
+from neumann.backup.archive.timelines import Position, Stretch
 from neumann.env.interfaces import Files
 from neumann.errors import (
     ArchiveGap,
@@ -43,7 +39,6 @@ from neumann.errors import (
     ColdObject,
     Corrupt,
     NeumannError,
-    NotFound,
     Unavailable,
     WrongHistory,
 )
@@ -53,9 +48,12 @@ from neumann.format.ids import Configuration, LogPoint, Timeline
 from neumann.format.limits import AUTOMATIC_LEVEL_MAX
 from neumann.format.manifest import Archiving, Manifest
 from neumann.format.times import time_text
-from neumann.progress import Progress
+from neumann.old_names import forwarded
 from neumann.storage.snapshot.publish import list_published, table_path
 from neumann.storage.wal.segment_file import End, SegmentScan
+
+if not TYPE_CHECKING:  # pickles of releases up to 0.10.0 look for `Survey` here
+    __getattr__ = partial(forwarded, __name__)
 
 TRUNCATION = "truncation"
 """In the `detail` of a refusal: describes the segment at which the log stops, if that has lost its end."""
@@ -178,29 +176,6 @@ class Window(NamedTuple):
         begin = time_text(self.first_time_ns) if self.first_time_ns else "the beginning"
         end = time_text(self.last_time_ns)
         return f"{begin} .. {end} (index {self.first_index} .. {self.last_index}, timeline {self.timeline})"
-
-
-class Survey(NamedTuple):
-    """What an archive can restore.
-
-    lineages       the lineage of each timeline, the highest one last
-    latest         the history that `latest` means, None if only an operator can decide
-    recoverable    the windows that can be restored, by timeline. One that has neither a log nor snapshots has
-                   an entry only if it is the latest
-    unreachable    why a restore to `latest` would be refused, unless `check` reports it already. It is an
-                   error only if the survey saw all snapshots
-    notes          snapshots that can't be used, and why
-    snapshots      the other ones
-    """
-
-    catalog: Catalog
-    check: LogCheck
-    lineages: list[Lineage]
-    latest: History | None
-    recoverable: dict[str, list[Window]]
-    unreachable: list[NeumannError]
-    notes: list[str]
-    snapshots: Sequence[Snapshot] = ()
 
 
 def choose_lineage(catalog: Catalog, target: Target, timeline: str, running: str) -> list[Stretch]:
@@ -551,8 +526,9 @@ def _add_segment(
     last_index = stretch.fork_index
     if stop.position is not None and stop.position[0] == reach.number:
         last_index = min(last_index, stop.position[1])
-    is_intact = scan.last.index <= last_index and (stop.time_ns is None or scan.last_time_ns <= stop.time_ns)
-    if is_intact and segment.first_index == reach.cursor.index + 1:
+    ends_in_time = stop.time_ns is None or scan.last_time_ns <= stop.time_ns
+    needs_all_frames = scan.last.index <= last_index and ends_in_time
+    if needs_all_frames and segment.first_index == reach.cursor.index + 1:
         if segment.previous != reach.cursor:
             reach.error = _discontinuity(segment, reach.cursor)
         else:
@@ -561,7 +537,7 @@ def _add_segment(
         _add_part(catalog, segment, last_index, stop, reach)
     ends_well = scan.end is End.SEALED or is_partial  # a later part may replace the end of a corrupt one
     needs_more = not reach.complete and reach.cursor.index < stretch.fork_index
-    if reach.error is None and needs_more and is_intact and not ends_well:
+    if reach.error is None and needs_more and needs_all_frames and not ends_well:
         _end_corrupt(scan, stop, reach)
     return True
 
@@ -683,118 +659,14 @@ def _find_next_frame(catalog: Catalog, stretches: Sequence[Stretch], reach: Reac
         reach.next_frame = (segment, later[0])
 
 
-def survey(
-    disk: Files,
-    source: Source,
-    *,
-    bodies: bool = False,
-    since_ns: int = 0,
-    running: str = "",
-    catalog: Catalog | None = None,
-    progress: Progress | None = None,
-) -> Survey:
-    """Read the headers of the whole log, and with `bodies` every byte of it that is newer than `since_ns`.
-
-    Windows leave out what is corrupt. `running` is the timeline of a cluster that runs. `catalog` is that of
-    the source, if there is one already.
-    """
-    catalog = catalog or Catalog(disk, source.wal_directory)
-    snapshots, notes = snapshots_in(disk, source.snapshot_directory)
-    for snapshot in snapshots:
-        catalog.add_history(snapshot.manifest.history)
-    log = check_log(catalog, bodies=bodies, since_ns=since_ns, progress=progress)
-    lost = _lost_log(source, catalog, snapshots)
-    own = {snapshot.manifest.history.timeline for snapshot in snapshots} | {
-        segment.timeline for segment in catalog.newest()
-    }
-    snapshots += empty_snapshots(catalog, snapshots, 1)
-    lineages, latest, refused = timelines.lineages_in(catalog), None, lost
-    if lineages:
-        try:
-            latest = timelines.lineage_of(catalog, LATEST, running).history
-            refused = refused or latest_refusal(catalog, snapshots, latest)
-        except NeumannError as error:
-            refused = refused or error
-    named = {error.message for error in log.problems}
-    unreachable = [refused] if refused is not None and refused.message not in named else []
-    by_timeline = all_windows(catalog, snapshots)
-    recoverable = {
-        str(lineage.timeline): by_timeline[lineage.timeline]
-        for lineage in lineages
-        if lineage.timeline in own or lineage.history == latest
-    }
-    return Survey(catalog, log, lineages, latest, recoverable, unreachable, notes, snapshots)
-
-
-def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -> NeumannError | None:
-    """The error if a cluster archived its log, and only its snapshots are here."""
-    archived = [snapshot.manifest.snapshot_id for snapshot in snapshots if snapshot.manifest.archiving.on]
-    expects_log = archived and not backups_only.is_on(catalog.names)
-    if not catalog.is_empty or (snapshots and not expects_log):
-        return None
-    what = describe_lost_log(source.wal_directory or "wal/", archived[-1] if archived else "")
-    return NotFound(what, remedy="is it mounted, and was it copied?")
-
-
 def windows(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> list[Window]:
     """What can be restored along this lineage, oldest first."""
     stretches = timelines.stretches(history)
-    spans = _spans(catalog, stretches, on_lineage(snapshots, stretches))
+    spans = windows_from(catalog, stretches, on_lineage(snapshots, stretches))
     return [window for window in spans if window.last_index]
 
 
-def oldest_with_log(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> Snapshot | None:
-    """The start of the oldest of the `windows` that has more than one state. Reads only the start of it."""
-    stretches = timelines.stretches(history)
-    for snapshot in sorted(on_lineage(snapshots, stretches), key=lambda one: one.position):
-        number, index = snapshot.position
-        if contradiction(catalog, snapshot.manifest) is None:
-            reach = follow_log(catalog, stretches, snapshot, Stop((number, index + 1)), bodies=False)
-            if reach.cursor.index > index:
-                return snapshot
-    return None
-
-
-def all_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timeline, list[Window]]:
-    """The `windows` of every timeline. Each takes over those that begin before its parent did, so the log of
-    a long lineage is not followed again for each of its timelines."""
-    own: defaultdict[Timeline, list[Snapshot]] = defaultdict(list)
-    for snapshot in snapshots:
-        own[snapshot.manifest.history.timeline].append(snapshot)
-    found: dict[Timeline, list[Window]] = {}
-    for history in sorted(catalog.histories.values(), key=lambda one: len(one.records)):
-        stretches = [Stretch(history, history.base, timelines.NO_FORK)]
-        inherited: list[Window] = []
-        if len(history.records) > 1:
-            parent = catalog.histories[history.records[-2].timeline]
-            stretches.insert(0, Stretch(parent, parent.base, history.records[-1].fork_index))
-            inherited = [one for one in found[parent.timeline] if one.first_index < stretches[0].base.index]
-        bases = [
-            snapshot._replace(position=(number, snapshot.manifest.point.index))
-            for number, stretch in enumerate(stretches)
-            for snapshot in own[stretch.timeline]
-            if stretch.base.index <= snapshot.manifest.point.index <= stretch.fork_index
-        ]
-        found[history.timeline] = _continue_windows(catalog, stretches, bases, inherited)
-    return {timeline: [one for one in spans if one.last_index] for timeline, spans in found.items()}
-
-
-def _continue_windows(
-    catalog: Catalog, stretches: list[Stretch], bases: list[Snapshot], inherited: list[Window]
-) -> list[Window]:
-    """Add the windows on these stretches to those that begin before them. The last may reach into them."""
-    first = stretches[0]
-    if not inherited or inherited[-1].timeline != str(first.timeline):
-        return inherited + _spans(catalog, stretches, bases)
-    *closed, reaching = inherited
-    state = _empty(first.history, 1)._replace(time_ns=first.history.records[-1].fork_time_ns)
-    at_fork = Snapshot(state, "", "the state at the fork", (0, first.base.index))
-    continued, *later = _spans(catalog, stretches, [at_fork, *bases])
-    joined = continued._replace(first_index=reaching.first_index, first_time_ns=reaching.first_time_ns)
-    return [*closed, joined, *later]
-
-
-def _spans(catalog: Catalog, stretches: list[Stretch], bases: list[Snapshot]) -> list[Window]:
+def windows_from(catalog: Catalog, stretches: list[Stretch], bases: list[Snapshot]) -> list[Window]:
     """The windows that begin at these snapshots, including one that has only the empty initial state."""
     spans: list[tuple[Window, Position]] = []
     for snapshot in sorted(bases, key=lambda s: s.position):
@@ -849,7 +721,7 @@ def empty_snapshots(catalog: Catalog, snapshots: Sequence[Snapshot], block_bytes
     roots = {h.records[0]: h.cluster_id for h in catalog.histories.values() if h.records[0].base_index == 0}
     archived = {h.records[0] for h in catalog.histories.values() if _begins_at_root(catalog, h)}
     return [
-        Snapshot(_empty(History(cluster_id, (first,)), block_bytes), "", "the empty initial state")
+        Snapshot(empty_state(History(cluster_id, (first,)), block_bytes), "", "the empty initial state")
         for first, cluster_id in roots.items()
         if not snapshots or first in archived
     ]
@@ -870,7 +742,7 @@ def _begins_at_root(catalog: Catalog, history: History) -> bool:
     return has_no_earlier_entry and history.base.index + 1 in catalog.first_indexes(history.timeline)[:1]
 
 
-def _empty(history: History, block_bytes: int) -> Manifest:
+def empty_state(history: History, block_bytes: int) -> Manifest:
     """The state before the first entry. Its members don't matter: a restore replaces them. Only the
     markers in the log may raise its feature level."""
     level = AUTOMATIC_LEVEL_MAX

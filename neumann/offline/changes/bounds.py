@@ -11,9 +11,10 @@ from functools import cached_property
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import Target, TargetKind, datetime_text, is_time, parse_target
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore.path import CutPoint, Snapshot, empty_snapshots, oldest_with_log, snapshots_in
+from neumann.backup.restore.path import CutPoint, Snapshot, empty_snapshots, snapshots_in
 from neumann.backup.restore.plan import Plan, Request
 from neumann.backup.restore.prepare import planned
+from neumann.backup.restore.survey import oldest_with_log
 from neumann.env.interfaces import Env
 from neumann.errors import BadInput, BeyondArchive, WrongHistory
 from neumann.format.history import History

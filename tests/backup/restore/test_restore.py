@@ -17,7 +17,7 @@ from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore import replay
 from neumann.backup.restore.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
-from neumann.backup.restore.path import survey
+from neumann.backup.restore.survey import survey
 from neumann.cli.restore import plan_json, plan_lines
 from neumann.env.disk import RealDisk
 from neumann.errors import (

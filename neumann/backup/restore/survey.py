@@ -1,0 +1,165 @@
+"""Finds everything that an archive can restore, on all of its timelines. Changes nothing.
+
+It follows the log with the functions of path.py, so it promises exactly what a restore accepts (R14).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from neumann.backup.archive import backups_only, timelines
+from neumann.backup.archive.catalog import Catalog, describe_lost_log
+from neumann.backup.archive.contradiction import contradiction
+from neumann.backup.archive.log_check import LogCheck, check_log
+from neumann.backup.archive.sources import Source
+from neumann.backup.archive.targets import LATEST
+from neumann.backup.archive.timelines import Lineage, Stretch
+from neumann.backup.restore.path import (
+    Snapshot,
+    Stop,
+    Window,
+    empty_snapshots,
+    empty_state,
+    follow_log,
+    latest_refusal,
+    on_lineage,
+    snapshots_in,
+    windows_from,
+)
+from neumann.env.interfaces import Files
+from neumann.errors import (
+    NeumannError,
+    NotFound,
+)
+from neumann.format.history import History
+from neumann.format.ids import Timeline
+from neumann.progress import Progress
+
+
+class Survey(NamedTuple):
+    """What an archive can restore.
+
+    lineages       the lineage of each timeline, the highest one last
+    latest         the history that `latest` means, None if only an operator can decide
+    recoverable    the windows that can be restored, by timeline. One that has neither a log nor snapshots has
+                   an entry only if it is the latest
+    unreachable    why a restore to `latest` would be refused, unless `check` reports it already. It is an
+                   error only if the survey saw all snapshots
+    notes          snapshots that can't be used, and why
+    snapshots      the other ones
+    """
+
+    catalog: Catalog
+    check: LogCheck
+    lineages: list[Lineage]
+    latest: History | None
+    recoverable: dict[str, list[Window]]
+    unreachable: list[NeumannError]
+    notes: list[str]
+    snapshots: Sequence[Snapshot] = ()
+
+
+def survey(
+    disk: Files,
+    source: Source,
+    *,
+    bodies: bool = False,
+    since_ns: int = 0,
+    running: str = "",
+    catalog: Catalog | None = None,
+    progress: Progress | None = None,
+) -> Survey:
+    """Read the headers of the whole log, and with `bodies` every byte of it that is newer than `since_ns`.
+
+    Windows leave out what is corrupt. `running` is the timeline of a cluster that runs. `catalog` is that of
+    the source, if there is one already.
+    """
+    catalog = catalog or Catalog(disk, source.wal_directory)
+    snapshots, notes = snapshots_in(disk, source.snapshot_directory)
+    for snapshot in snapshots:
+        catalog.add_history(snapshot.manifest.history)
+    log = check_log(catalog, bodies=bodies, since_ns=since_ns, progress=progress)
+    lost = _lost_log(source, catalog, snapshots)
+    own = {snapshot.manifest.history.timeline for snapshot in snapshots} | {
+        segment.timeline for segment in catalog.newest()
+    }
+    snapshots += empty_snapshots(catalog, snapshots, 1)
+    lineages, latest, refused = timelines.lineages_in(catalog), None, lost
+    if lineages:
+        try:
+            latest = timelines.lineage_of(catalog, LATEST, running).history
+            refused = refused or latest_refusal(catalog, snapshots, latest)
+        except NeumannError as error:
+            refused = refused or error
+    named = {error.message for error in log.problems}
+    unreachable = [refused] if refused is not None and refused.message not in named else []
+    by_timeline = all_windows(catalog, snapshots)
+    recoverable = {
+        str(lineage.timeline): by_timeline[lineage.timeline]
+        for lineage in lineages
+        if lineage.timeline in own or lineage.history == latest
+    }
+    return Survey(catalog, log, lineages, latest, recoverable, unreachable, notes, snapshots)
+
+
+def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -> NeumannError | None:
+    """The error if a cluster archived its log, and only its snapshots are here."""
+    archived = [snapshot.manifest.snapshot_id for snapshot in snapshots if snapshot.manifest.archiving.on]
+    expects_log = archived and not backups_only.is_on(catalog.names)
+    if not catalog.is_empty or (snapshots and not expects_log):
+        return None
+    what = describe_lost_log(source.wal_directory or "wal/", archived[-1] if archived else "")
+    return NotFound(what, remedy="is it mounted, and was it copied?")
+
+
+def oldest_with_log(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> Snapshot | None:
+    """The start of the oldest of the `windows` that has more than one state. Reads only the start of it."""
+    stretches = timelines.stretches(history)
+    for snapshot in sorted(on_lineage(snapshots, stretches), key=lambda one: one.position):
+        number, index = snapshot.position
+        if contradiction(catalog, snapshot.manifest) is None:
+            reach = follow_log(catalog, stretches, snapshot, Stop((number, index + 1)), bodies=False)
+            if reach.cursor.index > index:
+                return snapshot
+    return None
+
+
+def all_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timeline, list[Window]]:
+    """The `windows` of every timeline. Each takes over those that begin before its parent did, so the log of
+    a long lineage is not followed again for each of its timelines."""
+    own: defaultdict[Timeline, list[Snapshot]] = defaultdict(list)
+    for snapshot in snapshots:
+        own[snapshot.manifest.history.timeline].append(snapshot)
+    found: dict[Timeline, list[Window]] = {}
+    for history in sorted(catalog.histories.values(), key=lambda one: len(one.records)):
+        stretches = [Stretch(history, history.base, timelines.NO_FORK)]
+        inherited: list[Window] = []
+        if len(history.records) > 1:
+            parent = catalog.histories[history.records[-2].timeline]
+            stretches.insert(0, Stretch(parent, parent.base, history.records[-1].fork_index))
+            inherited = [one for one in found[parent.timeline] if one.first_index < stretches[0].base.index]
+        bases = [
+            snapshot._replace(position=(number, snapshot.manifest.point.index))
+            for number, stretch in enumerate(stretches)
+            for snapshot in own[stretch.timeline]
+            if stretch.base.index <= snapshot.manifest.point.index <= stretch.fork_index
+        ]
+        found[history.timeline] = _continue_windows(catalog, stretches, bases, inherited)
+    return {timeline: [one for one in spans if one.last_index] for timeline, spans in found.items()}
+
+
+def _continue_windows(
+    catalog: Catalog, stretches: list[Stretch], bases: list[Snapshot], inherited: list[Window]
+) -> list[Window]:
+    """Add the windows on these stretches to those that begin before them. The last may reach into them."""
+    first = stretches[0]
+    if not inherited or inherited[-1].timeline != str(first.timeline):
+        return inherited + windows_from(catalog, stretches, bases)
+    *closed, reaching = inherited
+    state = empty_state(first.history, 1)._replace(time_ns=first.history.records[-1].fork_time_ns)
+    at_fork = Snapshot(state, "", "the state at the fork", (0, first.base.index))
+    continued, *later = windows_from(catalog, stretches, [at_fork, *bases])
+    joined = continued._replace(first_index=reaching.first_index, first_time_ns=reaching.first_time_ns)
+    return [*closed, joined, *later]
