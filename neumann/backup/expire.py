@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.files.check_records import remove_checks
 from neumann.backup.files.expired import note_expired
 from neumann.backup.files.extent import forget_log
@@ -82,14 +83,14 @@ def expire(
     clock: Callable[[], int],
     *,
     confirm: bool,
-    running: str = "",
+    running: Running = NOT_RUNNING,
     progress: Progress | None = None,
     use_cache: bool = False,
     makes_space: bool = True,
 ) -> Expiry:
     """Apply the retention policy, or without `confirm` report what that would do.
 
-    `running` is the timeline of the running cluster, if it is known. `progress` counts deleted files.
+    `progress` counts deleted files.
     `use_cache`: see inventory_cache.py. Without `makes_space`, a full repository deletes no backup early.
     Raises DiskFull if the records do not fit.
     """

@@ -7,8 +7,9 @@ from typing import NamedTuple
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.expire import delete_backup, fits, mark
-from neumann.backup.files.header_cache import open_log
+from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.latest_backup import Latest, latest_backup
 from neumann.backup.files.repository import PIN, Backup, RepositoryFiles
 from neumann.backup.restore.path import Snapshot, Window, empty_snapshots
@@ -37,7 +38,9 @@ class DeletedBackup(NamedTuple):
     overridden: tuple[str, ...]
 
 
-def pin(repository: RepositoryFiles, wanted: str, until_ns: int | None = None, running: str = "") -> Pin:
+def pin(
+    repository: RepositoryFiles, wanted: str, until_ns: int | None = None, running: Running = NOT_RUNNING
+) -> Pin:
     """Keep the backup with this id or name regardless of its age. This replaces an earlier pin."""
     backup = _find(repository, wanted, running)
     write_pin(repository, backup.id, FOREVER_NS if until_ns is None else until_ns)
@@ -53,7 +56,7 @@ def write_pin(repository: RepositoryFiles, backup_id: str, until_ns: int) -> Non
     repository.write_record(PIN, backup_id, {"until": until})
 
 
-def unpin(repository: RepositoryFiles, wanted: str, running: str = "") -> str:
+def unpin(repository: RepositoryFiles, wanted: str, running: Running = NOT_RUNNING) -> str:
     """Let retention apply to the backup again, and return its id."""
     backup = _find(repository, wanted, running)
     repository.remove_record(PIN, backup.id)
@@ -61,7 +64,12 @@ def unpin(repository: RepositoryFiles, wanted: str, running: str = "") -> str:
 
 
 def delete(
-    repository: RepositoryFiles, wanted: str, now_ns: int, *, force: bool = False, running: str = ""
+    repository: RepositoryFiles,
+    wanted: str,
+    now_ns: int,
+    *,
+    force: bool = False,
+    running: Running = NOT_RUNNING,
 ) -> DeletedBackup:
     """Delete the backup with this id or name. Shared table files and the log are left to `expire`.
 
@@ -71,10 +79,15 @@ def delete(
     a pin would choose.
     """
     backup = repository.find(wanted)
-    if wanted == "latest":
-        _refuse_ambiguous(backup, _latest(repository, running))
-    catalog = open_log(repository)
-    reasons = _refusals(repository, inventory.take(repository, running, catalog), catalog, backup, now_ns)
+    backups = repository.backups()
+    catalog = with_histories(open_log(repository), backups)
+    reasons: dict[str, str] = {}
+    # In a dispute, either the repository's `latest` or the node's timeline may be production.
+    for assumed in (NOT_RUNNING, Running(running.timeline)) if running.is_disputed(catalog) else (running,):
+        if wanted == "latest":
+            _refuse_ambiguous(backup, _latest(repository, assumed))
+        stored = inventory.take(repository, assumed, catalog, backups)
+        reasons |= _refusals(repository, stored, catalog, backup, now_ns)
     if reasons and not force:
         options = repository_options(repository.location, repository.key_file)
         raise RefusedByState(
@@ -92,7 +105,7 @@ def delete(
 
 def _refuse_ambiguous(newest: Backup, latest: Latest) -> None:
     remedy = "name the backup to delete by its id"
-    if latest.conflict:
+    if latest.is_conflict:
         raise BadInput("`latest` is ambiguous, because timelines conflict", remedy=remedy)
     if latest.backup.id != newest.id:
         raise BadInput(
@@ -102,16 +115,16 @@ def _refuse_ambiguous(newest: Backup, latest: Latest) -> None:
         )
 
 
-def _find(repository: RepositoryFiles, wanted: str, running: str) -> Backup:
+def _find(repository: RepositoryFiles, wanted: str, running: Running) -> Backup:
     if wanted != "latest":
         return repository.find(wanted)
-    backup, conflict = _latest(repository, running)
-    if conflict:
-        _log.warning("%s", conflict)
-    return backup
+    latest = _latest(repository, running)
+    for warning in latest.warnings:
+        _log.warning("%s", warning)
+    return latest.backup
 
 
-def _latest(repository: RepositoryFiles, running: str) -> Latest:
+def _latest(repository: RepositoryFiles, running: Running) -> Latest:
     def warn(error: Exception) -> None:
         _log.warning("the newest backup may not be on the timeline of `latest`: %s", error)
 

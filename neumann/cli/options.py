@@ -28,11 +28,11 @@ from neumann.errors import BadInput, ConfigError, Corrupt, NeumannError, Unavail
 from neumann.format.names import Paths
 
 if TYPE_CHECKING:
+    from neumann.backup.archive.running import Running
     from neumann.backup.archive.sources import Source
     from neumann.backup.archive.targets import Target
     from neumann.backup.files.repository import RepositoryFiles
     from neumann.backup.restore.coverage import ClusterView
-    from neumann.format.status import StatusView
 
 _QUERY_TIMEOUT_S = 3.0
 _UNKNOWN_TIMELINE = "the timeline of the running cluster is unknown"
@@ -218,41 +218,17 @@ def query_cluster(call: Call, timeout_s: float = _QUERY_TIMEOUT_S) -> ClusterVie
     The default timeout suits a command that can do without the node, as in a disaster."""
     from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, archived_on_disk, cluster_in
 
-    try:
-        status = _query_status(call, timeout_s)
-        return NO_CLUSTER if status is None else cluster_in(status)
-    except NeumannError as error:
-        failure = error
-    stored = archived_on_disk(RealDisk(), Paths(call.config.node.data_dir)) if call.config else None
-    return ClusterView(stored, is_running=False, failure=failure)
-
-
-def serving_cluster(call: Call) -> ClusterView:
-    """The configured node's cluster if it is known to serve, for a command that needs no node. A node without
-    a leader may have missed a restore, so the repository alone then decides what `latest` means."""
-    from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, archived_in
-    from neumann.cli.http_client import is_unanswered
-
-    try:
-        status = _query_status(call, _QUERY_TIMEOUT_S)
-    except NeumannError as error:
-        if is_unanswered(error) or not isinstance(error, Unavailable):  # A node is there.
-            call.note(f"{_UNKNOWN_TIMELINE}: {error}")
-        return NO_CLUSTER
-    if status is None or not status.is_serving:
-        return NO_CLUSTER
-    return ClusterView(archived_in(status), is_running=True)
-
-
-def _query_status(call: Call, timeout_s: float) -> StatusView | None:
-    """The status of the configured node, or None if no node is configured."""
     if call.admin is None and call.config is None and call.node_dir is None:
-        return None
-    return replace(call, timeout_s=min(call.timeout_s, timeout_s)).status()
+        return NO_CLUSTER
+    try:
+        return cluster_in(replace(call, timeout_s=min(call.timeout_s, timeout_s)).status())
+    except NeumannError as error:
+        stored = archived_on_disk(RealDisk(), Paths(call.config.node.data_dir)) if call.config else None
+        return ClusterView(stored, failure=error)
 
 
-def running_timeline(call: Call, *, is_guard: bool = False) -> str:
-    """The timeline of the running cluster, or "". Warns if a node is there and does not report it.
+def running_timeline(call: Call, *, is_guard: bool = False) -> Running:
+    """The timeline of the configured node, if that runs. Warns if a node is there and does not report it.
 
     With `is_guard`, it protects the cluster's backups from this command. A slow node then gets the whole
     --timeout, after which the command fails."""
@@ -267,7 +243,7 @@ def running_timeline(call: Call, *, is_guard: bool = False) -> str:
                 remedy="give a longer --timeout, or name another node with --admin",
             ) from failure
         call.note(f"{_UNKNOWN_TIMELINE}: {failure}")
-    return cluster.timeline
+    return cluster.running
 
 
 # --- a node --------------------------------------------------------------------------------------

@@ -37,7 +37,7 @@ def with_segments(root, count):
 
 def list_backups(repository):
     seen = survey(repository.files, repository.source, catalog=open_log(repository))
-    inventory.take(repository, "", seen.catalog)
+    inventory.take(repository, catalog=seen.catalog)
     return survey_json(seen, seen.check.problems)
 
 

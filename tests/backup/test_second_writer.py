@@ -12,6 +12,7 @@ import pytest
 
 from neumann import Repository
 from neumann.backup import admission
+from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire
@@ -45,7 +46,7 @@ def restored_rows(months, *target, **more):
     return rows_in(RealDisk(), wanted.destination.root)
 
 
-def expire_twice(months, running=""):
+def expire_twice(months, running=NOT_RUNNING):
     for now_ns in (T0, T0 + DAY):
         done = expire(months.repository(), KEEP, lambda at=now_ns: at, confirm=True, running=running)
     return done
@@ -208,10 +209,10 @@ def test_retiring_a_staging_timeline_restores_latest(staged, tmp_path, productio
 def test_retiring_a_staging_timeline_resumes_retention(staged):
     months, staging = staged
     own, other = (str(one.manifest.history.timeline) for one in (months.cluster, staging))
-    assert other in expire_twice(months, own).held
+    assert other in expire_twice(months, Running(own)).held
     retire.retire(months.repository(), [other], T0)
     before = files_in(months.path)
-    assert expire_twice(months, other).held and files_in(months.path) == before
+    assert expire_twice(months, Running(other)).held and files_in(months.path) == before
     assert expire_twice(months).deleted and restored_rows(months) == months.cluster.rows
     months.pass_days(3)
     expire_twice(months)

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.running import Running
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.repository import Backup, RepositoryFiles, complete_on
 from neumann.errors import NeumannError
@@ -14,16 +15,17 @@ from neumann.remedy import admin_command, repository_options
 
 
 class Latest(NamedTuple):
-    """The backup. If timelines conflict, `conflict` is a warning that names them and explains the choice."""
+    """The backup, and whether timelines conflict. The `warnings` explain a choice that may be unexpected."""
 
     backup: Backup
-    conflict: str = ""
+    warnings: tuple[str, ...] = ()
+    is_conflict: bool = False
 
 
 def latest_backup(
     repository: RepositoryFiles,
     backups: list[Backup],
-    running: str,
+    running: Running,
     on_unreadable_log: Callable[[Exception], None],
     catalog: Catalog | None = None,
 ) -> Latest:
@@ -33,21 +35,23 @@ def latest_backup(
     In a conflict that no `running` cluster decides, no side counts as abandoned. Time then orders the
     backups, because a restore makes the indexes jump: a rehearsal's backup would stay the newest forever."""
     try:
-        sides = timelines.latest_sides(catalog or with_histories(open_log(repository), backups), running)
+        catalog = catalog or with_histories(open_log(repository), backups)
+        sides = timelines.latest_sides(catalog, running.checked_timeline(catalog))
+        warnings = running.warnings(catalog, sides[0]) if len(sides) == 1 else []
     except (NeumannError, OSError) as error:
         on_unreadable_log(error)
-        sides = []
+        sides, warnings = [], []
     is_conflict = len(sides) > 1
     if is_conflict:
         backups = sorted(backups, key=lambda backup: backup.published.time_ns, reverse=True)
     own = {backup.id for side in sides for backup in complete_on(side, backups)}
     chosen = repository.find("latest", sorted(backups, key=lambda backup: backup.id not in own))
     if not is_conflict:
-        return Latest(chosen)
+        return Latest(chosen, tuple(warnings))
     named = " and ".join(str(side.timeline) for side in sides)
     listing = admin_command("backup-list", *repository_options(repository.location, repository.key_file))
-    return Latest(
-        chosen,
+    warning = (
         f"the timelines {named} conflict, so `latest` means the most recent backup of any side, {chosen.id}; "
-        f"to see how to end the conflict, run {listing}",
+        f"to see how to end the conflict, run {listing}"
     )
+    return Latest(chosen, (warning,), is_conflict=True)

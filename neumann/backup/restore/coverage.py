@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.ownership import require_own
+from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.sources import Source
 from neumann.backup.restore.path import Window, empty_snapshots, snapshots_in, windows
 from neumann.env.interfaces import Disk, Files
@@ -37,19 +38,21 @@ class ClusterView(NamedTuple):
     """What could be learned about the cluster. `failure` is why its node did not report a status."""
 
     archived: Archived | None
-    is_running: bool
+    running: Running = NOT_RUNNING
     failure: NeumannError | None = None
     is_caught_up: bool = False
-    """Whether it has archived every write."""
+    """Whether it is known to have archived every write."""
+    repositories: frozenset[str] = frozenset()
+    """The locations that it is configured with. Any other repository may be a copy that lags behind."""
 
     def has_all(self, index: int) -> bool:
         """Whether a restore up to this index lacks no write of the cluster."""
         return self.is_caught_up and self.archived is not None and self.archived.through <= index
 
     @property
-    def timeline(self) -> str:
-        """The timeline of a running cluster, else ""."""
-        return self.archived.timeline if self.archived is not None and self.is_running else ""
+    def is_running(self) -> bool:
+        """Whether a member has reported its status, with or without a leader."""
+        return self.running != NOT_RUNNING
 
     @property
     def refusal(self) -> NeumannError | None:
@@ -57,7 +60,7 @@ class ClusterView(NamedTuple):
         return None if isinstance(self.failure, Unavailable) else self.failure
 
 
-NO_CLUSTER = ClusterView(None, is_running=False)
+NO_CLUSTER = ClusterView(None)
 
 
 def archived_in(status: StatusView) -> Archived:
@@ -75,7 +78,13 @@ def cluster_in(status: StatusView) -> ClusterView:
     archived, leader = archived_in(status), status.leader
     is_archiving = status.cluster is not None and status.cluster.is_archiving
     is_caught_up = is_archiving and leader is not None and leader.lag_entries == 0
-    return ClusterView(archived, is_running=True, is_caught_up=is_caught_up)
+    reported = leader.protect if leader is not None else None, (status.backup_settings or {}).get("repo")
+    return ClusterView(
+        archived,
+        Running(archived.timeline, status.is_serving),
+        is_caught_up=is_caught_up,
+        repositories=frozenset(filter(None, reported)),
+    )
 
 
 def archived_on_disk(disk: Disk, paths: Paths) -> Archived | None:

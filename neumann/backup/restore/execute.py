@@ -309,7 +309,7 @@ def _reason(plan: RestorePlan) -> str:
     request = plan.request
     if request.target.kind is not TargetKind.LATEST or plan.destination.as_new_cluster:
         return f"restored to {request.target.text}"
-    if request.timeline or request.running:
+    if request.chosen_timeline:
         return history_format.LATEST_OF_TIMELINE
     return history_format.LATEST_IF_MISSING if request.is_automatic else history_format.LATEST_BY_OPERATOR
 

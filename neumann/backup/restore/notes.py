@@ -8,6 +8,7 @@ from itertools import pairwise
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog, describe_lost_log
+from neumann.backup.archive.running import Running
 from neumann.backup.archive.targets import TargetKind
 from neumann.backup.archive.writes import Span, Writes, writes_in
 from neumann.backup.restore.path import RecoveryPath
@@ -17,15 +18,19 @@ from neumann.errors import (
 )
 from neumann.format.times import time_text
 
+WARNING = "warning: "
+"""Begins a note that even a quiet command prints."""
 
-def notes_on_path(catalog: Catalog, path: RecoveryPath, *, follows_running: bool) -> list[str]:
-    """`follows_running`: the timeline was chosen because a running cluster is on it."""
+
+def notes_on_path(catalog: Catalog, path: RecoveryPath, running: Running) -> list[str]:
+    """`running` is NOT_RUNNING if the operator has named the timeline."""
     notes = [f"not used: {error.message}" for error in path.rejected]
     notes += catalog.unused_tail + _notes_on_tail(catalog, path) + _notes_on_restores(catalog, path)
     if path.note:
         notes.append(path.note)
-    if follows_running:
+    if running.is_serving:
         notes += _notes_on_running(catalog, path)
+    notes += [WARNING + text for text in running.warnings(catalog, path.cut.history, path.target)]
     return notes + [str(problem.error) for problem in catalog.problems]
 
 
@@ -95,4 +100,4 @@ def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
 
 def warnings_in(notes: Iterable[str]) -> list[str]:
     """The notes that even a quiet command prints."""
-    return [note for note in notes if note.startswith("warning: ")]
+    return [note for note in notes if note.startswith(WARNING)]

@@ -20,6 +20,7 @@ from neumann.backup.archive import backups_only, claim, sources, timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.compressed import MISSING_LOG, compressed_error, compressed_files
 from neumann.backup.archive.reader import KnownSegment
+from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.files.lost_timelines import LostTimeline
 from neumann.backup.restore import lost_end, newest_backup
@@ -74,14 +75,18 @@ class Request:
     without: str = ""
     """The id of a snapshot that must not serve as the base."""
     timeline: str = ""
-    running: str = ""
-    """The timeline of a running cluster, as it reports it."""
+    running: Running = NOT_RUNNING
     block_bytes: int = 32 * 1024
     """The block size of table files, if the log is replayed from its first entry."""
     jobs: int = 0
     """The number of files that are fetched at the same time; 0 leaves that to the backend."""
     is_automatic: bool = False
     """Whether `restore_if_missing` asks for `latest`, and not an operator."""
+
+    @property
+    def chosen_timeline(self) -> str:
+        """The timeline that the operator or a serving cluster has chosen, or "" if the repository decides."""
+        return self.timeline or self.running.serving_timeline
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +183,7 @@ class PathFinder:
         choice = self._avoid_suspects(request, archive, check, choice)
         catalog, path = archive.catalog, choice.path
         notes = choice.notes + _check_target(request, archive, choice)
-        notes += notes_on_path(catalog, path, follows_running=bool(request.running and not request.timeline))
+        notes += notes_on_path(catalog, path, NOT_RUNNING if request.timeline else request.running)
         is_first_attempt = lost is None
         if lost is None:
             evidence, lost = self._read_evidence(request, archive, path)
@@ -326,7 +331,7 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
     while True:
         bases = snapshots + empty_snapshots(catalog, snapshots, request.block_bytes)
         try:
-            lineage = choose_lineage(catalog, target, request.timeline, request.running)
+            lineage = choose_lineage(catalog, target, request.timeline, request.running.serving_timeline)
             path = path_between_runs(catalog, bases, target, lineage)
             path = path or find_path(catalog, bases, target, lineage)
         except NeumannError as refusal:
@@ -371,7 +376,7 @@ def _check_target(request: Request, archive: Archive, choice: Choice) -> list[st
     if request.target.kind is TargetKind.TIME:
         refuse_unreliable_time(catalog, path)
     if _means_newest_backup(request, catalog):
-        is_named = bool(request.timeline or request.running)
+        is_named = bool(request.chosen_timeline)
         newest_backup.require_newest(catalog, archive.backups, path, is_timeline_named=is_named)
         return [newest_backup.describe(path)]
     if catalog.is_empty and not archive.is_unused:

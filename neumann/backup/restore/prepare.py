@@ -91,7 +91,8 @@ def planned_restore(
     an automatic restore, the end of the block renews the repository's header cache. With `make_latest`, the
     command in a remedy has that flag, as it always does for an automatic restore.
     """
-    request = replace(request, running=request.running or cluster.timeline)
+    if cluster.is_running:
+        request = replace(request, running=cluster.running)
     resolved = _resolve(repository, request, None)
     finder = _path_finder(env, resolved, repository, verify_base if dry_run else destination.check_base)
     make_latest = make_latest or request.is_automatic
@@ -193,7 +194,7 @@ def _offering_the_rest(
             "--wal-dir": request.wal_dir,
             "--snapshot-dir": request.snapshot_dir,
             "--include-tail": request.include_tail,
-            "--timeline": request.timeline or request.running,
+            "--timeline": request.chosen_timeline,
             "--data-dir": destination.data_dir,
             "--node-id": destination.node_id,
             "--advertise": destination.address if destination.peers else "",

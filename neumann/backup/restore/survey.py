@@ -13,6 +13,7 @@ from neumann.backup.archive import backups_only, timelines
 from neumann.backup.archive.catalog import Catalog, describe_lost_log
 from neumann.backup.archive.contradiction import contradiction
 from neumann.backup.archive.log_check import LogCheck, check_log
+from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.archive.timelines import Lineage, Stretch
@@ -67,14 +68,13 @@ def survey(
     *,
     bodies: bool = False,
     since_ns: int = 0,
-    running: str = "",
+    running: Running = NOT_RUNNING,
     catalog: Catalog | None = None,
     progress: Progress | None = None,
 ) -> Survey:
     """Read the headers of the whole log, and with `bodies` every byte of it that is newer than `since_ns`.
 
-    Windows leave out what is corrupt. `running` is the timeline of a cluster that runs. `catalog` is that of
-    the source, if there is one already.
+    Windows leave out what is corrupt. `catalog` is that of the source, if there is one already.
     """
     catalog = catalog or Catalog(disk, source.wal_directory)
     snapshots, notes = snapshots_in(disk, source.snapshot_directory)
@@ -89,7 +89,7 @@ def survey(
     lineages, latest, refused = timelines.lineages_in(catalog), None, lost
     if lineages:
         try:
-            latest = timelines.lineage_of(catalog, LATEST, running).history
+            latest = timelines.lineage_of(catalog, LATEST, running.checked_timeline(catalog)).history
             refused = refused or latest_refusal(catalog, snapshots, latest)
         except NeumannError as error:
             refused = refused or error

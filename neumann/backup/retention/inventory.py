@@ -14,6 +14,7 @@ from typing import NamedTuple
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import NO_END, Catalog
 from neumann.backup.archive.contradiction import contradiction
+from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.targets import LATEST, parse_time
 from neumann.backup.archive.writes import last_time_ns
 from neumann.backup.files.backup_records import BackupRecords
@@ -36,7 +37,7 @@ from neumann.errors import ColdObject, NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.history import HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
-from neumann.remedy import repository_options
+from neumann.remedy import admin_command, repository_options
 
 FOREVER_NS = 1 << 64
 
@@ -55,12 +56,12 @@ class Inventory(NamedTuple):
 
 def take(
     repository: RepositoryFiles,
-    running: str = "",
+    running: Running = NOT_RUNNING,
     catalog: Catalog | None = None,
     backups: list[Backup] | None = None,
     checks: list[Check] | None = None,
 ) -> Inventory:
-    """Take the inventory. `running` is the timeline of the running cluster, or "" if that is unknown.
+    """Take the inventory.
 
     Raises NotFound for an empty repository, and WrongHistory if it has files of two clusters.
     """
@@ -78,7 +79,8 @@ def take(
     if not by_timeline:
         raise NotFound(f"{repository.location} has no backup and no log", remedy="check the location")
     known = {str(timeline): timeline for timeline, item in by_timeline.items() if not item.ended}
-    own = known.get(running) or _latest(catalog) or (list(known.values()) or list(by_timeline))[-1]
+    highest = (list(known.values()) or list(by_timeline))[-1]
+    own = known.get(running.checked_timeline(catalog)) or _latest(catalog) or highest
     foreign = {
         backup.id: error
         for backup in backups
@@ -91,8 +93,6 @@ def take(
         one.id: records.verdict(one, contradiction=foreign[one.id].message if one.id in foreign else "")
         for one in backups
     }
-    # A cluster whose timeline is retired must not expire the backups of the one that owns the repository.
-    retired = f"the running timeline {running} is retired" if running in map(str, catalog.retired) else ""
     return Inventory(
         backups,
         checks,
@@ -101,7 +101,7 @@ def take(
             own,
             _backup_items(repository, backups, verdicts, own),
             _segment_items(catalog, losses),
-            next((str(error) for error in corrupt), retired),
+            next((str(error) for error in corrupt), _suspension(catalog, running)),
             _conflict(repository, catalog, own),
             _fences(catalog, list(by_timeline), own),
             repository_options(repository.location, repository.key_file),
@@ -144,6 +144,19 @@ def _latest(catalog: Catalog) -> Timeline | None:
         return timelines.lineage_of(catalog, LATEST).timeline
     except WrongHistory:
         return None
+
+
+def _suspension(catalog: Catalog, running: Running) -> str:
+    """Why nothing may expire beside this node, or "". The repository may belong to another timeline."""
+    if running.timeline in map(str, catalog.retired):
+        return f"the running timeline {running.timeline} is retired"
+    if not running.is_disputed(catalog):
+        return ""
+    sides = " or ".join(str(side.timeline) for side in timelines.latest_sides(catalog))
+    return (
+        f"this node does not serve, and is on timeline {running.timeline}, but in the repository `latest` "
+        f"means {sides}; name a node that serves with --admin, or see {admin_command('status')}"
+    )
 
 
 def _conflict(repository: RepositoryFiles, catalog: Catalog, own: Timeline) -> str:

@@ -18,6 +18,7 @@ from typing import Any
 
 from neumann.backends.prefetch import read_each
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.running import Running
 from neumann.backup.files.check_records import Check, read_check
 from neumann.backup.files.repository import BACKUP, CHECK, LOG, Backup, RepositoryFiles
 from neumann.backup.retention import inventory
@@ -35,7 +36,7 @@ _ENTRIES_MAX = 5000
 class InventoryCache:
     """Takes the inventories of one expiry. Unless the cache `is_used`, it reads everything each time."""
 
-    def __init__(self, repository: RepositoryFiles, keep: Keep, running: str, *, is_used: bool) -> None:
+    def __init__(self, repository: RepositoryFiles, keep: Keep, running: Running, *, is_used: bool) -> None:
         self._repository = repository
         self._keep = keep
         self._running = running

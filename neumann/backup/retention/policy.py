@@ -144,7 +144,8 @@ def plan(contents: Contents, keep: Keep) -> RetentionPlan:
     verified = own_verified(contents)
     if not verified:
         # In a conflict, `backup-verify` may check the other side, so that advice would not help.
-        return _keep_all(contents, 0, contents.conflict or _lack_of_verified_backup(contents))
+        reason = contents.suspended or contents.conflict or _lack_of_verified_backup(contents)
+        return _keep_all(contents, 0, reason)
     newest_ns = verified[0].time_ns
     times = [backup.time_ns for backup in newest_first if backup.complete and backup.time_ns <= newest_ns]
     limits = keep.snapshot_days, keep.full_days, keep.weekly_days

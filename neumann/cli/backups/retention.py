@@ -12,6 +12,7 @@ import click
 
 from neumann.backup import listing, manage
 from neumann.backup.archive.log_check import exit_code_of
+from neumann.backup.archive.running import NOT_RUNNING
 from neumann.backup.archive.targets import parse_time
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire as run_expire
@@ -22,7 +23,7 @@ from neumann.backup.verify import QUICK
 from neumann.cli import output
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import local, open_repository, repo_option, running_timeline, serving_cluster
+from neumann.cli.options import local, open_repository, repo_option, running_timeline
 from neumann.config.keys import Config
 from neumann.errors import BadInput
 from neumann.format import names
@@ -177,7 +178,7 @@ def backup_pin(call: Call, wanted: str, until: str | None, remove: bool, repo: s
         raise BadInput("--until and --remove are mutually exclusive")
     until_ns = None if until is None else parse_time(f"{until} 00:00Z" if _DATE.fullmatch(until) else until)
     with open_repository(call, repo) as repository:
-        running = serving_cluster(call).timeline if wanted == "latest" else ""
+        running = running_timeline(call) if wanted == "latest" else NOT_RUNNING
         pin = None if remove else manage.pin(repository, wanted, until_ns, running)
         backup_id = manage.unpin(repository, wanted, running) if pin is None else pin.id
     end = "you unpin it" if until_ns is None else time_text(until_ns, 0)
@@ -220,7 +221,7 @@ def timeline_retire(call: Call, wanted: tuple[str, ...], undo: bool, repo: str |
     `latest` would or might also lose writes of a timeline that was retired earlier. To change sides, --undo
     that retirement first. To discard both sides, name both.
     """
-    running, now_ns = running_timeline(call, is_guard=not undo), time.time_ns()
+    running, now_ns = running_timeline(call, is_guard=not undo).timeline, time.time_ns()
     with open_repository(call, repo) as there:
         done = retire.reinstate(there, wanted) if undo else retire.retire(there, wanted, now_ns, running)
     body = {"timelines": [str(timeline) for timeline in done], "retired": not undo}

@@ -13,12 +13,12 @@ from neumann.backup import verify as engine
 from neumann.backup.archive.log_check import exit_code_of
 from neumann.backup.archive.sources import Source
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore.coverage import NO_CLUSTER
+from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView
 from neumann.backup.textfile import write_textfile
 from neumann.backup.verify import Scope, Verification
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import open_repository, query_cluster, repo_option, serving_cluster
+from neumann.cli.options import open_repository, query_cluster, repo_option, running_timeline
 from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.env import priority
 from neumann.format.times import time_text
@@ -93,15 +93,18 @@ def drill(call: Call, repo: str | None, textfile: str | None) -> None:
 def check(
     call: Call, repository: RepositoryFiles | Source, scope: Scope, files: Backends | None = None
 ) -> Verification:
-    """Run the verification engine, with a progress bar. A Source is read through `files`."""
+    """Run the verification engine, and print its progress and warnings. A Source is read through `files`."""
     if scope.restore:
         exit_with_error_on_sigterm()
     if scope.log:
         cluster = query_cluster(call, call.timeout_s)
     else:
-        cluster = serving_cluster(call) if scope.backup == "latest" else NO_CLUSTER
+        cluster = ClusterView(None, running_timeline(call)) if scope.backup == "latest" else NO_CLUSTER
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as progress:
-        return engine.verify(repository, scope, env=file_env(files), cluster=cluster, progress=progress)
+        report = engine.verify(repository, scope, env=file_env(files), cluster=cluster, progress=progress)
+    for warning in report.warnings:
+        output.remark(f"warning: {warning}")
+    return report
 
 
 def finish(call: Call, report: Verification, body: dict[str, Any], lines: list[str]) -> None:
@@ -137,8 +140,6 @@ def _show(call: Call, report: Verification, scope: Scope) -> None:
         "not_recorded": report.not_recorded,
         "warnings": list(report.warnings),
     }
-    for warning in report.warnings:
-        output.remark(f"warning: {warning}")
     if report.not_recorded:  # even with --quiet, because nothing expires without verified backups
         click.echo(f"warning: {engine.NOT_RECORDED}: {output.one_line(report.not_recorded)}", err=True)
     if scope.restore == "drill":

@@ -43,6 +43,8 @@ def diff(
         private_output(settings.absolute(path)) if path is not None else nullcontext() as file,
         Window(**window).diff(call, tables, prefix) as changes,
     ):
+        for warning in changes.warnings:
+            output.remark(f"warning: {warning}")
         if call.as_json and file is None:
             print_lines(_counted(changes, quiet=call.quiet or sys.stdout.isatty()))
             return

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import click
 
+from neumann.backup.archive.running import Running
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.cli import output
@@ -202,7 +203,7 @@ class Window(NamedTuple):
         return since, "latest" if self.until is None else parse_bound(self.until, now_ns)
 
     @contextmanager
-    def _reading(self, call: Call) -> Iterator[tuple[RepositoryFiles, str, Steps]]:
+    def _reading(self, call: Call) -> Iterator[tuple[RepositoryFiles, Running, Steps]]:
         """Yield the repository, the timeline of a running store, and the progress bar."""
         running = self._upload_log(call)
         with (
@@ -212,20 +213,21 @@ class Window(NamedTuple):
         ):
             yield files, running, steps
 
-    def _upload_log(self, call: Call) -> str:
-        """Have a running store upload its log. Return its timeline, or "" if none runs."""
+    def _upload_log(self, call: Call) -> Running:
+        """Have a running store upload its log, and return its timeline."""
         cluster = query_cluster(call, call.timeout_s)
         if cluster.refusal is not None:
             raise cluster.refusal
         if self.is_stopped:
             output.remark("warning: the store is stopped, so the repository may lack its newest writes")
-            return cluster.timeline
+            return cluster.running
         failure = cluster.failure
         if failure is not None and is_unanswered(failure):
             self._refuse_open_end(failure)
-        if cluster.is_running and cluster.timeline.startswith(self.timeline):
+        if cluster.is_running and cluster.running.timeline.startswith(self.timeline):
             try:
                 _upload(call)
+                return Running(cluster.running.timeline)  # It serves, even if its status met an election.
             except RefusedByState as error:  # The store does not upload, but wal-receive may.
                 failure = error
             except NeumannError as error:
@@ -234,7 +236,7 @@ class Window(NamedTuple):
                 failure = error
         if failure is not None:
             output.remark(f"warning: the repository may lack the newest writes: {failure.message}")
-        return cluster.timeline
+        return cluster.running
 
     def _refuse_open_end(self, error: NeumannError) -> None:
         """Any other bound is refused later, if the repository does not reach it."""

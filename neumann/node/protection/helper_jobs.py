@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from neumann.backends.base import Backend
 from neumann.backup import expire, listing, take, verify
+from neumann.backup.archive.running import Running
 from neumann.backup.files.access import backends_of, open_repository
 from neumann.backup.files.repository import BACKUP, CHECK, COPY, LOG, PIN, RECORDS, RepositoryFiles
 from neumann.backup.restore import downloaded
-from neumann.backup.restore.coverage import Archived, ClusterView
+from neumann.backup.restore.coverage import ClusterView
 from neumann.backup.retention import limits
 from neumann.backup.retention.policy import DAY_NS, Keep
 from neumann.config import BackupConfig, Config
@@ -112,7 +113,7 @@ def expire_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
             keep,
             env.clock.wall_ns,
             confirm=True,
-            running=timeline,
+            running=Running(timeline),
             use_cache=True,
             makes_space=False,
         )
@@ -123,21 +124,23 @@ def expire_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
 def listing_params(node: Node) -> dict[str, Any]:
     """The params of `list_backups` for this node's [backup] repo."""
     if node.replica is None:
-        return {"cluster_id": b"", "timeline": "", "is_stored": False}
-    identity, config = node.replica.identity, node.config.backup
-    is_stored = config.protect == config.repo
-    return {"cluster_id": identity.cluster_id, "timeline": str(identity.timeline), "is_stored": is_stored}
+        return {"timeline": "", "is_serving": False, "is_stored": False}
+    config, (is_serving, _, _) = node.config.backup, node.serving()
+    return {
+        "timeline": str(node.replica.identity.timeline),
+        "is_serving": is_serving,
+        "is_stored": is_serving and config.protect == config.repo,
+    }
 
 
 @EnvJob
 def list_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
     """Make the JSON document of `backup-list`. With `is_stored`, that of a large repository is cached there.
 
-    params: cluster_id, timeline ("" if no replica runs), is_stored. Result: listing, as JSON text.
+    params: timeline ("" if no replica runs), is_serving, is_stored. Result: listing, as JSON text.
     """
     timeline = params["timeline"]
-    own = Archived(params["cluster_id"], timeline, 0) if timeline else None
-    cluster = ClusterView(own, is_running=own is not None)
+    cluster = ClusterView(None, Running(timeline, params["is_serving"]))
     with _opened(env, params) as (repository, config):
         keep = limits.for_leader_listing(repository, config.backup)
         version, now_ns = _listing_version(repository, keep, timeline), env.clock.wall_ns()

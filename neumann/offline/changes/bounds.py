@@ -9,8 +9,10 @@ from datetime import datetime
 from functools import cached_property
 
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.running import Running
 from neumann.backup.archive.targets import Target, TargetKind, datetime_text, is_time, parse_target
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restore.notes import WARNING, warnings_in
 from neumann.backup.restore.path import CutPoint, Snapshot, empty_snapshots, snapshots_in
 from neumann.backup.restore.plan import Plan, Request
 from neumann.backup.restore.prepare import planned
@@ -62,7 +64,7 @@ class Planner(ExitStack):
     """Plans how to read the states at bounds in place. The plans share one catalog, and so each download of
     the log. They last until the end of the `with` block."""
 
-    def __init__(self, env: Env, files: RepositoryFiles, timeline: str, running: str) -> None:
+    def __init__(self, env: Env, files: RepositoryFiles, timeline: str, running: Running) -> None:
         super().__init__()
         self._env = env
         self._files = files
@@ -70,6 +72,8 @@ class Planner(ExitStack):
         self._running = running
         self._now_ns = env.clock.wall_ns()
         self._catalog: Catalog | None = None
+        self.warnings: list[str] = []
+        """Those of the first plan that has any. The other bound would only repeat them."""
 
     @cached_property
     def backups(self) -> list[Snapshot]:
@@ -166,6 +170,7 @@ class Planner(ExitStack):
         request = Request(target, timeline=timeline, running=self._running)
         plan = self.enter_context(planned(self._env, request, self._files, catalog=self._catalog))
         self._catalog = plan.catalog
+        self.warnings = self.warnings or [note.removeprefix(WARNING) for note in warnings_in(plan.notes)]
         return plan
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
+from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.plan import Plan
 from neumann.client.arguments import text
@@ -38,10 +39,10 @@ def diff(
     tables: Iterable[str] | None = None,
     prefix: str = "",
     timeline: str = "",
-    running: str = "",
+    running: Running = NOT_RUNNING,
     progress: Progress | None = None,
 ) -> RowChanges:
-    """See `Repository.diff`. `running` is the timeline of a running cluster."""
+    """See `Repository.diff`."""
     selection = Selection(tables, prefix)
     changes = SpooledList(list[Change])
     transient: dict[str, TransientRows] = {}
@@ -61,8 +62,9 @@ def diff(
                     transient[change.table] = _with_row(transient.get(change.table), change.key, deleted_at)
 
         changes.extend(differing())
-        notes = tuple(selection.notes(comparison.new))
-    extent = Extent(bound_of(start), bound_of(end), end.history.cluster_id.hex(), notes)
+        warnings = tuple(planner.warnings)
+        notes = *selection.notes(comparison.new), *warnings
+    extent = Extent(bound_of(start), bound_of(end), end.history.cluster_id.hex(), notes, warnings)
     return RowChanges(changes, extent, comparison.transactions, transient)
 
 

@@ -11,6 +11,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any, TypeVar
 
+from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.targets import Target
 from neumann.backup.files.access import opened
 from neumann.client.undo.fields import MISSING, changed_fields, differences, path_text
@@ -58,7 +59,7 @@ def summarize_changes(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
             Filter(writer=writer or None, field=field or None),
             since=parse_bound(params["since"], now_ns) if params["since"] else None,
             until=parse_bound(params["until"] or "latest", now_ns),
-            running=params["running"],
+            running=Running(params["running"]) if params["running"] else NOT_RUNNING,
             command_options=repository_options(params["location"], params["key_file"]),
         )
         if table or writer:

@@ -91,13 +91,14 @@ def read_history(
         else:
             reading.read_all()
     start, end = window.start.path.cut, window.last.path.cut
-    notes = *reading.notes, *reading.warnings
+    warnings = *planner.warnings, *reading.warnings
+    notes = *reading.notes, *warnings
     return Extent(
         bound_of(start),
         bound_of(end),
         end.history.cluster_id.hex(),
         notes,
-        tuple(reading.warnings),
+        warnings,
         reading.field_warning,
     )
 

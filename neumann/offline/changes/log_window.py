@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import LogPart
+from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.restore.path import CutPoint
 from neumann.backup.restore.plan import Plan
 from neumann.errors import ArchiveGap, BadInput
@@ -19,14 +20,14 @@ from neumann.progress import Progress
 
 
 class Query(NamedTuple):
-    """The arguments of `Repository.history`. `running` is the timeline of a running cluster."""
+    """The arguments of `Repository.history`."""
 
     selection: Selection
     filter: Filter
     since: BoundLike | None = None
     until: BoundLike = "latest"
     timeline: str = ""
-    running: str = ""
+    running: Running = NOT_RUNNING
     command_options: Sequence[str] = ()
     """What a history command in a warning needs besides the query, such as the repository."""
 

@@ -81,7 +81,7 @@ def list_writers(env: Env, files: RepositoryFiles, query: Query, steps: Steps = 
         runs = count_runs(window, names, steps.counting)
         begun = warn_of_earlier_runs(runs, EarlierLog(planner, window, query))
     since, until = bound_of(window.start.path.cut), bound_of(window.last.path.cut)
-    warnings = tuple(warn_of_unreadable_names(names))
+    warnings = *planner.warnings, *warn_of_unreadable_names(names)
     notes = *window.notes, *begun, *warnings
     return WriterList(since, until, notes, warnings, runs)
 

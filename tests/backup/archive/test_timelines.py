@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.running import Running
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import LATEST, Target, parse_target
 from neumann.backup.archive.timelines import lineage_of
@@ -129,12 +130,12 @@ def test_a_running_cluster_always_means_its_own_timeline(production: Cluster, tm
     last = production.put("since", 1)
     production.seal()
     for target in (LATEST, by_time(last.time_ns)):
-        wanted = request(target, production, f"{tmp_path}/r", running=own(production))
+        wanted = request(target, production, f"{tmp_path}/r", running=Running(own(production)))
         found = plan_restore(make_env(DISK), wanted)
         assert found.path.cut.history == production.manifest.history and found.path.cut.index >= last.last
         (note,) = found.notes
         assert f"add --timeline {own(production)}" in note
-    found = survey(DISK, Source(production.archive, ""), running=own(production))
+    found = survey(DISK, Source(production.archive, ""), running=Running(own(production)))
     assert found.latest == production.manifest.history and found.unreachable == []
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from neumann import Repository
+from neumann.backup.archive.running import Running
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.archive.timelines import lineage_of
 from neumann.backup.expire import expire
@@ -169,8 +170,8 @@ def test_both_sides_of_a_conflict_stay_until_a_retirement(job, running):
 
     def deleted() -> tuple[str, ...]:
         timeline = str(job.cluster.manifest.history.timeline)
-        expire(repository, KEEP, lambda: 0, confirm=True, running=timeline)
-        return expire(repository, KEEP, lambda: HOUR, confirm=True, running=timeline).deleted
+        expire(repository, KEEP, lambda: 0, confirm=True, running=Running(timeline))
+        return expire(repository, KEEP, lambda: HOUR, confirm=True, running=Running(timeline)).deleted
 
     assert not deleted()
     check_restores(job, stopped.frames[-1].last, stopped)

@@ -1,0 +1,63 @@
+"""What the timeline of a running node means for a command that works on a repository.
+
+A cluster that serves decides what `latest` means. A node that does not serve may have missed a restore, or
+it may be production without a leader beside a rehearsal, and the repository can look the same in both cases.
+So it decides nothing, but it does not count as stopped either. Its timeline is *disputed* if the repository
+has it as neither retired nor fenced, and does not by itself mean that one by `latest`. Then:
+
+- Reads follow the repository with a warning, and are refused in a conflict.
+- Checks and listings do the same, but keep the node's side of a conflict, so that an election fails no check.
+- Nothing expires, and a backup is deleted only if neither timeline needs it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from neumann.backup.archive import timelines
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.targets import LATEST, Target
+from neumann.format.history import History
+
+
+@dataclass(frozen=True, slots=True)
+class Running:
+    """The timeline that a running node reports, and whether that node serves."""
+
+    timeline: str
+    is_serving: bool = True
+
+    @property
+    def serving_timeline(self) -> str:
+        """The timeline that reads follow, or "" if the repository alone decides."""
+        return self.timeline if self.is_serving else ""
+
+    def checked_timeline(self, catalog: Catalog) -> str:
+        """The same for checks and listings."""
+        is_a_side = (own := self._unconfirmed(catalog)) is not None and own in timelines.latest_sides(catalog)
+        return self.timeline if is_a_side else self.serving_timeline
+
+    def is_disputed(self, catalog: Catalog) -> bool:
+        own = self._unconfirmed(catalog)
+        return own is not None and timelines.latest_sides(catalog) != [own]
+
+    def warnings(self, catalog: Catalog, followed: History, target: Target = LATEST) -> list[str]:
+        """A warning if the repository alone has led the target off this node's lineage."""
+        own = self._unconfirmed(catalog)
+        if own is None or followed.records[-1] in own.records:
+            return []
+        return [
+            f"in the repository, {target.text} means timeline {followed.timeline}, but this node, which does "
+            f"not serve, is on timeline {self.timeline}; unless the node has missed a restore, read and "
+            f"restore with --timeline {self.timeline}"
+        ]
+
+    def _unconfirmed(self, catalog: Catalog) -> History | None:
+        """The history of a node that does not serve, if the repository has its timeline as a live one."""
+        if self.is_serving:
+            return None
+        own = next((timeline for timeline in catalog.histories if str(timeline) == self.timeline), None)
+        return catalog.histories[own] if own is not None and timelines.is_live(catalog, own) else None
+
+
+NOT_RUNNING = Running("", is_serving=False)
