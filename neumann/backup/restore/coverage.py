@@ -177,5 +177,6 @@ def check_end(location: str, own: Archived, timeline: str, last_index: int) -> N
     raise ArchiveGap(
         f"a restore from {location} alone {reached}, and the cluster has archived its log up to index "
         f"{own.through} of timeline {own.timeline}",
-        remedy=f"copy the missing files there, or take a new base backup: {admin_command('backup')}",
+        remedy="copy the missing files there; if they are lost, take a new base backup: "
+        + admin_command("backup"),
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Any
@@ -18,7 +19,13 @@ from neumann.backup.textfile import write_textfile
 from neumann.backup.verify import Scope, Verification
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import open_repository, query_cluster, repo_option, running_timeline
+from neumann.cli.options import (
+    open_repository,
+    query_cluster,
+    repo_option,
+    resolve_location,
+    running_timeline,
+)
 from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.env import priority
 from neumann.format.times import time_text
@@ -98,6 +105,8 @@ def check(
         exit_with_error_on_sigterm()
     if scope.log:
         cluster = query_cluster(call, call.timeout_s)
+        if isinstance(repository, RepositoryFiles) and _is_configured(call, repository.location):
+            cluster = cluster._replace(repositories=cluster.repositories | {repository.location})
     else:
         cluster = ClusterView(None, running_timeline(call)) if scope.backup == "latest" else NO_CLUSTER
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as progress:
@@ -105,6 +114,13 @@ def check(
     for warning in report.warnings:
         output.remark(f"warning: {warning}")
     return report
+
+
+def _is_configured(call: Call, location: str) -> bool:
+    """Follows no link in the configured paths: the check of a copy must work while their mount hangs."""
+    configured = (call.config.backup.repo, call.config.backup.protect) if call.config else ()
+    spellings = {location, os.path.realpath(location)} if os.path.isabs(location) else {location}
+    return not spellings.isdisjoint(map(resolve_location, configured))
 
 
 def finish(call: Call, report: Verification, body: dict[str, Any], lines: list[str]) -> None:
