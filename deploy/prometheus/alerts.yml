@@ -108,7 +108,8 @@ groups:
         annotations:
           summary: No node tells how far the archive reaches
           description: >-
-            No member responds, or Prometheus does not reach it. `neumann-admin cluster-status` on a node.
+            There is no leader, so the lag is unknown; or no member responds, or Prometheus reaches none.
+            `neumann-admin cluster-status` on a node.
             Runbook: "The archive fails".
       - alert: NeumannArchiveBroken
         expr: max(neumann_archive_broken) > 0

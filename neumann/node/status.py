@@ -496,6 +496,11 @@ def archive_gauges(replica: Replica) -> dict[str, Any]:
         numbers["backup_interval_seconds"] = replica.config.backup.backup_every
         if protection.copy is not None:
             numbers |= _copy_gauges(protection.copy)
+    # Without a leader, a node does not know which writes are committed, so it must not report a lag of 0.
+    # A lag that it does see is a lower bound, which keeps the alert firing.
+    archives = replica.config.archives or replica.state.archiving.on
+    if replica.raft.leader or lag.entries or not archives:
+        numbers |= {"archive_lag_entries": lag.entries, "archive_lag_seconds": lag.seconds}
     return numbers | {
         "recoverable_until_timestamp_seconds": recoverable_until_ns(replica, protection) / 1e9,
         "archive_files_total": status.files_total,
@@ -504,7 +509,5 @@ def archive_gauges(replica: Replica) -> dict[str, Any]:
         "archive_last_failure_timestamp_seconds": status.last_failure_ns / 1e9,
         "archive_backlog_segments": lag.segments,
         "archive_backlog_bytes": lag.bytes,
-        "archive_lag_entries": lag.entries,
-        "archive_lag_seconds": lag.seconds,
         "archive_broken": int(_is_broken(replica, protection)),
     }

@@ -109,8 +109,8 @@ METRICS: dict[str, Spec] = {
     "archive_last_index": Spec("the archive has every entry up to this index"),
     "archive_backlog_segments": Spec("sealed segments that are not archived yet"),
     "archive_backlog_bytes": Spec("size of these segments"),
-    "archive_lag_entries": Spec("client entries that are not archived yet"),
-    "archive_lag_seconds": Spec("age of the oldest client entry that is not archived yet"),
+    "archive_lag_entries": Spec("client entries that are not archived yet; absent while that is unknown"),
+    "archive_lag_seconds": Spec("age of the oldest of these entries; absent while that is unknown"),
     "archive_broken": Spec(
         "1 if the log records a gap in the archive, or `protect` cannot restore the latest state"
     ),
