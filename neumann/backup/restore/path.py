@@ -258,9 +258,9 @@ def find_path(
     usable = [snapshot for snapshot in own if _is_usable(snapshot, stop)]
     snapshot, rejected = _newest_uncontradicted(catalog, usable)
     if snapshot is None:
-        raise next(iter(rejected), None) or _outside(
-            catalog, snapshots, stretches, f"{target.text} is before the first snapshot"
-        )
+        created = time_text(stretches[0].history.records[0].time_ns)
+        what = f"{target.text} is before the first snapshot, and the cluster was created at {created}"
+        raise next(iter(rejected), None) or _outside(catalog, snapshots, stretches, what)
     try:
         reach = follow_log(catalog, stretches, snapshot, stop, bodies=bodies)
         if not reach.complete:
@@ -400,6 +400,15 @@ def name_other_timeline(
         return
 
 
+def name_current_windows(
+    catalog: Catalog, snapshots: Sequence[Snapshot], chosen: History, running: str, refusal: BeyondArchive
+) -> None:
+    """A time selects the timeline that was current then, whose files may be gone. So its refusal also lists
+    what the timeline of `latest` can restore."""
+    if others := [side for side in timelines.latest_sides(catalog, running) if side != chosen]:
+        refusal.remedy = _recoverable(catalog, snapshots, chosen, *others)
+
+
 def _continued_timelines(catalog: Catalog, snapshots: Sequence[Snapshot]) -> set[Timeline]:
     """The timelines whose log and snapshots all lie on the lineage of a child."""
     ends = {timeline: writes.last_index(catalog, timeline) for timeline in catalog.histories}
@@ -418,7 +427,7 @@ def _refusal(
             reach.error.detail[RESTORABLE_INDEX] = reach.cursor.index
         if isinstance(reach.error, ArchiveGap):
             reach.error.remedy = (
-                f"{_recoverable(catalog, snapshots, stretches)}; or restore the missing files"
+                f"{_recoverable(catalog, snapshots, stretches[-1].history)}; or restore the missing files"
             )
             if reach.note:
                 reach.error.remedy += f"; {reach.note}"
@@ -435,11 +444,11 @@ def _refusal(
 def _outside(
     catalog: Catalog, snapshots: Sequence[Snapshot], stretches: list[Stretch], what: str
 ) -> BeyondArchive:
-    return BeyondArchive(what, remedy=_recoverable(catalog, snapshots, stretches))
+    return BeyondArchive(what, remedy=_recoverable(catalog, snapshots, stretches[-1].history))
 
 
-def _recoverable(catalog: Catalog, snapshots: Sequence[Snapshot], stretches: list[Stretch]) -> str:
-    restorable = windows(catalog, snapshots, stretches[-1].history)
+def _recoverable(catalog: Catalog, snapshots: Sequence[Snapshot], *histories: History) -> str:
+    restorable = dict.fromkeys(one for history in histories for one in windows(catalog, snapshots, history))
     return "recoverable: " + (", ".join(map(str, restorable)) or "nothing: there is no base snapshot")
 
 

@@ -35,6 +35,7 @@ from neumann.backup.restore.path import (
     choose_lineage,
     empty_snapshots,
     find_path,
+    name_current_windows,
     name_other_timeline,
     path_between_runs,
     snapshots_in,
@@ -331,9 +332,7 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
     while True:
         bases = snapshots + empty_snapshots(catalog, snapshots, request.block_bytes)
         try:
-            lineage = choose_lineage(catalog, target, request.timeline, request.running.serving_timeline)
-            path = path_between_runs(catalog, bases, target, lineage)
-            path = path or find_path(catalog, bases, target, lineage)
+            path = _path_to_target(request, catalog, bases)
         except NeumannError as refusal:
             if isinstance(refusal, BadInput | BeyondArchive) and not request.timeline:
                 name_other_timeline(catalog, bases, target, refusal)
@@ -352,6 +351,18 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
             notes.append(f"snapshot {snapshot.manifest.snapshot_id} is corrupt and not used: {error}")
             corruption = corruption or Corrupt(f"{snapshot.kind} {snapshot.directory} is corrupt: {error}")
             snapshots = [one for one in snapshots if one != snapshot._replace(position=(0, 0))]
+
+
+def _path_to_target(request: Request, catalog: Catalog, bases: list[Snapshot]) -> RecoveryPath:
+    target, running = request.target, request.running.serving_timeline
+    lineage = choose_lineage(catalog, target, request.timeline, running)
+    try:
+        path = path_between_runs(catalog, bases, target, lineage)
+        return path or find_path(catalog, bases, target, lineage)
+    except BeyondArchive as refusal:
+        if target.kind is TargetKind.TIME and not request.timeline:
+            name_current_windows(catalog, bases, lineage[-1].history, running, refusal)
+        raise
 
 
 def _candidates(
