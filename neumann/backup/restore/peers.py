@@ -36,7 +36,9 @@ class PeerReplies(NamedTuple):
         if self.serving:
             raise InUse(
                 f"cluster {cluster_id.hex()} is alive: {', '.join(self.serving)} serves it",
-                remedy="stop it on all nodes first, or restore to another directory with --to",
+                remedy="if only this node has lost its data, start it with an empty data directory, and it "
+                "copies the rows from the others; to roll the cluster back, stop it on all nodes first; "
+                "or restore to another directory with --to",
             )
         if self.outdated is not None:
             raise self.outdated
