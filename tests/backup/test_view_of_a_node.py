@@ -1,0 +1,174 @@
+"""The node beside a command may have no leader, be outdated or be foreign. That harms no repository."""
+
+import pytest
+
+from neumann.backup import manage, verify
+from neumann.backup.archive.running import NOT_RUNNING, Running
+from neumann.backup.archive.targets import LATEST, Target, TargetKind
+from neumann.backup.copy import copy
+from neumann.backup.expire import expire
+from neumann.backup.files import retire
+from neumann.backup.files.check_records import read_checks
+from neumann.backup.listing import list_repository
+from neumann.backup.restore.coverage import Archived, ClusterView
+from neumann.backup.restore.notes import warnings_in
+from neumann.backup.restore.plan import Request
+from neumann.backup.restore.prepare import planned
+from neumann.backup.retention.policy import Keep
+from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, RefusedByState, WrongHistory
+from neumann.offline.changes.compare import diff
+from neumann.runtime import file_env
+from tests.backup.archive.restored import restored
+from tests.backup.months import DAY, Months, files_in
+from tests.backup.restore.restoring import own
+from tests.support.cli import flip
+from tests.support.histories import T0
+
+KEEP = Keep(1, 1, 1)
+
+
+@pytest.fixture
+def months(tmp_path, monkeypatch):
+    monkeypatch.setattr(verify, "_RECHECK_S", 0)
+    months = Months(tmp_path)
+    months.pass_days(2)
+    return months
+
+
+@pytest.fixture
+def survivor(months):
+    return Running(own(months.cluster), is_serving=False)
+
+
+@pytest.fixture
+def rehearsal(months):
+    """A restore of production's first entry, with a write and a verified backup in the same repository."""
+    rehearsal = restored(months.cluster, 1, f"{months.root}/rehearsal")
+    backup = rehearsal.snapshot(backup=f"{months.path}/snapshots").snapshot_id
+    assert verify.verify(months.repository(), verify.Scope(backup=backup, record=True)).ok
+    return rehearsal
+
+
+def read(months, running, target=LATEST, timeline=""):
+    """The timeline that a read follows, and its warnings."""
+    repository = months.repository()
+    request = Request(target, running=running, timeline=timeline)
+    with planned(file_env(repository.files), request, repository) as plan:
+        return str(plan.path.cut.history.timeline), warnings_in(plan.notes)
+
+
+def assert_nothing_expires(months, running):
+    before = files_in(months.path)
+    for now_ns in (T0, T0 + DAY):
+        done = expire(months.repository(), KEEP, lambda at=now_ns: at, confirm=True, running=running)
+        assert done.held and not done.marked and "timeline-retire" not in done.held
+    assert files_in(months.path) == before
+
+
+def test_a_lost_quorum_alone_changes_nothing(months, survivor):
+    months.pass_days(3)
+    assert read(months, survivor) == (survivor.timeline, [])
+    assert expire(months.repository(), KEEP, lambda: T0, confirm=True, running=survivor).marked
+
+
+def test_reads_follow_the_repository_and_name_both_timelines(months, survivor, rehearsal):
+    followed, [warning] = read(months, survivor)
+    assert followed == own(rehearsal) and followed in warning and survivor.timeline in warning
+    repository = months.repository()
+    with diff(file_env(repository.files), repository, 1, "latest", None, "", running=survivor) as changes:
+        assert changes.until.timeline == followed and len(changes.warnings) == 1
+    for scope in (verify.QUICK, verify.ONE_BACKUP, verify.FULL):
+        report = verify.verify(repository, scope, cluster=ClusterView(None, survivor))
+        assert report.ok and len(report.warnings) == 1
+
+
+def test_a_read_is_silent_if_something_else_decides(months, survivor, rehearsal):
+    earlier = Target(TargetKind.TIME, "earlier", time_ns=months.cluster.frames[0].time_ns)
+    assert read(months, survivor, earlier) == (survivor.timeline, [])
+    assert read(months, Running(survivor.timeline)) == (survivor.timeline, [])
+    assert read(months, survivor, timeline=own(rehearsal)) == (own(rehearsal), [])
+    retire.retire(months.repository(), [survivor.timeline], T0)
+    assert read(months, survivor) == (own(rehearsal), [])
+
+
+def test_neither_timeline_loses_a_backup(months, survivor, rehearsal):
+    assert_nothing_expires(months, survivor)
+    repository = months.repository()
+    *last_of_each, older = repository.backups()
+    manage.delete(repository, older.id, T0, force=True)
+    for backup in last_of_each:
+        with pytest.raises(RefusedByState) as refused:
+            manage.delete(repository, backup.id, T0, running=survivor)
+        assert "last_verified" in refused.value.detail["reasons"]
+
+
+def test_in_a_conflict_reads_are_refused_and_checks_keep_the_side_of_the_node(months, survivor, rehearsal):
+    months.pass_days(1)
+    with pytest.raises(WrongHistory):
+        read(months, survivor)
+    report = verify.verify(months.repository(), verify.FULL, cluster=ClusterView(None, survivor))
+    assert report.ok and report.backup.id == months.cluster.manifest.snapshot_id
+    listing = list_repository(months.repository(), KEEP, T0, report)
+    assert [one.id for one in listing.timelines if one.state == "lives"] == [survivor.timeline]
+    assert_nothing_expires(months, survivor)
+
+
+def test_a_time_that_is_too_early_gets_the_windows_of_today(months, rehearsal):
+    too_early = Target(TargetKind.TIME, "too early", time_ns=T0 - DAY)
+    for timeline in ("", own(months.cluster)):
+        with pytest.raises(BeyondArchive) as refused:
+            read(months, NOT_RUNNING, too_early, timeline)
+        assert own(months.cluster) in refused.value.remedy
+        assert (own(rehearsal) in refused.value.remedy) == (not timeline)
+
+
+# --- what a check records ------------------------------------------------------------------------
+
+
+def ahead(months):
+    """A node that has archived more than its configured repository has."""
+    archived = Archived(months.cluster.manifest.history.cluster_id, own(months.cluster), 1000)
+    return ClusterView(archived, repositories=frozenset([str(months.path)]))
+
+
+def foreign(months):
+    return ClusterView(Archived(bytes(16), "1-other", 0), repositories=frozenset([str(months.path)]))
+
+
+def offsite_copy(months):
+    (months.root / "offsite").mkdir()
+    offsite = months.repository(months.root / "offsite")
+    copy(months.repository(), offsite, lambda: T0)
+    return offsite
+
+
+def failures_and_records(repository, cluster):
+    """The types of a drill's problems, and the checks that it has recorded."""
+    before = read_checks(repository)
+    report = verify.verify(repository, verify.FULL_DRILL, cluster=cluster)
+    return set(map(type, report.problems)), [one for one in read_checks(repository) if one not in before]
+
+
+@pytest.mark.parametrize(("node", "error"), [(ahead, ArchiveGap), (foreign, WrongHistory)])
+def test_a_mismatch_is_not_recorded_but_corruption_beside_it_is(months, node, error):
+    offsite = offsite_copy(months)
+    assert failures_and_records(offsite, node(months)) == ({error}, [])
+    assert not verify.verify(offsite, verify.QUICK).known_losses
+
+    newest, older = offsite.backups()
+    [name] = newest.tables - older.tables
+    table = months.root / "offsite/snapshots" / newest.id / name
+    table.chmod(0o600)
+    flip(table, 20)
+    found, [check] = failures_and_records(offsite, node(months))
+    assert found == {error, Corrupt} and name in check.error
+    assert "cluster" not in check.error
+
+
+def test_a_missing_end_is_recorded_in_the_configured_repository(months):
+    found, [check] = failures_and_records(months.repository(), ahead(months))
+    assert found == {ArchiveGap} and check.error
+
+
+def test_the_missing_end_of_an_abandoned_timeline_is_not_recorded(months, rehearsal):
+    assert failures_and_records(months.repository(), ahead(months)) == ({ArchiveGap}, [])

@@ -1,0 +1,58 @@
+"""What the only node that runs after a crash still knows, and what it does not."""
+
+import pytest
+
+import neumann
+from neumann.errors import ArchiveGap, RefusedByState
+from tests.support.cli import run_admin
+from tests.support.cluster import Cluster
+from tests.support.histories import segment_files
+from tests.support.polling import wait_until
+
+pytestmark = pytest.mark.integration
+
+
+def restart_alone(cluster, survivor):
+    """Crash all nodes, start this one, and return the names of its metrics."""
+    for member in cluster.running():
+        member.kill()
+    survivor.start()
+    wait_until(lambda: "cluster_id" in survivor.status(), "the node has opened its log")
+    return {line.split()[0] for line in survivor.request("GET", "/metrics").body.splitlines()}
+
+
+def test_a_survivor_guards_the_repository_and_reports_no_lag_of_zero(tmp_path, monkeypatch):
+    repo = tmp_path / "repo"
+    (repo / "wal").mkdir(parents=True)
+    sections = {"wal": {"archive_command": f"cp %p {repo}/wal/%f"}, "backup": {"repo": f"{repo}/"}}
+    with Cluster(tmp_path, sections=sections) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+        survivor = cluster.leader()
+
+        def admin(*words):
+            return run_admin(words, survivor.environ, monkeypatch).code
+
+        assert admin("backup") == 0
+        kept = set(segment_files(f"{repo}/wal"))
+        survivor.must_request("PUT", "/kv/t/k", "archived")
+        survivor.must_request("POST", "/admin/archive/flush")
+        survivor.must_request("POST", "/admin/snapshot")
+        survivor.must_request("PUT", "/kv/t/k", "only on the nodes")
+        assert not any(name.startswith("neumann_archive_lag") for name in restart_alone(cluster, survivor))
+
+        assert admin("timeline-retire", survivor.status()["timeline"]) == RefusedByState.exit_code
+        for segment in set(segment_files(f"{repo}/wal")) - kept:
+            segment.unlink()
+        preview = "restore", "--until", "latest", "--dry-run", "--data-dir", tmp_path / "new"
+        assert admin(*preview) == ArchiveGap.exit_code
+        (tmp_path / "link").symlink_to(repo)
+        assert admin("verify", "--repo", tmp_path / "link") == ArchiveGap.exit_code
+    assert neumann.Repository(repo).verify("quick").known_losses
+
+
+def test_a_node_that_does_not_archive_keeps_the_gauge_whose_absence_is_an_alert(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+        assert "neumann_archive_lag_seconds" in restart_alone(cluster, cluster.leader())
