@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from neumann.backup.archive import backups_only, timelines
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.archive.running import NOT_RUNNING
 from neumann.backup.files.check_records import READ
 from neumann.backup.files.expired import Expired
 from neumann.backup.files.header_cache import open_log, with_histories
