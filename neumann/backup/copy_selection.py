@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from neumann.backup.archive import backups_only, timelines
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.running import Running
 from neumann.backup.files.check_records import READ
 from neumann.backup.files.expired import Expired
 from neumann.backup.files.header_cache import open_log, with_histories
@@ -77,7 +78,7 @@ def select_backups(source: Site, target: Site) -> Selection:
     that a corrupt one is replaced."""
     repository = source.repository
     latest = latest_history(source.catalog)
-    taken = inventory.take(repository, str(latest.timeline), source.catalog, source.backups)
+    taken = inventory.take(repository, Running(str(latest.timeline)), source.catalog, source.backups)
     bases = complete_on(latest, source.backups)
     rejected = _failed_restore_tests(repository, taken) | taken.foreign
     candidates = tuple(backup for backup in bases if backup.id not in rejected)
