@@ -22,6 +22,7 @@ from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, compress, islice, repeat
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from neumann.errors import BadInput
 from neumann.format.command import pack_value, row_key, table_end, unpack_value
@@ -39,9 +40,13 @@ Interrupt = Callable[[], None]
 """Called often while rows are read; an exception in it ends the reading."""
 
 _FIRST_ROWS = 200
+_CACHED_BLOCKS = 4
+"""Of each table file. Every statement begins its search for a field in the same blocks."""
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _ONLY_TEXT = frozenset({str})
 _SQL_TYPES = frozenset({str, float, bytes, type(None)})
+_first_rows: WeakKeyDictionary[View, dict[tuple[str, bool], bytes | None]] = WeakKeyDictionary()
+"""By table and direction. A view never changes, and one statement needs the same row several times."""
 
 
 def fold(name: str) -> str:
@@ -121,7 +126,14 @@ def _decoder_requiring(fields: frozenset[str]) -> Any:
 
 def first_row(view: View, table: str, reverse: bool = False) -> list[bytes | None]:
     """The value of the table's first row, or in `reverse` its last, in a list that is empty without rows."""
-    return [version[0] for _, version in view.scan(row_key(table, ""), table_end(table), 1, reverse)]
+    known = _first_rows.setdefault(view, {})
+    if (table, reverse) not in known:
+        rows = view.scan(row_key(table, ""), table_end(table), 1, reverse)
+        if not rows:
+            return []  # Not remembered, because statements can name any number of absent tables.
+        [(_, version)] = rows
+        known[table, reverse] = version[0]
+    return [known[table, reverse]]
 
 
 def find_fields(
@@ -147,8 +159,9 @@ def _field_names(
     view: View, table: str, missing: Collection[str], guesses: Collection[str], check: Interrupt
 ) -> Iterator[str]:
     """Yield the fields of the rows that may have a `missing` column. The caller removes those it finds."""
+    yield from chain.from_iterable(map(fields_of, first_row(view, table)))  # This is usually enough.
     passed = 0
-    for rows in _runs(view, table, check, 1):
+    for rows in _runs(view, table, check, 1, cached_blocks=_CACHED_BLOCKS):
         if not passed or _may_have_any(rows.values, missing):
             yield from chain.from_iterable(map(fields_of, rows.values))
         if passed < _FIRST_ROWS <= passed + len(rows.values):
@@ -192,7 +205,10 @@ def all_fields(view: View, table: str, check: Interrupt) -> list[str]:
     return columns
 
 
-def _runs(view: View, table: str, check: Interrupt, blocks_per_read: int) -> Iterator[Columns]:
-    for rows in view.runs(row_key(table, ""), table_end(table), blocks_per_read=blocks_per_read):
+def _runs(
+    view: View, table: str, check: Interrupt, blocks_per_read: int, cached_blocks: int = 0
+) -> Iterator[Columns]:
+    start, stop = row_key(table, ""), table_end(table)
+    for rows in view.runs(start, stop, blocks_per_read=blocks_per_read, cached_blocks=cached_blocks):
         check()
         yield rows

@@ -7,12 +7,16 @@ exactly, and the result loses it again.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
-from functools import cache
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import cache, lru_cache, wraps
 from itertools import chain
+from typing import TypeVar
 
 from neumann.storage.query.columns import column_of, fold
 
+_T = TypeVar("_T")
+_CACHED_CHARS_MAX = 1000
+"""The tokens of a statement can take 100 times its size."""
 _OF_SQLITE = ("sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema")
 _MARK = "\ue000"
 """Of the characters for private use; SQLite takes it as a letter."""
@@ -39,6 +43,18 @@ class SameName(Exception):
         self.columns = columns
 
 
+def _cached_if_short(parse: Callable[[str], Iterator[_T]]) -> Callable[[str], Iterator[_T]]:
+    """Cache the tokens of recent statements, because one run reads its statement a dozen times."""
+    cached = lru_cache(maxsize=64)(lambda sql: tuple(parse(sql)))
+
+    @wraps(parse)
+    def tokens(sql: str) -> Iterator[_T]:
+        return iter(cached(sql)) if len(sql) <= _CACHED_CHARS_MAX else parse(sql)
+
+    return tokens
+
+
+@_cached_if_short
 def names_in(sql: str) -> Iterator[str]:
     """All words of the statement that may be names, as they are spelled; texts come last."""
     texts: list[str] = []
@@ -50,6 +66,7 @@ def names_in(sql: str) -> Iterator[str]:
     yield from texts
 
 
+@_cached_if_short
 def words_of(sql: str) -> Iterator[tuple[str, int]]:
     """(token, its end) for all but spaces and comments. A bare word is in lower case; quotes are kept."""
     end = 0

@@ -302,9 +302,10 @@ def _words(sql: str) -> list[str]:
 
 def _tables_spelled(view: View, sql: str, check: Interrupt, models: Models) -> list[str]:
     tables: list[str] = []
+    possible = syntax.possible_tables(sql)  # To look up a word costs a seek in every table file.
     for word in dict.fromkeys(spelling.names_in(sql)):
         check()
-        if word in models or first_row(view, word):
+        if word in models or (fold(word) in possible and first_row(view, word)):
             tables.append(word)
     return tables
 

@@ -11,6 +11,7 @@ from neumann.storage.query.spelling import names_in, words_of
 
 SHIELD = "/*\ue001*/=1/**/"
 """Changes no result of IN. The comments set it apart from the user's text, also in a column's name."""
+_BEFORE_A_TABLE = frozenset({"from", "in", "join", ",", "(", "."})
 _TIGHTER_THAN_EQUALS = frozenset("+-*/%|&<>")
 
 
@@ -24,6 +25,13 @@ def join_columns(sql: str) -> set[str] | None:
         if word == "using":
             columns.update(map(fold, names_in(" ".join(takewhile(")".__ne__, words)))))
     return columns
+
+
+def possible_tables(sql: str) -> set[str]:
+    """The folds of the names at positions where a query can name a table."""
+    words = dropwhile(lambda word: word not in ("from", "in"), (word for word, _ in words_of(sql)))
+    candidates = dict.fromkeys(word for before, word in pairwise(words) if before in _BEFORE_A_TABLE)
+    return {*map(fold, names_in(" ".join(candidates)))}
 
 
 def mixes_affinities(words: Collection[str]) -> bool:

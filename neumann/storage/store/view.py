@@ -148,14 +148,15 @@ class View:
         *,
         reverse: bool = False,
         blocks_per_read: int = BLOCKS_PER_READ,
+        cached_blocks: int = 0,
     ) -> Iterator[Columns]:
         """The live rows of [start, stop) in runs of columns, for callers that read all rows or stop by
         themselves.
 
         Each run ascends; in reverse the runs themselves descend. By default it reads as many blocks at once
-        as a merge.
+        as a merge. Only the first `cached_blocks` of each table file use the cache.
         """
-        return self._runs(start, stop, reverse, Reading(blocks_per_read))
+        return self._runs(start, stop, reverse, Reading(blocks_per_read, cached_blocks))
 
     def versions(
         self, start: str, stop: str | None, reverse: bool = False, blocks_per_read: int = 1

@@ -1,0 +1,49 @@
+"""What a statement reads before it runs, to find its tables and columns."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.query_state import State, rows_of
+
+
+@pytest.mark.parametrize("field", ["in_every_row", "not_in_the_first"])
+def test_a_repeated_statement_for_one_row_reads_no_table_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, field: str
+) -> None:
+    """Bug: the search for its columns bypassed the cache, and read a block of every table file."""
+    state = State()
+    state.put("orders", "000", {"in_every_row": 0})
+    for number in range(1, 300):
+        state.put("orders", f"{number:03}", {"in_every_row": number, "not_in_the_first": number})
+    view = state.view(tmp_path)
+    reads, pread = [], os.pread
+
+    def counted_pread(*arguments: Any) -> bytes:
+        reads.append(arguments)
+        return pread(*arguments)
+
+    monkeypatch.setattr(os, "pread", counted_pread)
+    sql = f"SELECT {field} FROM orders WHERE key = ?"
+    for _ in range(3):
+        rows_of(view, sql, ["200"])
+    assert reads
+    reads.clear()
+    assert rows_of(view, sql, ["200"]) == [(200,)]
+    assert reads == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    ["T", "'T'", "[T]", "main.T", "((T))", "/* t */ T", "(SELECT 1), T", "(SELECT 1) JOIN T"],
+)
+def test_a_table_is_found_wherever_it_can_be_named(tmp_path: Path, source: str) -> None:
+    """With two tables that differ only in case, the search for a missed table could not choose."""
+    state = State()
+    state.put("T", "upper", 1)
+    state.put("t", "lower", 1)
+    assert rows_of(state.view(tmp_path), f"SELECT key FROM {source}") == [("upper",)]
