@@ -294,6 +294,34 @@ def test_a_decimal_comma_is_never_guessed(online: Admin, db: neumann.sync.Store)
     assert [row.value for row in db.scan("csv", limit=1)] == [{"n": 1234.5}]
 
 
+@pytest.mark.parametrize(
+    "record",
+    [
+        'a,"The \\"Old\\" Mill\ninside, High Street\nLeeds"',
+        'a,"Mill\ninside, High Street\nthe \\"Old\\" one\\\\"',
+        'a,"5\\", wide\ninside, High Street\nLeeds"',  # as standard CSV, its first line has three cells
+        'a,"Mill\ninside, High Street\n5\\""',  # as standard CSV, its quote stays open
+    ],
+)
+def test_a_record_with_backslash_escapes_is_refused_with_all_its_lines(
+    online: Admin, db: neumann.sync.Store, record: str
+) -> None:
+    """Bug: only its first line was refused, and a line from inside the cell became a row."""
+    db.delete_all("csv")
+    ended = load(online, f'key,v\n{record}\nb,x\nc,"y"\nshort\n')
+    assert ended.code == 1
+    assert [line.partition(": ")[0] for line in ended.err.splitlines()[:-1]] == ["-, line 2", "-, line 7"]
+    assert [row.key for row in db.scan("csv")] == ["b", "c"]
+
+
+def test_good_records_beside_a_backslash_are_imported(online: Admin, db: neumann.sync.Store) -> None:
+    db.delete_all("csv")
+    lines = ["key,v", r'a,"C:\bin\"', r'bad,"a 5\" disk"', "b,x", r'open,"a 3\" disk', "c,y", 'd,"z"']
+    assert load(online, "\n".join(lines)).code == 1
+    values = {row.key: row.value["v"] for row in db.scan("csv")}
+    assert values == {"a": "C:\\bin\\", "b": "x", "c": "y", "d": "z"}
+
+
 def test_csv_that_can_not_be_read(online: Admin, db: neumann.sync.Store) -> None:
     db.delete_all("csv")
     assert "there is no column key: id, n; --key" in load(online, "id,n\n7,1\n").err

@@ -29,6 +29,7 @@ from neumann.offline.tools.import_records import (
     name_of,
 )
 
+_BACKSLASH_ESCAPE = re.compile(r'\\[\\"]')
 _DELIMITERS = ",;\t|"
 _TITLE_ROWS_MAX = 20
 """How far down the header may be: a title or empty rows may precede it."""
@@ -156,35 +157,75 @@ def _may_mean_missing(cell: str) -> bool:
     return not any(map(str.isdigit, cell))
 
 
-def _rows(text: TextIO, delimiter: str, has_spaces: bool) -> Iterator[tuple[int, list[str], str]]:
-    """(line, cells, error) of each row that is not empty."""
-    lines, again, taken = lines_of(text), deque[str](), list[str]()
+class _Lines:
+    """Feeds a CSV reader, and can take back the lines of its current record."""
 
-    def feed() -> Iterator[str]:
+    def __init__(self, text: TextIO) -> None:
+        self.taken: list[str] = []
+        self._unread = lines_of(text)
+        self._returned = deque[str]()
+
+    def __iter__(self) -> Iterator[str]:
         chars = 0
-        while line := again.popleft() if again else next(lines, ""):
-            chars = len(line) + (chars if taken else 0)
-            taken.append(line)
+        while line := self._returned.popleft() if self._returned else next(self._unread, ""):
+            chars = len(line) + (chars if self.taken else 0)
+            self.taken.append(line)
             if chars > ROW_CHARS_MAX:
                 raise csv.Error(TOO_LONG)
             yield line
 
-    number, reader = 1, None
+    def end_record(self, count: int) -> None:
+        """Continue after the first `count` lines of the current record."""
+        self._returned.extendleft(reversed(self.taken))
+        self.taken.clear()
+        for _ in range(count):
+            self._returned.popleft()
+
+
+def _rows(
+    text: TextIO, delimiter: str, header: _Header | None = None
+) -> Iterator[tuple[int, list[str], str]]:
+    """(line, cells, error) of each row that is not empty."""
+    lines, number, reader = _Lines(text), 1, None
+    has_spaces = header is not None and header.has_spaces
     while True:
-        taken.clear()
-        reader = reader or csv.reader(feed(), delimiter=delimiter, skipinitialspace=has_spaces, strict=True)
+        reader = reader or csv.reader(lines, delimiter=delimiter, skipinitialspace=has_spaces, strict=True)
         try:
             cells = _next_row(reader)
-        except csv.Error as error:
-            yield number, [], f"invalid CSV: {error}"
-            again.extendleft(reversed(taken[1:]))  # an unclosed quote has swallowed the following rows
-            number, reader = number + 1, None
-            continue
+            count, error = len(lines.taken), ""
+        except csv.Error as invalid:
+            # Only one line is refused, because an unclosed quote has swallowed the following rows.
+            cells, count, error, reader = [], 1, f"invalid CSV: {invalid}", None
         if cells is None:
             return
-        if any(cell.strip() for cell in cells):
-            yield number, cells, ""
-        number += len(taken)
+        if header is not None and number > header.line and not _fits(cells, header):
+            escaped_count = _lines_of_escaped_record(lines, header)
+            if escaped_count > count:
+                cells, count = [], escaped_count
+                error = f'invalid CSV up to line {number + count - 1}: escape a quote as "", not as \\"'
+        if error or any(cell.strip() for cell in cells):
+            yield number, cells, error
+        lines.end_record(count)
+        number += count
+
+
+def _fits(cells: list[str], header: _Header) -> bool:
+    width = len(header.names)
+    return len(cells) >= width and not any(cells[width:])
+
+
+def _lines_of_escaped_record(lines: _Lines, header: _Header) -> int:
+    """How many lines the current record has if a backslash escapes a quote, as in MySQL; 0 if it is invalid
+    then too. They are refused together, or a line from inside a cell could become a row."""
+    if not any('\\"' in line for line in lines.taken):
+        return 0
+    lines.end_record(0)
+    masked = (_BACKSLASH_ESCAPE.sub("_", line) for line in lines)
+    reader = csv.reader(masked, delimiter=header.delimiter, skipinitialspace=header.has_spaces, strict=True)
+    try:
+        return len(lines.taken) if _fits(_next_row(reader) or [], header) else 0
+    except csv.Error:
+        return 0
 
 
 def _next_row(reader: Iterator[list[str]]) -> list[str] | None:
@@ -201,7 +242,7 @@ def _find_header(text: TextIO, reading: Reading) -> _Header:
     key, candidates, widest, error = reading.key or "key", list[_Header](), list[str](), ""
     widths: dict[str, dict[int, int]] = {delimiter: {} for delimiter in _DELIMITERS}
     for delimiter in _DELIMITERS:
-        for line, cells, invalid in islice(_rows(text, delimiter, False), _TITLE_ROWS_MAX):
+        for line, cells, invalid in islice(_rows(text, delimiter), _TITLE_ROWS_MAX):
             widths[delimiter][line] = max((n for n, cell in enumerate(cells, 1) if cell.strip()), default=0)
             names = [cell.strip().strip('"') for cell in cells]
             escaped = 0 if reading.raw else sum(map(is_escaped, names))
@@ -249,7 +290,7 @@ def _cells(text: TextIO, header: _Header) -> Iterator[tuple[int, dict[str, str],
     """(line, non-empty cells by column, error) of each row after the header. "" is an unnamed first
     column."""
     width = len(header.names)
-    for line, cells, invalid in _rows(text, header.delimiter, header.has_spaces):
+    for line, cells, invalid in _rows(text, header.delimiter, header):
         if line <= header.line:
             continue
         error = invalid
