@@ -90,7 +90,10 @@ def _parameters(route: Route) -> Iterator[dict[str, Any]]:
         }
         yield parameter | ({"description": "May hold slashes, encoded or not."} if slashes else {})
     for each in route.query:
-        yield {"name": each.name, "in": "query", "required": each.needed, "schema": each.schema()}
+        schema = each.schema()
+        if not isinstance(route.body, Input) and any(key.name == each.name for key in route.body):
+            schema.pop("default", None)  # A generated client would send it, which overrides the body.
+        yield {"name": each.name, "in": "query", "required": each.needed, "schema": schema}
     for header in route.headers:
         yield {"name": header.name, "in": "header", **_header(header)}
 

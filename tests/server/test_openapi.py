@@ -371,3 +371,14 @@ async def test_routes_need_the_token_as_documented(node_config: Config, tmp_path
             reply = await web.request(method, filled(path))
             is_open = operation.get("security") == []
             assert (reply.status == 401) == ("401" in operation["responses"]) == (not is_open), path
+
+
+async def test_no_default_of_the_query_overrides_the_body(web: Web) -> None:
+    """Bug: a generated client sends every default of the query, so the body's `timeout_s` had no effect."""
+    in_both = []
+    for operation in (await document_of(web)).operations.values():
+        if body := operation.get("requestBody"):
+            keys = body["content"]["application/json"]["schema"].get("properties", {})
+            in_both += [one for one in operation["parameters"] if one["name"] in keys]
+    assert "timeout_s" in {one["name"] for one in in_both}
+    assert [one for one in in_both if "default" in one["schema"]] == []
