@@ -145,6 +145,7 @@ class FastPathConnection(asyncio.Protocol):
             return
         if self.transport is not None:
             self.transport.write(self._server.serialize(response))
+        del response  # The transport has a copy, and a slow client may take minutes to read it.
         if self._unread is not None:
             await self._unread
         self.task = None

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
+import tracemalloc
 from dataclasses import replace
 from typing import Any
 
@@ -185,6 +187,31 @@ async def test_a_client_that_reads_no_responses_gets_no_more(node_config: Config
         writer.transport.abort()
         while served.transport is not None:
             await web.request("GET", "/health/live")
+
+
+async def test_a_slow_download_keeps_one_copy_of_its_response(node_config: Config) -> None:
+    """Bug: the response stayed in memory beside the transport's copy."""
+    limits = replace(node_config.limits, value_bytes_max=1 << 20)
+    async with serving(replace(node_config, limits=limits)) as web:
+        for number in range(8):
+            await web.request("PUT", f"/kv/t/{number}", "x" * 1_000_000)
+        page_bytes = 8_000_000
+        await web.request("GET", "/kv/t")  # fills the caches
+        _, writer = await connect(web)
+        while (served := served_by(web, writer)) is None:
+            await asyncio.sleep(0.001)
+        # Otherwise the kernel could take the whole response.
+        served.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        tracemalloc.start()
+        try:
+            writer.write(request("GET /kv/t"))
+            while not served.transport.get_write_buffer_size():
+                await asyncio.sleep(0.001)
+            kept_bytes, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+            writer.transport.abort()
+        assert kept_bytes < 1.5 * page_bytes
 
 
 async def test_a_request_in_progress_completes_before_shutdown(
