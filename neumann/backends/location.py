@@ -11,7 +11,8 @@ from neumann.env.owner import absolute_path
 from neumann.errors import BadInput
 
 SCHEMES = {"s3": "neumann.backends.s3"}
-"""The module for each `scheme://bucket/prefix`. It defines `connect(root, profile="") -> Backend`."""
+"""The module for each `scheme://bucket/prefix`. It defines `connect(root, profile, retries) -> Backend`.
+`profile` names the credentials, or is empty. `retries` repeats requests during an outage (outages.py)."""
 
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://([^/]*)(.*)", re.DOTALL)
 _BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")

@@ -67,4 +67,6 @@ def backend(connected, key_file, tmp_path):
         backends.mount(MemoryBackend(location))
     elif kind == "memory with links":
         backends.mount(MemoryBackend(location, capabilities=FILE_SYSTEM))
+    elif kind != "directory":
+        pytest.fail(f"the fixture `backend` has no location for the kind {kind!r}; add one")
     return backends.repository(location, key_file if encrypted else "")
