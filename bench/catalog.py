@@ -39,12 +39,9 @@ GROUPS = {
     "memory and disk space": ("memory", "aged_store", "small_volume"),
     "backup and recovery": ("backup", "store_size", "aged_repository", "undo", "busy_store", "litestream"),
     "variants of the workloads above": (
-        "put_pipelined_python",
-        "put_pipelined_pysyncobj",
         "put_pipelined_tls",
         "get_linearizable_tls",
         "put_calls",
-        "put_steps",
         "queue_16",
         "embedded",
     ),

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from bench.harness.compare import Result, compare
 from bench.harness.etcd import Etcd
 from bench.harness.load import Load
 from bench.harness.neumann import Closed, Neumann, WithoutSnapshots, WithoutTls
-from bench.harness.pysyncobj import PySyncObj, require_pysyncobj
 from bench.harness.side import Kind
 from bench.harness.stage import Stage
 
@@ -23,8 +22,6 @@ class ClusterLoad:
     ours: Kind = Neumann
 
     def measure(self, stage: Stage) -> Result:
-        if self.peer is PySyncObj:
-            require_pysyncobj()  # Our side alone would only repeat put_pipelined.
         return compare(stage, self.name, self.load, self.figure, self.peer, self.ours)
 
 
@@ -69,17 +66,6 @@ CLUSTER_LOADS = (
         Load("put", connections=8, outstanding=4096, rate=10_000),
         figure="p99_ms",
         peer=WithoutSnapshots,
-    ),
-    ClusterLoad(
-        "put_pipelined_python",
-        "put_pipelined with our load from a raw Python client instead of the Go one (etcd's stays Go).",
-        replace(_PUTS, python_client=True),
-    ),
-    ClusterLoad(
-        "put_pipelined_pysyncobj",
-        "put_pipelined beside PySyncObj, which syncs nothing and has its clients in the leader's process.",
-        _PUTS,
-        peer=PySyncObj,
     ),
     ClusterLoad(
         "put_pipelined_tls",

@@ -6,7 +6,6 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -45,8 +44,6 @@ class Load:
     flight."""
     http: bool = False
     """Use HTTP/1.1 with keep-alive to all nodes in turn, and not the native protocol to the leader."""
-    python_client: bool = False
-    """Drive neumann with bench/rawclient.py, which can only put."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,23 +132,23 @@ def _run(
         "seconds": seconds,
         "warmup": warmup_s,
         "seed": seed,
+        "target": target,
+        "workload": load.kind,
+        "batch": load.batch_rows,
+        "rate": load.rate,
     }
-    program: list[str | Path] = [sys.executable, "-m", "bench.rawclient"]
-    if target != "neumann" or not load.python_client:
-        program = [_BINARY]
-        flags |= {"target": target, "workload": load.kind, "batch": load.batch_rows, "rate": load.rate}
     words = [word for name, value in flags.items() for word in (f"-{name}", str(value))]
     limit_s = warmup_s + seconds + patience_s + _ANSWERS_TIMEOUT_S
     try:
-        done = subprocess.run([*program, *words], capture_output=True, text=True, timeout=limit_s)
+        done = subprocess.run([_BINARY, *words], capture_output=True, text=True, timeout=limit_s)
     except subprocess.TimeoutExpired as error:
         raise LoadFailed(f"{target}: the load did not end within {limit_s:g} s") from error
     if done.returncode:
         raise LoadFailed(done.stderr.strip())
-    return figures_of(target, json.loads(done.stdout))
+    return _figures_of(target, json.loads(done.stdout))
 
 
-def figures_of(target: str, seen: dict[str, Any]) -> Figures:
+def _figures_of(target: str, seen: dict[str, Any]) -> Figures:
     """Read the load generator's JSON. LoadFailed if an operation failed or none was answered."""
     if seen["errors"] or not seen["operations"]:
         raise LoadFailed(f"{target}: {seen['errors']} operations failed; the first: {seen['error']}")
