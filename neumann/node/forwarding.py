@@ -91,7 +91,7 @@ class LeaderCalls:
                         if error.code != "unavailable":
                             raise
                         refused = error
-            elif (full := replica.space.refusal) and len(replica.raft.configuration.members) == 1:
+            elif (full := replica.space.refusal) and not replica.raft.memberships.others:
                 raise DiskFull(full.message, remedy=full.remedy)  # no other node can lead
             if loop.time() >= deadline_s:
                 if refused is not None:

@@ -100,7 +100,7 @@ async def _wait_for_holders(replica: Replica, index: int, term: int, digest: byt
         await find_holders(replica, index, snapshot_id, digest, held)
         holders = [node_id for node_id, holds in held.items() if holds]
         voters = replica.raft.configuration.voters
-        if 1 + sum(holder in voters for holder in holders) >= majority(len(voters)):
+        if sum(holder in voters for holder in (replica.raft.node_id, *holders)) >= majority(len(voters)):
             return holders
         await replica.wait_until(has_new_holder, _DESCRIBE_AGAIN_S)
 

@@ -165,6 +165,11 @@ class Raft:
         return self._state.is_voter
 
     @property
+    def is_sole_voter(self) -> bool:
+        """Whether this node alone is a majority. It is not if it is being removed, and one voter remains."""
+        return self._state.is_sole_voter
+
+    @property
     def can_vote(self) -> bool:
         """Whether this node has a vote record (R10)."""
         return self._state.can_vote

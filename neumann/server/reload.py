@@ -91,7 +91,7 @@ class Reload:
         diff = changes(self._node.config, settings.read())
         loaded, running = load(self._node.env.disk, diff.config), self._node.config.security
         replica = self._node.replica
-        if diff.config.node.others or (replica is not None and len(replica.raft.configuration.members) > 1):
+        if diff.config.node.others or (replica is not None and replica.raft.memberships.others):
             check_fit_for_peers(loaded.certificates, diff.config)
         for key in _changed_files(self.access.loaded, loaded):
             path = getattr(diff.config.security, key)

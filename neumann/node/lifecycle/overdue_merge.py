@@ -46,7 +46,7 @@ def _is_overdue(replica: Replica) -> bool:
     """Whether a large merge of an earlier run holds back enough newer files for another merge."""
     checkpointer = replica.snapshots.checkpointer
     is_unhindered = isinstance(replica.write_gate(), DiskFull | None) and not checkpointer.merge_lacks_space
-    may_install = replica.leads and len(replica.raft.voters) == 1 and is_unhindered
+    may_install = replica.leads and replica.raft.is_sole_voter and is_unhindered
     if not may_install or not checkpointer.inherited_compaction:
         return False
     manifest = replica.store.manifest

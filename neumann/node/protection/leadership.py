@@ -136,7 +136,7 @@ class Leadership:
         The caller limits the time."""
         through = self.replica.raft.commit_index
         self.stream.is_hurried = True
-        is_alone = len(self.replica.raft.voters) == 1
+        is_alone = self.replica.raft.is_sole_voter
         verified = self.schedule.verified
         # A shutdown cancels the first backup of a new store. A node that keeps running finishes it instead,
         # or it would create files while an exit handler deletes the directory.
@@ -179,7 +179,7 @@ class Leadership:
             _log.warning("stopping while %s", check)
         elif corruption := self._monitor.known_corruption():
             _log.warning("stopping, and the latest state cannot be restored yet: %s", corruption)
-        elif self.schedule.steps and len(self.replica.raft.voters) == 1:
+        elif self.schedule.steps and self.replica.raft.is_sole_voter:
             _, backup = self.schedule.steps[0]
             _log.warning(
                 "stopping before backup %s was verified and old ones expired; if this repeats, "

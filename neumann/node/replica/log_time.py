@@ -54,7 +54,7 @@ class LogTime:
 
     def now_ns(self) -> int:
         """The leader's wall clock, at most a second from the voters' median."""
-        if len(self._raft.voters) == 1:
+        if self._raft.is_sole_voter:
             return self._clock.wall_ns()
         return self._held_to(self._median_ns(self._peers.voters_clocks()))
 

@@ -334,7 +334,7 @@ class Peers:
         Voters that were never heard count as having disk space. SpaceWatch checks this node's own disk.
         """
         voters = self._memberships.voters
-        full = self.without_space(free_bytes_min) if len(voters) > 1 else None
+        full = self.without_space(free_bytes_min) if self._memberships.others else None
         if not full or len(voters) - len(full) >= majority(len(voters)):
             return None
         listed = ", ".join(f"{voter} ({free} bytes free)" for voter, free in sorted(full.items()))
@@ -364,7 +364,7 @@ class Peers:
         """(index, digest) of the newest snapshot that a majority of the voters reported, or (0, b""). `own`
         is this node's."""
         needed = majority(len(configuration.voters))
-        reported = [own]
+        reported = [own] if self._identity.node_id in configuration.voters else []
         for voter in configuration.voters:
             state = self.states.get(voter)
             if voter != self._identity.node_id and state is not None:

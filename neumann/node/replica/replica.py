@@ -688,7 +688,7 @@ class Stalls:
 
     def tick(self) -> str:
         """Why this leader has to step down now, or ""."""
-        if self._raft.role != "leader" or len(self._raft.voters) < 2:
+        if self._raft.role != "leader" or self._raft.is_sole_voter:
             self._positions.clear()
             return ""
         for work, text in self._texts.items():
