@@ -246,8 +246,11 @@ RULES = (
     ),
     Rule(
         "thesis 4.2.2",
-        "A leader that is removed leads, without counting itself, until that is committed.",
+        "A leader that is removed leads, without counting itself, until that is committed. Until then it "
+        "may also campaign.",
         (
+            MEMBERS + "test_a_removed_voter_campaigns_until_its_removal_is_committed",
+            MEMBERS + "test_a_removed_candidate_does_not_count_its_own_vote",
             MEMBERS + "test_a_leader_that_is_removed_leads_until_that_is_committed",
             MEMBERS + "test_a_removed_leader_does_not_count_itself",
         ),

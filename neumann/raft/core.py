@@ -170,6 +170,11 @@ class Raft:
         return self._state.is_sole_voter
 
     @property
+    def is_being_removed(self) -> bool:
+        """Whether this node was a voter, and does not know yet that its removal is committed."""
+        return self._state.is_being_removed
+
+    @property
     def can_vote(self) -> bool:
         """Whether this node has a vote record (R10)."""
         return self._state.can_vote
@@ -234,7 +239,7 @@ class Raft:
             return
         survivors = sorted(set(state.memberships.voters) - {state.leader})
         self._follow(state.term, "", "")
-        if not self._election.may_campaign():
+        if not (state.is_voter and self._election.may_campaign()):
             return
         rank = survivors.index(state.node_id)
         self._election.shorten_timer(rank)

@@ -10,6 +10,9 @@
 * A vote is for the candidate's node id and storage id together. If the old disk of a replaced node comes
   back, it is another candidate with the same name. A candidate need not be in the voter's configuration
   (thesis 4.2.2), but it counts only the votes of the voters in its own.
+* A removed voter may campaign until it knows that its removal is committed (thesis 4.2.2). Voters that lack
+  that entry may still need its vote, which it refuses to their shorter logs. Its own vote is not part of the
+  majority, and it resigns as soon as it has committed the removal.
 * A node votes once in a term, and only for a candidate whose log is at least as far as its own and as its
   floor. Its reply leaves only once the vote is durable.
 * A candidate requests votes, and counts itself, only once its own vote is durable. So what it reports about
@@ -97,11 +100,13 @@ class Election:
         return True
 
     def may_campaign(self) -> bool:
-        """Whether this node may campaign: a voter with a vote record, whose log has reached its floor."""
+        """Whether this node may campaign: it is a voter or is being removed, it has a vote record, and its
+        log has reached its floor."""
         if self.is_deferred:
             return False
         state = self._state
-        return state.is_voter and state.can_vote and state.floor == (0, 0) and not state.diverged
+        is_eligible = state.is_voter or state.is_being_removed
+        return is_eligible and state.can_vote and state.floor == (0, 0) and not state.diverged
 
     def in_lease(self) -> bool:
         """Whether this node knows a live leader, so that no other is wanted."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from neumann.format import special
 from neumann.format.frame import Frame
-from neumann.format.ids import VOTER, Candidate, Configuration
+from neumann.format.ids import VOTER, Candidate, Configuration, Member
 
 
 class Memberships:
@@ -62,6 +62,15 @@ class Memberships:
     def at(self, index: int) -> Configuration:
         """The configuration in force at `index`, which is not before the log's base."""
         return max(entry for entry in self._history if entry[0] <= index)[1]
+
+    @property
+    def removed_self(self) -> Member | None:
+        """This node as a voter of the previous configuration, if the newest one has removed it. A node whose
+        id is still there, as a learner or with another storage, was not removed."""
+        if self.own.node_id in self.storages or len(self._history) < 2:
+            return None
+        _, previous = self._history[-2]
+        return next((m for m in previous.members if m[:2] == self.own and m.role == VOTER), None)
 
     def _take_newest(self) -> None:
         assert self._history, "a truncation never reaches behind the log's base"

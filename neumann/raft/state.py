@@ -83,6 +83,11 @@ class State:
         return self.is_voter and len(self.memberships.voters) == 1
 
     @property
+    def is_being_removed(self) -> bool:
+        """Whether this node was a voter, and does not know yet that its removal is committed."""
+        return self.memberships.index > self.commit_index and self.memberships.removed_self is not None
+
+    @property
     def vote_durable(self) -> bool:
         """Whether term and vote would survive a crash now."""
         return self.durable_vote == (self.term, self.voted_for)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from neumann.format import special
-from neumann.format.ids import LEARNER
+from neumann.format.ids import LEARNER, Configuration
+from neumann.format.message import Append
 from neumann.raft import quorum
 from tests.raft.disk import members
 from tests.raft.harness import ELECTION_TICKS, HEARTBEAT_TICKS, World, configuration_at
@@ -177,6 +178,56 @@ def test_a_removed_leader_does_not_count_itself() -> None:
     world.isolate("a", "b")
     world.settle("ab")
     assert world["a"].commit_index < frame.header.last_index, "b alone is no majority of b and c"
+
+
+def _interrupt_removal(voters: str, configuration: Configuration) -> World:
+    """The leader a appends this configuration and restarts. No other node has the entry."""
+    world = World(voters)
+    world.elect("a")
+    world.propose_special("a", configuration)
+    world.sync("a")
+    world.crash("a")
+    world.packets.clear()
+    world.start("a")
+    return world
+
+
+def _campaigns(world: World, name: str) -> bool:
+    world.packets.clear()
+    for _ in range(4 * ELECTION_TICKS):
+        world.tick(name)
+    return bool(world.packets)
+
+
+@pytest.mark.parametrize(("voters", "running"), [("ab", "ab"), ("abcd", "abc")])
+def test_a_removed_voter_campaigns_until_its_removal_is_committed(voters: str, running: str) -> None:
+    """Thesis 4.2.2. The others need its vote, which it refuses to their shorter logs."""
+    world = _interrupt_removal(voters, members(voters).without("a"))
+    world.run(10 * ELECTION_TICKS, only=running)
+    (leader,) = [world[name] for name in running if world[name].role == "leader"]
+    assert leader.is_voter and "a" not in leader.voters and leader.own_term_committed
+    assert not _campaigns(world, "a")
+
+
+def test_a_removed_candidate_does_not_count_its_own_vote() -> None:
+    """Thesis 4.2.2."""
+    world = _interrupt_removal("abcd", members("bcd"))
+    world.run(10 * ELECTION_TICKS, only="ab")
+    assert (world["a"].role, world["a"].term) == ("precandidate", 1)
+
+
+def test_a_voter_that_becomes_a_learner_or_is_replaced_does_not_campaign() -> None:
+    other_disk = members("a").members[0]._replace(storage_id=b"x" * 16)
+    for configuration in (members("bc", "a"), members("bc").with_member(other_disk)):
+        assert not _campaigns(_interrupt_removal("abc", configuration), "a")
+
+
+def test_a_removed_voter_has_no_rank_when_its_leader_is_lost() -> None:
+    world = _interrupt_removal("abc", members("bc"))
+    world.step("a", "b", Append(2, *world["b"].last, 0, 1, world["b"].last.index, ()))
+    assert world["a"].leader == "b" and world["a"].is_being_removed
+    world.change("a", lambda core: core.leader_lost())
+    assert (world["a"].role, world["a"].leader) == ("follower", "")
 
 
 def test_the_last_voter_that_stays_commits_the_removal_of_the_other() -> None:

@@ -79,6 +79,11 @@ class Formation:
 
     # --- probes and reports ----------------------------------------------------------------------
 
+    @property
+    def probe_timeout_s(self) -> float:
+        """How long a probe waits for a silent peer."""
+        return max(_PROBE_TIMEOUT_S, 2 * self.config.raft.election_timeout_ms / 1000)
+
     async def probe(self, some: Mapping[str, str] | None = None) -> dict[str, PeerReport]:
         """Probe all configured peers, or `some`. Only those that respond in time are in the result."""
         results = await self.probe_each(self.peers if some is None else some)
@@ -135,9 +140,8 @@ class Formation:
 
     async def _request_report(self, node_id: str, address: str) -> PeerReport | Problem:
         own = self.config.node
-        timeout_s = max(_PROBE_TIMEOUT_S, 2 * self.config.raft.election_timeout_ms / 1000)
         try:
-            response = await self._env.net.call(address, "who", [], timeout_s)
+            response = await self._env.net.call(address, "who", [], self.probe_timeout_s)
             return _parse_report(response, own.id)
         except NeumannError as error:
             return diagnosis.of_error(node_id, address, error, f"{own.id}={own.advertise}")

@@ -1,18 +1,21 @@
 """What a running node learns from its peers besides Raft, and what it reports to them.
 
 The probes find another timeline (discovery/split_brain.py), this node's removal, and members whose addition
-it has missed (replica/reported_members.py).
+it has missed (replica/reported_members.py). They also decide whether a node may campaign in order to
+finish its own removal.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Mapping
 from dataclasses import astuple
 from typing import Any
 
 from neumann.format.limits import FENCING_LEVEL
 from neumann.node import status
+from neumann.node.discovery import diagnosis, fencing
 from neumann.node.discovery.decision import (
     Action,
     PeerReport,
@@ -24,6 +27,9 @@ from neumann.node.lifecycle.starter import Starter
 from neumann.node.lifecycle.state_check import StateCheck
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.reported_members import NONE_REPORTED, ReportedMembers
+from neumann.raft.quorum import majority
+
+log = logging.getLogger(__name__)
 
 _WATCH_S = 1.0
 
@@ -36,6 +42,7 @@ class PeerWatch:
         self._starter = starter
         self._state_check = state_check
         self._is_guarding = False
+        self._logged_obstacle = ""
 
     def start(self, replica: Replica) -> None:
         """Probe in the background until this replica is closed."""
@@ -106,14 +113,47 @@ class PeerWatch:
             else:
                 host.formation.forget()  # it does not probe now, so the results would become outdated
             return
+        began_ns = host.env.clock.elapsed_ns()
         self._starter.reports = await host.formation.probe(host.peers_and_voters(replica))
         reports = self._starter.reports
         _accept_members(replica, reports)
+        if replica.raft.is_being_removed:
+            self._decide_campaign(replica, reports, began_ns)
         removed = was_removed(host.state_of(replica), host.config.node.id, self._of_peers(reports))
         if removed is not None:
             await self._starter.close_and_wait(replica, removed)
         elif has_fencing:
             host.guard.observe(replica, reports)
+
+    def _decide_campaign(self, replica: Replica, reports: Mapping[str, PeerReport], began_ns: int) -> None:
+        """Let a node that is being removed campaign, unless a restore may have replaced its timeline.
+
+        Other leaders check that after their election. This one resigns before it could fence the timeline,
+        and its successor, having followed a leader, serves without waiting for a probe. The permission lasts
+        only until the next probe must have ended, because the process may be suspended during a restore."""
+        obstacle = self._campaign_obstacle(replica, reports)
+        if obstacle and obstacle != self._logged_obstacle:
+            log.warning("this node does not campaign to finish its removal: %s", obstacle)
+        self._logged_obstacle = obstacle
+        valid_s = 2 * self._host.formation.probe_timeout_s + _WATCH_S
+        replica.may_finish_removal_until_ns = 0 if obstacle else began_ns + int(valid_s * 1e9)
+
+    def _campaign_obstacle(self, replica: Replica, reports: Mapping[str, PeerReport]) -> str:
+        """Why a node that is being removed must not campaign after this probe, or ""."""
+        voters = replica.raft.voters
+        if others := fencing.other_timelines(replica.manifest.history, reports):
+            return f"{others[0].node_id} serves {fencing.describe(others[0].history)}"
+        for node_id, problem in self._host.formation.unreachable.items():
+            if node_id in voters and problem.step == diagnosis.REFUSED:
+                return problem.cause  # That voter may have been restored, with other `peers`.
+        if len(reports.keys() & voters) < majority(len(voters)):
+            # It could not win now. If it is cut off, it must probe again once the network is back.
+            return f"no majority of the remaining voters ({', '.join(voters)}) responds"
+        own = replica.raft.memberships.removed_self
+        if own is not None and own.address != self._host.config.node.advertise:
+            # A copy of the disk is the same candidate as the original, so both could win one term.
+            return f"its disk has moved; start it at {own.address}"
+        return ""
 
     def _of_peers(self, reports: Mapping[str, PeerReport]) -> dict[str, PeerReport]:
         """Only these reports may close the replica, because a waiting node probes only its `peers`."""

@@ -122,6 +122,7 @@ class Replica(Context):
         self._is_pumping = False  # While `pump` runs, a nested call leaves the work to it.
         self._was_leader = False
         self.is_stopping = False  # True from the start of `hand_over`.
+        self.may_finish_removal_until_ns = 0  # While being removed, it campaigns until then (peer_watch.py).
         self._noop_index = 0  # A new leader serves once this entry, the first of its term, is applied.
         self._last_leader = ""
         self._timer: asyncio.TimerHandle | None = None
@@ -434,11 +435,12 @@ class Replica(Context):
             self.raft.step_down("its process stalled")
         if self.peers.leader_traffic.take_heartbeat(self._ticked_ns):
             self.raft.leader_is_sending()
+        awaits_probe = self.raft.is_being_removed and self._ticked_ns >= self.may_finish_removal_until_ns
+        self.raft.defer_campaigns(self._stalls.defers_campaigns or awaits_probe)
         self.raft.tick()
         if why := self._stalls.tick():
             log.error("%s: handing over leadership", why)
             self.raft.step_down(why)
-        self.raft.defer_campaigns(self._stalls.defers_campaigns)
         if self.leads:
             self.duties.check(ticked=True)
             self.full_merges.check()

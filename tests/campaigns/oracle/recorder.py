@@ -1,9 +1,10 @@
 """A cluster of ours (tests/raft/harness.py) that writes down each input in etcd's terms.
 
-Three things are left out because etcd has no counterpart, so that both sides mean the same. The disk of a
+Four things are left out because etcd has no counterpart, so that both sides mean the same. The disk of a
 node that is no follower is as fast as its core, because etcd 3.4 counts a leader's own copy before it is
 durable. After a restart, the leader keeps a node's match: no disk here loses what was acknowledged, so there
-is nothing to forget. And a node without a vote record is not asked for a vote (R10).
+is nothing to forget. A node without a vote record is not asked for a vote (R10). And a voter does not
+campaign while it is being removed: in etcd it is a voter until it has applied its removal.
 """
 
 from __future__ import annotations
@@ -236,6 +237,7 @@ class Recorder(World):
             return
         step = self._open = Step(name, what)
         core = self[name]
+        core.defer_campaigns(core.is_being_removed)
         role, term, configuration = core.role, core.term, core.configuration
         self._listening.heard = _Heard(step)
         yield step

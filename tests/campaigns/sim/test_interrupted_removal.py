@@ -1,0 +1,161 @@
+"""The leader removes itself, and the entry reaches no other log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+import pytest
+
+from neumann.backup.restore import adopt
+from neumann.errors import OutcomeUnknown
+from tests.campaigns.sim.formed import LIMIT_S, write
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.machine import Machine
+from tests.campaigns.sim.world import World
+
+pytestmark = pytest.mark.integration
+
+SECOND_NS = 1_000_000_000
+DAY_NS = 86400 * SECOND_NS
+PROBED_S = 5.0
+"""Long enough for several probes and election timeouts."""
+
+
+def run(voter_count: int, script: Callable[[World, Machine, list[Machine]], Awaitable[None]]) -> None:
+    """The script gets the removed leader, which runs, and the remaining voters, which are down."""
+
+    async def interrupt() -> None:
+        removed = await form(world)
+        spare, *remaining = [machine for machine in world.machines if machine is not removed]
+        process, node = removed.running
+        await world.until(lambda: not node.replica.raft.configuration_pending, LIMIT_S, "all are promoted")
+        await process.call(node.member_remove(spare.name))  # A cluster forms with an odd number of voters.
+        world.crash(spare)
+        await write(removed, range(3))
+        await process.call(node.snapshot(LIMIT_S))
+        await asyncio.sleep(1.0)
+        for machine in remaining:
+            world.crash(machine)
+        with pytest.raises(OutcomeUnknown):
+            await process.call(node.member_remove(removed.name))
+        assert len(node.replica.raft.voters) == voter_count - 1 and node.replica.raft.role != "leader"
+        await script(world, removed, remaining)
+
+    with World("interrupted removal", voter_count + 1) as world:
+        for machine in world.machines:
+            machine.clock.set_right()
+        world.loop.run(interrupt())
+
+
+async def start(world: World, machines: list[Machine]) -> None:
+    await asyncio.gather(*map(world.start, machines))
+
+
+async def continue_alone(world: World, machine: Machine) -> None:
+    """Start a new timeline from this machine's snapshot, as an operator does after a loss of quorum."""
+    machine.is_stale = machine.is_apart = True  # The world's checkers stay with the old timeline.
+    process = machine.power_on()
+    voter = adopt.SoleVoter(machine.name, machine.address, machine.config.wal.segment_bytes_max)
+    snapshot_id = adopt.find_data(machine.disk, machine.paths)[0].manifest.snapshot_id
+    fork = adopt.Fork("quorum was lost")
+    process.run(
+        lambda: adopt.adopt(machine.env(process), machine.paths, voter, fork, snapshot_id=snapshot_id)
+    )
+    machine.exit()
+    await world.start(machine)
+    await world.until(lambda: (one := world.replica(machine)) and one.leads, LIMIT_S, "it serves alone")
+
+
+async def expect_no_election(world: World) -> None:
+    leaders = dict(world.election.leaders)
+    await asyncio.sleep(PROBED_S)
+    assert world.election.leaders == leaders
+
+
+@pytest.mark.parametrize("voter_count", [2, 4])
+@pytest.mark.parametrize(("restarts", "skew_ns"), [(False, 0), (True, 0), (False, DAY_NS), (True, DAY_NS)])
+def test_it_is_completed_once_a_majority_of_the_rest_runs(voter_count, restarts, skew_ns):
+    """Bug: the removed leader neither campaigned nor voted for a shorter log, so there was never a leader."""
+
+    async def script(world, removed, remaining):
+        removed.clock.skew_ns = skew_ns
+        if restarts:
+            world.crash(removed)
+            await world.start(removed)
+        await start(world, remaining[: voter_count // 2])
+        await world.until(lambda: world.leader() is not None, LIMIT_S, "a remaining voter leads")
+        await write(world.leading(), range(3, 6))
+        assert set(world.leader().raft.voters) == {machine.name for machine in remaining}
+        assert abs(world.leader().state.time_ns - removed.clock.true_ns()) < 2 * SECOND_NS
+        await world.until(lambda: world.replica(removed) is None, LIMIT_S, "the removed node knows it")
+
+    run(voter_count, script)
+
+
+@pytest.mark.parametrize("absence", ["down", "cut off", "refused"])
+def test_it_is_not_completed_beside_a_restored_timeline(absence):
+    """The successor would take writes that are lost when the timeline is fenced."""
+
+    async def script(world, removed, remaining):
+        restored, *returning = remaining
+        if absence == "cut off":
+            world.network.isolate(removed.name, [machine.name for machine in world.machines])
+        else:
+            world.crash(removed)
+        if absence == "refused":
+            world.network.certified.add(removed.name)
+            restored.set_peers([restored])
+        await asyncio.sleep(PROBED_S)
+        await continue_alone(world, restored)
+        await start(world, returning)
+        if absence == "cut off":
+            world.network.heal()
+        else:
+            await world.start(removed)
+        await expect_no_election(world)
+
+    run(4, script)
+
+
+def test_a_probe_from_before_a_suspension_permits_no_campaign():
+    async def script(world, removed, remaining):
+        restored, *returning = remaining
+        process, node = removed.running
+        await start(world, returning)
+        await world.until(lambda: node.replica.may_finish_removal_until_ns, LIMIT_S, "it may campaign")
+        process.stall()
+        assert node.replica.raft.role == "follower"
+        await asyncio.sleep(PROBED_S)
+        await continue_alone(world, restored)
+        process.resume()
+        await expect_no_election(world)
+
+    run(4, script)
+
+
+def test_a_copy_of_the_removed_disk_does_not_campaign():
+    """It has the same storage id as the original, so a voter would elect both in one term."""
+
+    async def script(world, removed, remaining):
+        world.crash(removed)
+        own = removed.config.node
+        moved = replace(own, advertise="elsewhere:7878", peers={**own.peers, own.id: "elsewhere:7878"})
+        removed.config = replace(removed.config, node=moved)
+        await start(world, [removed, *remaining])
+        await expect_no_election(world)
+
+    run(2, script)
+
+
+def test_the_removed_leader_is_not_a_majority_for_its_own_snapshot():
+    """Its digest would go into a marker, and a voter with another digest would stop as diverged."""
+
+    async def script(world, removed, _):
+        replica = world.replica(removed)
+        index, _ = reported = replica.snapshots.newest
+        own = (index + 1, b"only here")
+        assert replica.peers.majority_snapshot(own, replica.raft.configuration) == reported
+
+    run(2, script)
