@@ -26,12 +26,14 @@ HEARTBEAT_TICKS, ELECTION_TICKS = 2, 8
 
 
 class Packet(NamedTuple):
-    """A message on its way. `incarnation` is the start of the sender that sent it."""
+    """A message on its way. `incarnation` is the start of the sender that sent it. `sent_at` is
+    `World.serial` at that time; the token of a read comes from the same counter."""
 
     sender: str
     incarnation: Incarnation
     receiver: str
     message: Message
+    sent_at: int
 
 
 class Node:
@@ -60,7 +62,7 @@ class Node:
 
 
 class World:
-    """The cluster. `settle` runs it without trouble; tests/raft/test_chaos.py makes the trouble."""
+    """The cluster. `settle` runs it without trouble; test_chaos.py and the adversary make the trouble."""
 
     def __init__(
         self,
@@ -78,6 +80,8 @@ class World:
         self.packets: list[Packet] = []
         self.cut: set[tuple[str, str]] = set()
         self.serial = 0
+        self.disks: dict[bytes, Disk] = {}
+        """By storage id, including replaced disks: an acknowledgement may outlive its disk."""
         self.nodes: dict[str, Node] = {}
         for name in sorted(voters + learners + blank):
             stateless = name in blank
@@ -99,6 +103,7 @@ class World:
         """Start a node from what is durable."""
         node = self.nodes[name]
         disk = node.disk
+        self.disks[disk.storage_id] = disk
         log = FrameLog(disk.base)
         later = []
         for frame in disk.frames:
@@ -220,7 +225,7 @@ class World:
 
     def step(self, name: str, sender: str, message: Message) -> None:
         """Give a core a hand-made message."""
-        self._input(name, lambda core: core.step(sender, message, Incarnation(storage_of(sender), 1)))
+        self._receive(Packet(sender, Incarnation(storage_of(sender), 1), name, message, self.serial))
 
     def deliver(self, position: int = 0, keep: bool = False) -> None:
         """Deliver one packet, unless the link is cut. With `keep` it arrives again later."""
@@ -230,10 +235,13 @@ class World:
         if (packet.sender, packet.receiver) in self.cut:
             return
         if packet.receiver in self.nodes and self.nodes[packet.receiver].core is not None:
-            self._input(
-                packet.receiver,
-                lambda core: core.step(packet.sender, packet.message, packet.incarnation),
-            )
+            self._receive(packet)
+
+    def _receive(self, packet: Packet) -> None:
+        self.checker.received(packet)
+        self._input(
+            packet.receiver, lambda core: core.step(packet.sender, packet.message, packet.incarnation)
+        )
 
     def sync(self, name: str, count: int | None = None) -> None:
         """Make the oldest `count` pending Readys durable (None: all)."""
@@ -391,7 +399,7 @@ class World:
             whole = self._attach_frames(node, message) if isinstance(message, Append) else message
             if whole is not None:
                 self.checker.sent(node, whole)
-                self.packets.append(Packet(node.name, node.incarnation, receiver, whole))
+                self.packets.append(Packet(node.name, node.incarnation, receiver, whole, self.serial))
 
     def _attach_frames(self, node: Node, message: Append) -> Append | None:
         frames = []
