@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from neumann.format.ids import Incarnation
-from neumann.format.message import AppendReply
+from neumann.format.message import AppendReply, SnapshotOffer
 from neumann.raft.reads import NO_ROUND
 from tests.raft.build import append, core_with, frames, take
 from tests.raft.disk import BASE, storage_of
@@ -74,11 +74,14 @@ def test_a_reply_from_the_wrong_source_is_no_contact(term, storage, start_number
     assert core.role != "leader"
 
 
-def test_the_refusal_of_a_message_from_an_earlier_term_confirms_no_read():
+@pytest.mark.parametrize("is_offer", [False, True])
+def test_the_refusal_of_a_message_from_an_earlier_term_confirms_no_read(is_offer):
     """The refusal has the current term, in which the same node leads again and restarts its rounds."""
     world = World()
     world.elect("a")
     late = append(world["a"].term, world["a"].last, [], round_number=20)
+    if is_offer:
+        late = SnapshotOffer(late.term, *world["a"].last, late.round)
     for old, new in ("ab", "ba"):
         world.change(old, lambda core, new=new: core.transfer_to(new))
         world.settle()

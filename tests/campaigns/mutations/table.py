@@ -13,6 +13,9 @@ STATE = "neumann.raft.state"
 LOCKS = "neumann.client.locks.lock"
 LOCK_TESTS = "client/locks/test_locks_simulated.py::"
 OFFER_TESTS = "client/queues/test_offers.py::"
+STALE_READ_TEST = (
+    "raft/test_slow_links.py::test_the_refusal_of_a_message_from_an_earlier_term_confirms_no_read"
+)
 
 MUTATIONS = (
     Mutation(
@@ -268,6 +271,30 @@ MUTATIONS = (
         "elif self._leadership is not None:",
         (39,),
         (REPLICATION + "test_acknowledgements_of_another_term_are_not_counted",),
+    ),
+    Mutation(
+        "the refusal of an earlier term's append repeats its round",
+        CORE,
+        "Raft._on_leader",
+        "reject_stale(sender)",
+        "_refuse(sender, state.log.last, message.round if isinstance(message, Append) else NO_ROUND)",
+        tests=(STALE_READ_TEST,),
+    ),
+    Mutation(
+        "the refusal of an earlier term's snapshot offer repeats its round",
+        CORE,
+        "Raft._on_leader",
+        "reject_stale(sender)",
+        "_refuse(sender, state.log.last, message.round if isinstance(message, SnapshotOffer) else NO_ROUND)",
+        tests=(STALE_READ_TEST,),
+    ),
+    Mutation(
+        "a voter stops campaigning before its removal is committed",
+        ELECTING,
+        "Election.may_campaign",
+        "state.is_voter or state.is_being_removed",
+        "state.is_voter",
+        tests=(MEMBERS + "test_a_removed_voter_campaigns_until_its_removal_is_committed",),
     ),
     Mutation(
         "a release deletes the lock of whoever holds it",

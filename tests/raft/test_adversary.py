@@ -1,0 +1,56 @@
+"""The core withstands the adversary's fixed seeds, and the same seeds find planted bugs."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.campaigns.adversary.schedules import MOVE_COUNT, explore, play, schedule_of, shorten
+from tests.campaigns.mutations.plant import planted
+from tests.campaigns.mutations.table import MUTATIONS
+
+SEEDS = range(120)
+GROUPS = 8
+BUGS = {mutation.name: mutation for mutation in MUTATIONS}
+STALE_READ = "the refusal of an earlier term's append repeats its round"
+
+
+def first_failing_seed() -> int | None:
+    return next((seed for seed in SEEDS if play(seed, schedule_of(seed)).error), None)
+
+
+@pytest.mark.parametrize("group", range(GROUPS))
+def test_the_rules_hold_and_the_cluster_recovers(group: int) -> None:
+    totals = explore(SEEDS[group::GROUPS])
+    assert min(totals["leaders"], totals["commits"], totals["reads"]) > totals["seeds"], "too little happened"
+
+
+@pytest.mark.parametrize(
+    "bug",
+    [
+        STALE_READ,
+        "the refusal of an earlier term's snapshot offer repeats its round",
+        pytest.param(
+            "a voter stops campaigning before its removal is committed", marks=pytest.mark.integration
+        ),
+        "a leader counts what it has written and not synced",
+    ],
+)
+def test_it_finds_a_planted_bug(bug: str) -> None:
+    with planted(BUGS[bug]):
+        seed = first_failing_seed()
+        assert seed is not None
+        assert isinstance(play(seed, schedule_of(seed)).error, AssertionError)
+
+
+@pytest.mark.integration
+def test_a_failure_comes_with_a_short_story_and_the_command_that_repeats_it() -> None:
+    with planted(BUGS[STALE_READ]):
+        seed = first_failing_seed()
+        assert seed is not None
+        moves = [move.act.__name__ for move in shorten(seed, schedule_of(seed))]
+        with pytest.raises(AssertionError) as caught:
+            explore(SEEDS)
+    *story, command = caught.value.__notes__[0].splitlines()
+    assert len(moves) < MOVE_COUNT / 4
+    assert [line for line in story if not line.startswith(" ")] == moves
+    assert command.endswith(f"scripts/campaign raft --seeds {seed}")
