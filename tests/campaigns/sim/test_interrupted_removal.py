@@ -122,6 +122,8 @@ def test_it_is_not_completed_beside_a_restored_timeline(absence):
 def test_a_probe_from_before_a_suspension_permits_no_campaign():
     async def script(world, removed, remaining):
         restored, *returning = remaining
+        (spare,) = [machine for machine in world.machines if machine not in (removed, *remaining)]
+        world.network.isolate(spare.name, [removed.name])  # Each probe now outlasts an election timeout.
         process, node = removed.running
         await start(world, returning)
         await world.until(lambda: node.replica.may_finish_removal_until_ns, LIMIT_S, "it may campaign")
