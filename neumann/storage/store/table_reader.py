@@ -87,6 +87,19 @@ class BorrowedFile:
         """The file is only borrowed."""
 
 
+class _OpenedFile(NamedTuple):
+    """A file with its own index. `starts` has the offset of each block, and then the end of the last one.
+
+    All copies of a table have the same rows in each block, but another LZ4 may compress them to other sizes.
+    `Table.reopen` can replace the file at any time, so a read takes file and offsets from one such value."""
+
+    file: ReadableFile
+    size_bytes: int
+    ref: TableRef
+    index: Index  # type: ignore[assignment]  # shadows tuple.index, which is unused here
+    starts: Sequence[int]
+
+
 class Table:
     """An open table. Corrupt if the file is not the table `ref` (None: accept any table)."""
 
@@ -95,30 +108,40 @@ class Table:
     ) -> None:
         self.path = path
         self._disk = disk
-        self._file = disk.open(path)
-        weakref.finalize(self, self._file.close).atexit = False
-        self._has_page_cache = isinstance(self._file, CachedFile)
+        self._opened = self._open(ref)
+        self._has_page_cache = isinstance(self._opened.file, CachedFile)
         self._cache = cache or BlockCache(0)
-        self.file_bytes = self._file.size()
-        try:
-            footer, self._index = _read_end(self._file, self.file_bytes, path)
-        except Corrupt as error:
-            error.detail = {"path": path}
-            raise
-        self.ref = footer.ref(self._index)
-        if ref is not None and ref != self.ref:
-            raise Corrupt(
-                f"{path}: holds a different table file, {self.ref.name}, than its manifest names, {ref.name}",
-                detail={"path": path},
-            )
+        self.ref = self._opened.ref
         self._digest = self.ref.digest
-        self._first_keys = self._index.first_keys
-        self._starts = array("Q", [HEADER_BYTES])
-        self._starts.extend(self._index.ends)
-        self._bounds = (*self._first_keys, self._index.last_key + "\0")
+        self._first_keys = self._opened.index.first_keys
+        self._bounds = (*self._first_keys, self._opened.index.last_key + "\0")
         # The fingerprints of each block, where they are in memory. The last slot stands for keys after all
         # rows, and as [-1] for keys before them.
         self._fingerprints: list[str | None] = [*repeat(None, len(self._first_keys)), ""]
+
+    def _open(self, expected: TableRef | None) -> _OpenedFile:
+        path = self.path
+        file = self._disk.open(path)
+        weakref.finalize(self, file.close).atexit = False
+        size_bytes = file.size()
+        try:
+            footer, index = _read_end(file, size_bytes, path)
+        except Corrupt as error:
+            error.detail = {"path": path}
+            raise
+        ref = footer.ref(index)
+        if expected is not None and ref != expected:
+            raise Corrupt(
+                f"{path}: holds a different table file, {ref.name}, than its manifest names, {expected.name}",
+                detail={"path": path},
+            )
+        starts = array("Q", [HEADER_BYTES])
+        starts.extend(index.ends)
+        return _OpenedFile(file, size_bytes, ref, index, starts)
+
+    @property
+    def file_bytes(self) -> int:
+        return self._opened.size_bytes
 
     @property
     def mean_block_bytes(self) -> int:
@@ -152,7 +175,7 @@ class Table:
             return None
         if (rows := self._cache.block((self._digest, number))) is not None:
             return _find(rows, key)
-        return self._find_stored(self._stored(number, number + 1), number, fingerprints.index(mark), key)
+        return self._find_stored(self._stored(number), number, fingerprints.index(mark), key)
 
     def get_many(self, keys: Sequence[str], marks: Sequence[str]) -> Iterator[tuple[str, Version]]:
         """Those of these rows that are here. `keys` ascend, and `marks` are their fingerprints. A block is
@@ -164,7 +187,7 @@ class Table:
             high = bisect_left(keys, bounds[number + 1], low + 1)
             fingerprints = self._fingerprints[number] or self._load_prints(number)
             if likely := [*compress(keys[low:high], map(fingerprints.__contains__, marks[low:high]))]:
-                _, rows = self._decode(self._stored(number, number + 1), number)
+                _, rows = self._decode(self._stored(number), number)
                 for key in likely:
                     if (version := _find(rows, key)) is not None:
                         yield key, version
@@ -195,7 +218,7 @@ class Table:
         """The rows of [start, stop) in runs of a few blocks. Each run ascends, also in reverse, where the
         runs themselves descend. See Reading for the other arguments."""
         assert blocks_per_read > 0
-        if start > self._index.last_key:
+        if start > self._opened.index.last_key:
             return
         first = max(bisect_right(self._first_keys, start) - 1, 0)
         end = len(self._first_keys) if stop is None else bisect_left(self._first_keys, stop)
@@ -222,16 +245,15 @@ class Table:
 
     def block_at(self, fraction: float) -> tuple[Columns, float]:
         """The uncached block at this fraction of the file, in [0, 1), and the fraction within that block."""
-        offset = HEADER_BYTES + int(fraction * (self._starts[-1] - HEADER_BYTES))
-        number = bisect_right(self._starts, offset) - 1
-        start, end = self._starts[number : number + 2]
+        starts = self._opened.starts
+        offset = HEADER_BYTES + int(fraction * (starts[-1] - HEADER_BYTES))
+        number = bisect_right(starts, offset) - 1
+        start, end = starts[number : number + 2]
         return self._run(number, number + 1), (offset - start) / (end - start)
 
     def reopen(self) -> None:
         """Read from now on from the file that has this table's name now: it replaced a corrupt one."""
-        file = self._disk.open(self.path)
-        weakref.finalize(self, file.close).atexit = False
-        self._file = file
+        self._opened = self._open(self.ref)
 
     def verify(self) -> None:
         """Read every byte; Corrupt names the first that has changed."""
@@ -240,19 +262,20 @@ class Table:
 
     def verify_steps(self) -> Iterator[int]:
         """The same in steps; yields the number of bytes of each step."""
+        starts = self._opened.starts
         for number, _ in enumerate(self.verified_runs()):
-            yield self._starts[number + 1] - self._starts[number]
+            yield starts[number + 1] - starts[number]
 
     def verified_runs(self) -> Iterator[Columns]:
         """All rows, block by block, uncached. Once the iterator is exhausted, every byte is verified."""
-        table_format.check_magic(self._file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
+        table_format.check_magic(self._opened.file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
         digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
         rows = tombstones = raw_bytes = 0
         before = ""
         fingerprints: list[bytes] = []
         for number, first_key in enumerate(self._first_keys):
-            where = f"{self.path}, offset {self._starts[number]}"
-            content, block = self._decode(self._stored(number, number + 1), number)
+            where = f"{self.path}, offset {self._opened.starts[number]}"
+            content, block = self._decode(self._stored(number), number)
             digest.update(content)
             keys = block.keys
             if set(map(type, keys)) != {str}:
@@ -264,7 +287,7 @@ class Table:
             tombstones += block.count_tombstones()
             raw_bytes += len(content)
             fingerprints.append(table_format.fingerprints_of(keys))
-            if rows != self._index.row_ends[number]:
+            if rows != self._opened.index.row_ends[number]:
                 raise Corrupt(f"{where}: the row count does not match the index")
             yield block
             if (number + 1) % FILTER_BLOCKS == 0 or number + 1 == len(self._first_keys):
@@ -278,11 +301,11 @@ class Table:
         """Read every byte, and compare the checksums and the digest. This verifies that the file is the table
         that was written. It costs a third of `verify`, which also checks that the writer wrote a valid
         table. The digest is half of that cost, and `on_two_cores` leaves it to another thread."""
-        table_format.check_magic(self._file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
+        table_format.check_magic(self._opened.file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
         plain = hashlib.blake2b(digest_size=DIGEST_BYTES)
         digest = ConcurrentDigest(plain) if on_two_cores else plain
         for number in range(len(self._first_keys)):
-            digest.update(self._content(self._stored(number, number + 1), number))
+            digest.update(self._content(self._stored(number), number))
         if digest.digest() != self.ref.digest:
             raise Corrupt(f"{self.path}: the rows do not match the footer")
         for number in range(0, len(self._first_keys), FILTER_BLOCKS):
@@ -290,25 +313,26 @@ class Table:
 
     def _check_filter(self, number: int, fingerprints: bytes) -> None:
         if self._read_filter(number) != fingerprints:
-            where = f"{self.path}, offset {self._index.filter_extent(number)[0]}"
+            where = f"{self.path}, offset {self._opened.index.filter_extent(number)[0]}"
             raise Corrupt(f"{where}: the filter is not that of the rows")
 
     def _load_prints(self, number: int) -> str:
         """Read the filter that covers block `number`, and return the fingerprints of this block."""
         first = number - number % FILTER_BLOCKS
         fingerprints = table_format.searchable(self._read_filter(number // FILTER_BLOCKS))
-        before = self._index.rows_before(first)
-        ends = [rows - before for rows in self._index.row_ends[first : first + FILTER_BLOCKS]]
+        before = self._opened.index.rows_before(first)
+        ends = [rows - before for rows in self._opened.index.row_ends[first : first + FILTER_BLOCKS]]
         parts = [fingerprints[start:end] for start, end in pairwise((0, *ends))]
         self._cache.keep_fingerprints(self._fingerprints, first, parts)
         return parts[number - first]
 
     def _read_filter(self, number: int) -> bytes:
-        offset, size = self._index.filter_extent(number)
+        opened = self._opened
+        offset, size = opened.index.filter_extent(number)
         where = f"{self.path}, offset {offset}"
         try:
-            fingerprints = table_format.decode_filter(self._piece(size, offset), where)
-            if not self._index.matches_filter(number, fingerprints):
+            fingerprints = table_format.decode_filter(self._piece(opened.file, size, offset), where)
+            if not opened.index.matches_filter(number, fingerprints):
                 raise Corrupt(f"{where}: the filter is not that of the rows")
         except Corrupt as error:
             error.detail = {"path": self.path, "offset": offset}
@@ -316,24 +340,26 @@ class Table:
         return fingerprints
 
     def _run_for_cache(self, number: int) -> Columns:
-        content, rows = self._decode(self._stored(number, number + 1), number)
+        content, rows = self._decode(self._stored(number), number)
         if self._cache.note_read(block := (self._digest, number), len(content)):
             self._cache.put_rows(block, rows, len(content))
         return rows
 
     def _run(self, low: int, high: int) -> Columns:
         """The rows of the blocks low to high-1, read together and not cached."""
-        stored = memoryview(self._stored(low, high))
-        base = self._starts[low]
+        opened = self._opened
+        starts = opened.starts
+        base = starts[low]
+        stored = memoryview(self._piece(opened.file, starts[high] - base, base, high - low))
         blocks = []
         for number in range(low, high):
-            block = bytes(stored[self._starts[number] - base : self._starts[number + 1] - base])
+            block = bytes(stored[starts[number] - base : starts[number + 1] - base])
             blocks.append(self._decode(block, number)[1])
         return blocks[0] if len(blocks) == 1 else table_format.concatenate(blocks)
 
     def _content(self, stored: bytes, number: int) -> bytes:
         """The content of a stored block. The detail of Corrupt has the table's path and the offset."""
-        offset = self._starts[number]
+        offset = self._opened.starts[number]
         try:
             return table_format.decode_content(stored, f"{self.path}, offset {offset}")
         except Corrupt as error:
@@ -346,30 +372,33 @@ class Table:
         return content, self._rows(content, number)
 
     def _rows(self, content: bytes, number: int) -> Columns:
-        offset = self._starts[number]
+        offset = self._opened.starts[number]
         try:
             return table_format.decode_rows(content, f"{self.path}, offset {offset}")
         except Corrupt as error:
             error.detail = {"path": self.path, "offset": offset}
             raise
 
-    def _stored(self, low: int, high: int) -> bytes:
-        return self._piece(self._starts[high] - self._starts[low], self._starts[low], high - low)
+    def _stored(self, number: int) -> bytes:
+        opened = self._opened
+        offset = opened.starts[number]
+        return self._piece(opened.file, opened.starts[number + 1] - offset, offset)
 
     def _stored_in_memory(self, number: int) -> bytes | None:
         """A small block, if it is in the page cache."""
-        offset = self._starts[number]
-        size = self._starts[number + 1] - offset
+        opened = self._opened
+        offset = opened.starts[number]
+        size = opened.starts[number + 1] - offset
         if not self._has_page_cache or not 0 < size <= _PEEKED_BYTES_MAX:
             return None
-        stored = cast("CachedFile", self._file).pread_cached(size, offset)
+        stored = cast("CachedFile", opened.file).pread_cached(size, offset)
         return stored if stored and table_format.uncompressed_bytes(stored) <= _PEEKED_BYTES_MAX else None
 
-    def _piece(self, size: int, offset: int, count: int = 1) -> bytes:
+    def _piece(self, file: ReadableFile, size: int, offset: int, count: int = 1) -> bytes:
         """Blocks or a filter. The size is from the index, which may claim anything."""
         if not 0 <= size <= PIECE_BYTES_MAX * count:
             raise Corrupt(f"{self.path}, offset {offset}: the index claims {size} bytes there")
-        return self._file.pread(size, offset)
+        return file.pread(size, offset)
 
 
 class UnverifiedTable(Table):
@@ -385,12 +414,12 @@ class UnverifiedTable(Table):
         rows = super()._rows(content, number)
         keys = rows.keys
         if (
-            len(keys) != self._index.row_ends[number] - self._index.rows_before(number)
+            len(keys) != self._opened.index.row_ends[number] - self._opened.index.rows_before(number)
             or keys[0] != self._first_keys[number]
             or keys[-1] >= self._bounds[number + 1]
             or any(map(ge, keys, keys[1:]))
         ):
-            offset = self._starts[number]
+            offset = self._opened.starts[number]
             raise Corrupt(
                 f"{self.path}, offset {offset}: the block does not match the index",
                 detail={"path": self.path, "offset": offset},

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Callable
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
+import lz4.block
 import pytest
 
 from neumann.env.disk import RealDisk
@@ -104,7 +106,7 @@ def test_a_peek_leaves_all_other_blocks_to_a_blocking_read(tmp_path: Path, monke
 
     if fault == "corrupt":
         content = bytearray(path.read_bytes())
-        content[table._starts[1] - 1] ^= 1
+        content[table._opened.starts[1] - 1] ^= 1
         path.chmod(0o600)
         path.write_bytes(content)
     elif fault != "large":
@@ -348,3 +350,30 @@ def test_a_kept_file_is_durable_if_its_writer_died_before_the_directory_sync(
         ref = write_table(disk, "/", in_order(rows), 256)
         assert ref is not None
         Table(disk.crash(random.Random(seed)), f"/{names.table_name(ref.digest)}", ref).verify()
+
+
+@pytest.mark.parametrize("reads_before", range(4))
+def test_a_copy_from_another_lz4_replaces_the_file_during_a_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reads_before: int
+) -> None:
+    rows = some_rows(random.Random(1), 400)
+    ref, path = write(tmp_path, rows, 1024)
+    table = Table(DISK, str(path), ref)
+    (tmp_path / "peer").mkdir()
+    monkeypatch.setattr(lz4.block, "compress", partial(lz4.block.compress, mode="fast", acceleration=50))
+    same_ref, copy = write(tmp_path / "peer", rows, 1024)
+    assert same_ref == ref and copy.stat().st_size != table.file_bytes
+    copy.replace(path)
+    reads, pread = [], os.pread
+
+    def read_and_reopen(fd: int, length: int, offset: int) -> bytes:
+        reads.append(offset)
+        if len(reads) == reads_before + 1:
+            table.reopen()
+        return pread(fd, length, offset)
+
+    monkeypatch.setattr(os, "pread", read_and_reopen)
+    assert get(table, max(rows)) == rows[max(rows)]
+    assert [key for run in table.chunks(blocks_per_read=2) for key in run.keys] == sorted(rows)
+    table.verify()
+    assert table.file_bytes == path.stat().st_size
