@@ -18,6 +18,7 @@ FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _NO_SPACE = FULL - {errno.EFBIG}
 FREE_SPACE = "free disk space, or inodes (df -i)"
 """The remedy for a full disk. The operating system reports both with the same error."""
+FREE_SPACE_AND_WAIT = f"{FREE_SPACE}; the node resumes automatically"
 _NO_LINKS = frozenset({errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EXDEV})
 _NO_DIRECTORY_SYNC = frozenset({errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP})
 _AGAIN_BYTES = 1024 * 1024

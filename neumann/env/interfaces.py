@@ -8,7 +8,7 @@ known outcome.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
@@ -198,6 +198,10 @@ class Disk(WritableFiles, Protocol):
 
     def touch(self, path: str) -> None:
         """Set the modification time to now, without following a symbolic link. A crash may undo that."""
+        ...
+
+    def sync_all(self, files: Sequence[str], directories: Sequence[str]) -> None:
+        """Sync files, which may be thousands, and directories, in any order."""
         ...
 
     def free_bytes(self, path: str) -> int:

@@ -33,7 +33,7 @@ def absolute_path(path: PathLike) -> str:
 
 def check_links(
     root: str,
-    remedy: str = "move its target into the directory, or mount it there",
+    remedy: str = "move its target into the directory",
     only: re.Pattern[str] = re.compile(".*"),
 ) -> None:
     """Refuse a directory with a link that leads out of it: root would read or write there."""

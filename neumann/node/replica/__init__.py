@@ -24,7 +24,7 @@ full_merge.py  decides when all table files are merged, to free the space of dea
 scrub.py       reads all files to detect corruption; repair.py fetches intact copies from peers
 pruning.py     removes old published snapshots
 space.py       watches free disk space; shortage.py decides what to give up, and reclaimer.py removes it
-opening.py     opens a data directory and checks it
+opening.py     opens a data directory and checks it; file_system.py syncs it, in case it was just copied
 waiters.py     wakes the tasks that wait for a state of the replica
 responses.py     delivers responses
 context.py     what the parts share; metrics.py what they count

@@ -4,6 +4,7 @@
 
 1. Make both slots of the vote and of the sync mark equal, and count this start durably.
 2. Open the newest manifest and the log after it, and check that they meet.
+3. Sync them, because another program may just have copied them here.
 
 It cuts off only a torn batch above the sync mark, and corruption that a voting floor makes safe (R8,
 `LogLoss`).
@@ -31,7 +32,7 @@ from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
 from neumann.format.node_files import Identity, Skipped, SyncMark, Vote
 from neumann.format.special import Marker, Publish
-from neumann.node.replica import commit_note
+from neumann.node.replica import commit_note, file_system
 from neumann.node.replica.applier import ArchiveLag, holds_content
 from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.repair import Repair, is_of_table
@@ -156,6 +157,9 @@ def _open_replica(
     initial_state = _initial_state(vote, wal, headers, manifest, noted_index)
     store = LsmTree.open(disk, paths.store, manifest, config.store.cache_bytes_max)
     _finish_publishing(disk, paths, manifest, wal)
+    published = _newest_published(disk, paths, manifest, wal)
+    file_system.sync_state(disk, paths, manifest, wal, published)
+    file_system.warn_without_hard_links(disk, paths, manifest)
     return DurableState(
         identity,
         vote,
@@ -170,7 +174,7 @@ def _open_replica(
         max([manifest.time_ns, *(h.time_ns for h in headers[-1:])]),
         _unsealed_entries(wal, headers, manifest.point.index),
         _lag(headers, manifest),
-        _newest_published(disk, paths, manifest, wal),
+        published,
         _corruption(recovery, log_loss),
         recovery.before,
         read_skipped(disk, paths, manifest, headers, config.limits.watch_bytes_max),

@@ -14,7 +14,7 @@ from collections import Counter
 
 from tests.campaigns.crash.enumerate import Bounds, Tally, go_through
 from tests.campaigns.crash.full import is_in_place, points, run_into
-from tests.campaigns.crash.runs import RUNS, witness
+from tests.campaigns.crash.runs import ALL_RUNS, RUNS, witness
 from tests.support.environment import isolate
 
 OF_STARTS = {"subsets": 16, "torn": 2, "again": 20}
@@ -24,7 +24,7 @@ OF_STARTS = {"subsets": 16, "torn": 2, "again": 20}
 def main() -> int:
     """The command line."""
     parser = argparse.ArgumentParser(prog="scripts/campaign crashes", description=__doc__)
-    parser.add_argument("--run", choices=[*RUNS], action="append", help="only this one (all)")
+    parser.add_argument("--run", choices=[*ALL_RUNS], action="append", help="only this one (all)")
     parser.add_argument("--every", type=int, default=1, metavar="N", help="each N-th beginning (1)")
     parser.add_argument("--subsets", type=int, metavar="N", help="at most, of each beginning (16)")
     parser.add_argument("--torn", type=int, metavar="N", help="with torn writes, of each (2)")
@@ -35,8 +35,10 @@ def main() -> int:
     asked = {name: value for name in OF_STARTS if (value := getattr(given, name)) is not None}
     if given.full and asked:
         parser.error(f"--full restarts nothing: --{' and --'.join(asked)} say nothing there")
+    if given.full and set(given.run or ()) - RUNS.keys():
+        parser.error(f"--full has only the runs {' and '.join(RUNS)}")
     bounds = Bounds(**OF_STARTS | asked, every=given.every)
-    for name in given.run or RUNS:
+    for name in given.run or (RUNS if given.full else ALL_RUNS):
         if given.full:
             if not full(name, given.every, given.seed):
                 return 1

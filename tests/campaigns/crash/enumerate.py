@@ -66,6 +66,8 @@ def _go_through(seen: Witness, bounds: Bounds, tally: Tally, seed: int) -> None:
         if change is not None:
             replay.repeat(change)
         promise = next(promises)
+        if number < seen.first_crash:
+            continue
         if number % bounds.every or bounds.path not in (change.path if change is not None else ""):
             continue
         tally.counts["beginnings"] += 1

@@ -10,7 +10,7 @@ import pytest
 
 from tests.campaigns.crash.enumerate import Bounds, Tally, go_through
 from tests.campaigns.crash.restart import Restart
-from tests.campaigns.crash.runs import RUNS, witness
+from tests.campaigns.crash.runs import RUNS, RUNS_ON_COPIES, witness
 from tests.campaigns.crash.witness import Promise, Witness
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.replay import Replay
@@ -57,6 +57,13 @@ def test_every_beginning(seen: Witness) -> None:
     go_through(seen, Bounds(again=20), tally)
     print(tally)
     assert tally.counts["beginnings"] == len(seen.changes) + 1
+
+
+@pytest.mark.parametrize("name", RUNS_ON_COPIES)
+def test_a_node_keeps_its_promises_on_files_that_nobody_has_synced(name: str) -> None:
+    tally = Tally()
+    go_through(witness(name), Bounds(every=7, subsets=4, torn=1), tally)
+    assert tally.counts["restarts"] >= 20
 
 
 def test_a_snapshot_of_a_later_term_may_replace_a_longer_uncommitted_tail() -> None:

@@ -69,14 +69,25 @@ class Witness(World):
     def __init__(self, seed: str, node_count: int, watched: str) -> None:
         super().__init__(seed, node_count, configure=_configure)
         self.watched = next(machine for machine in self.machines if machine.name == watched)
-        self.begin = self.watched.disk.fork()
-        self.changes: list[Change] = []
-        self.watched.disk.record = self.changes
-        self.promises_made: list[Promise] = [Promise()]
+        self.record_disk()
         self.ends: set[LogPoint] = {BEGINNING}
         self.acknowledged = 0
         self._last = BEGINNING
         self.network.sniffers.append(self._hear_promise)
+
+    def record_disk(self) -> None:
+        """Begin the record, with the disk that the watched machine has now."""
+        self.begin = self.watched.disk.fork()
+        self.changes: list[Change] = []
+        self.watched.disk.record = self.changes
+        self.promises_made: list[Promise] = [Promise()]
+        self.first_crash = 0
+        """The number of changes before the first crash. Until then, another program's copy may be lost."""
+
+    def promise_state(self, point: LogPoint) -> None:
+        """A command has reported that the directory holds a member whose state ends at `point`."""
+        self.ends.add(point)
+        self._promise(is_member=True, durable=point, snapshot=point.index)
 
     # --- what is noted ---------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ import errno
 import os
 import pickle
 import posixpath
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from random import Random
 
@@ -144,6 +144,8 @@ class SimDisk:
         self.record: list[Change] | None = None
         self.has_no_room: Callable[[Change], bool] | None = None
         self.no_space_errno = errno.ENOSPC
+        self.unmovable: set[str] = set()
+        """Directories that cannot be renamed, as in the layer of a container image."""
 
     # --- the world's side ------------------------------------------------------------------------
 
@@ -294,6 +296,8 @@ class SimDisk:
 
     def rename(self, source: str, target: str) -> None:
         node = self._node(source, follow=False)
+        if source in self.unmovable:
+            raise _error(errno.EXDEV, source)
         old_parent, old_name = self._parent(source)
         parent, name = self._parent(target)
         replaced = parent.names.get(name)
@@ -367,6 +371,12 @@ class SimDisk:
             raise _error(errno.EIO, path)
         for change in touching:
             change.make_durable()
+
+    def sync_all(self, files: Sequence[str], directories: Sequence[str]) -> None:
+        for path in files:
+            self.open(path).sync()
+        for path in directories:
+            self.sync_dir(path)
 
     def free_bytes(self, path: str) -> int:
         self._node(path)
@@ -453,7 +463,7 @@ class SimDisk:
         other = SimDisk(self.capacity_bytes, self._clock_ns)
         other.operations, other._next_number = self.operations, self._next_number
         other.sector_bytes, other.syncs_failed = self.sector_bytes, self.syncs_failed
-        other._root = self._root
+        other._root, other.unmovable = self._root, set(self.unmovable)
         return other
 
 
