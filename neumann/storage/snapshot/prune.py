@@ -11,6 +11,7 @@ follows it.
 
 from __future__ import annotations
 
+import errno
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -243,10 +244,18 @@ def _own(disk: Disk, paths: Paths) -> list[Published]:
 
 
 def remove(disk: Disk, paths: Paths, snapshot_id: str) -> None:
-    """Rename it first, so that a half-removed snapshot is never listed."""
+    """Rename it first, so that a half-removed snapshot is never listed.
+
+    A directory in a container image's layer cannot be renamed, and is removed in place. A crash then leaves
+    an incomplete snapshot, which is never used, and is pruned again."""
     path = f"{paths.snapshots}/{snapshot_id}"
     going = path + names.TEMPORARY
     disk.remove_tree(going)
-    disk.rename(path, going)
+    try:
+        disk.rename(path, going)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        going = path
     disk.sync_dir(paths.snapshots)
     disk.remove_tree(going)

@@ -5,6 +5,7 @@ What is in aside/ is listed, deleted only by its id, and taken back as a whole o
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import signal
@@ -250,3 +251,19 @@ def test_every_crash_point_of_a_return() -> None:
             assert tree(disk, kept.path) == (NEW if state == OLD else OLD)
             outcomes.add(state == OLD)
     assert outcomes == {True, False}
+
+
+@pytest.mark.parametrize("unmovable", ["raft", "store", "scratch/restore/raft", "scratch/restore/store"])
+def test_a_refused_rename_leaves_the_old_state_even_after_a_crash(unmovable: str) -> None:
+    for step in itertools.count():
+        disk = prepared()
+        disk.unmovable = {f"{ROOT}/{unmovable}"}
+        disk.crash_at = disk.operations + step
+        with pytest.raises((SimCrash, RefusedByState)) as ended:
+            swap.swap_in(disk, Paths(ROOT), "restore", NOW)
+        if ended.type is RefusedByState:
+            break
+        for seed in range(4):
+            assert finish_through_crashes(disk.fork().crash(random.Random(seed)), True, seed) == "old"
+    assert state_of(disk, ROOT) == OLD
+    assert not disk.exists(Paths(ROOT).journal) and not disk.list(Paths(ROOT).aside)

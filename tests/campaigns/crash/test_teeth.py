@@ -117,11 +117,11 @@ BUGS = (
             "neumann.storage.snapshot.renames",
             "run",
             "    write_durable(disk, paths.journal, journal_format.encode(journal))\n"
-            "    finish(disk, paths)\n",
+            "    _swap(disk, paths, journal)\n",
             "    for source, target in (*journal.aside, *journal.place):\n"
             "        _move(disk, paths, source, target)\n"
             "    write_durable(disk, paths.journal, journal_format.encode(journal))\n"
-            "    finish(disk, paths)\n",
+            "    _swap(disk, paths, journal)\n",
         ),
         "member",
         "/scratch/old",
@@ -136,6 +136,26 @@ BUGS = (
         ),
         "member",
         "/raft/wal/",
+    ),
+    Planted(
+        Mutation(
+            "a restore links a file that nobody has synced",
+            "neumann.env.files",
+            "sync_and_link",
+            "    sync_file(disk, source)\n",
+            "",
+        ),
+        "restored",
+    ),
+    Planted(
+        Mutation(
+            "a start takes a copied directory for durable",
+            "neumann.node.replica.opening",
+            "_open_replica",
+            "    file_system.sync_state(disk, paths, manifest, wal, published)\n",
+            "",
+        ),
+        "moved",
     ),
 )
 

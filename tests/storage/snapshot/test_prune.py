@@ -235,3 +235,11 @@ def test_what_a_request_leaves_stays_for_an_hour(keep_age_min_s: float, history:
         if pause is None:
             prune(disk, paths, Policy(3, 0, keep_age_min_s), ages, now_ns, {}, new_id=manifest.snapshot_id)
     assert disk.exists(f"{paths.snapshots}/{history.index('a') + 1}-1") is stays
+
+
+def test_a_snapshot_that_cannot_be_renamed_is_removed_in_place() -> None:
+    disk, paths = SimDisk(), Paths("/data")
+    disk.unmovable = {publish(disk, paths, snapshot(disk, paths, index)) for index in (1, 2, 3)}
+    disk.unlink(f"{paths.snapshots}/1-1/manifest")  # A crash has interrupted its removal.
+    assert prune(disk, paths, Policy(1, 0, 0), Ages(NOW, 0), 0, {}) == ["1-1", "2-1"]
+    assert disk.list(paths.snapshots) == ["3-1", "latest"]
