@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
+from pathlib import PurePath
 from typing import Any, NamedTuple
 
 from cryptography import x509
@@ -15,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from neumann.config import NODE_ID
-from neumann.env.disk import exists
+from neumann.env.disk import exists, sync_name
 from neumann.errors import BadInput, StorageFailed
 
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
@@ -49,7 +50,7 @@ def create_certificates(path: str, nodes: Sequence[str]) -> Issued:
     """Write ID.pem and ID.key for each "ID=HOST,HOST". The authority in `path` is created if missing."""
     wanted = dict(_node(text) for text in nodes)
     try:
-        os.makedirs(path, exist_ok=True)
+        _make_directories(path)
         key, authority = _authority(path)
         until = min(datetime.now(UTC) + _NODE_LIFETIME, authority.not_valid_after_utc)
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
@@ -156,6 +157,14 @@ def _private(key: ec.EllipticCurvePrivateKey) -> bytes:
     )
 
 
+def _make_directories(path: str) -> None:
+    """Create the directory and its missing parents, durably."""
+    missing = [str(one) for one in (PurePath(path), *PurePath(path).parents) if not exists(str(one))]
+    os.makedirs(path, exist_ok=True)
+    for directory in missing:
+        sync_name(directory)
+
+
 def _write(path: str, data: bytes, mode: int) -> None:
     """Replace the file atomically: a node may read it at any time."""
     part = f"{path}.part"
@@ -166,3 +175,4 @@ def _write(path: str, data: bytes, mode: int) -> None:
         file.flush()
         os.fsync(file.fileno())
     os.rename(part, path)
+    sync_name(path)

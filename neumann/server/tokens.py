@@ -11,11 +11,13 @@ import math
 import os
 import re
 import secrets
+import stat
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from neumann.config import NODE_ID, ROLES, parse_duration
+from neumann.env.disk import sync_name
 from neumann.errors import BadInput, ConfigError, StorageFailed
 
 _DIGEST = re.compile(r"[0-9a-fA-F]{64}")
@@ -128,3 +130,7 @@ def _append(path: str, line: str) -> None:
         if before and not before.endswith(b"\n"):
             file.write(b"\n")
         file.write(f"{line}\n".encode())
+        file.flush()
+        if stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # A device cannot be synced.
+            os.fsync(file.fileno())
+            sync_name(path)

@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import IO, BinaryIO, TextIO
 
+from neumann.env.disk import sync_name
+
 _PRIVATE = 0o640
 """The mode of data files and backups."""
 _OWNER_ONLY = 0o600
@@ -60,6 +62,7 @@ def private_output(path: str) -> Iterator[TextIO]:
             file.flush()
             os.fsync(number)
         os.replace(temporary, path)
+        sync_name(path)
     except BaseException:
         with suppress(FileNotFoundError):
             os.unlink(temporary)
