@@ -12,7 +12,7 @@ import fcntl
 import os
 
 import neumann.upgrade_guard_legacy  # noqa: F401
-from neumann.env.files import no_file
+from neumann.env.files import is_full, no_file
 from neumann.errors import InUse
 
 _UNSUPPORTED = frozenset({errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP})
@@ -58,8 +58,7 @@ class DirectoryLock:
         try:
             if not try_lock(fd):
                 raise self._in_use()
-            os.ftruncate(fd, 0)
-            os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+            _write_holder(fd)
         except BaseException:
             os.close(self._fds.pop())
             raise
@@ -75,6 +74,16 @@ class DirectoryLock:
             remedy="stop that server first",
             detail={"lock": self._path},
         )
+
+
+def _write_holder(fd: int) -> None:
+    """Write this process's id. Only messages use it, so on a full disk the file stays empty."""
+    try:
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+    except OSError as error:
+        if not is_full(error):
+            raise
 
 
 def try_lock(fd: int) -> bool:

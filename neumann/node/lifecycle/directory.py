@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, cast
 
 from neumann.env import Clock, Disk, IoThread
-from neumann.env.files import is_full
+from neumann.env.files import FREE_SPACE, is_full
 from neumann.env.interfaces import Lock
 from neumann.errors import DiskFull, InUse, RefusedByState, StorageFailed, directory_lost
 from neumann.format import names
@@ -222,7 +222,7 @@ def explaining_errors(paths: Paths) -> Iterator[None]:
             ) from error
         if not is_full(error):
             raise
-        raise DiskFull(f"{paths.root}: not enough disk space: {error}", remedy="free disk space") from error
+        raise DiskFull(f"{paths.root}: not enough disk space: {error}", remedy=FREE_SPACE) from error
 
 
 class _GuardedDisk:

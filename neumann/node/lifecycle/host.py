@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeVar
 from neumann.backup.restore import swap
 from neumann.config import Config
 from neumann.env import Env
+from neumann.env.files import FREE_SPACE_AND_WAIT
 from neumann.errors import (
     ConfigError,
     NeumannError,
@@ -258,8 +259,8 @@ class Host:
             return False, ended.message, ended.remedy
         reason, remedy = self.guard.reason(replica)
         if not replica.raft.leader:
-            if not reason and (slow := self._slow_election(replica)):
-                return False, f"no leader: {slow.cause}", slow.remedy
+            if not reason and (problem := self._disk_problem(replica)):
+                return False, f"no leader: {problem.cause}", problem.remedy
             remedy = remedy or self._remedy_without_leader(replica)
             history = replica.manifest.history
             return False, *self.formation.revise(reason or "no leader", remedy, history)
@@ -279,13 +280,16 @@ class Host:
         _, reason, remedy = self.serving(is_anonymous=is_anonymous)
         return Unavailable(f"this node does not serve: {reason}", remedy=remedy)
 
-    def _slow_election(self, replica: Replica) -> Problem | None:
-        """Slow syncs explain a missing leader if a quorum responds, and none of them knows one."""
+    def _disk_problem(self, replica: Replica) -> Problem | None:
+        """A full or slow disk explains a missing leader if a quorum responds, and none of them knows one."""
         reports, voters = self.formation.responding, replica.raft.voters
         syncs_s = {node_id: report.sync_s for node_id, report in reports.items() if report.can_vote}
         syncs_s[self.config.node.id] = replica.durability.vote_sync_s
         if len(syncs_s.keys() & voters) < majority(len(voters)) or any(r.leader for r in reports.values()):
             return None
+        if replica.wal.waits_for_space:
+            cause = f"not enough disk space to extend the log in {self.paths.wal}"
+            return Problem("disk-space", cause, FREE_SPACE_AND_WAIT)
         return diagnosis.of_slow_syncs(syncs_s, self.config.raft.election_timeout_ms)
 
     def _remedy_without_leader(self, replica: Replica) -> str:

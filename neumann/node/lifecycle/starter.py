@@ -13,7 +13,7 @@ from functools import partial
 
 from neumann.backup.archive.catalog import log_end
 from neumann.backup.restore import swap
-from neumann.env.files import is_full
+from neumann.env.files import FREE_SPACE_AND_WAIT, is_full
 from neumann.errors import (
     Corrupt,
     DiskFull,
@@ -45,7 +45,6 @@ _REPOSITORY_RETRY_S = 5.0
 _RESTORE_AGAIN_S = 20.0  # each attempt may download the whole backup
 _RESTORES_AWAITED = 3  # a restore that fails each time must not keep `open` waiting forever
 _OPEN_AGAIN_S = 1.5  # each attempt writes a new start number to the disk
-_FREE_SPACE = "free disk space; the node resumes automatically"
 
 
 class Starter:
@@ -136,7 +135,8 @@ class Starter:
         host = self._host
         self.was_full = True
         self._retry_s = _OPEN_AGAIN_S
-        decision = Decision(Action.WAIT, f"{host.paths.root}: not enough disk space: {error}", _FREE_SPACE)
+        reason = f"{host.paths.root}: not enough disk space: {error}"
+        decision = Decision(Action.WAIT, reason, FREE_SPACE_AND_WAIT)
         if decision != host.decision:
             log.error("%s; %s", decision.reason, decision.remedy)
         host.decision = decision

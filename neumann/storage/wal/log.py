@@ -153,6 +153,11 @@ class Log:
             cache.evict(header.last_index)
         return synced
 
+    @property
+    def waits_for_space(self) -> bool:
+        """Whether the last batch found the disk full."""
+        return self._writer.waits_for_space
+
     def retry_batch(self) -> WriteBatch | None:
         """A batch with nothing new, if the next segment is still waiting for free space; else None."""
         return WriteBatch(self._writer, [], None) if self._writer.waits_for_space else None

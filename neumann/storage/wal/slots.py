@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from neumann.env.files import is_full, naming, read_file, write_durable
+from neumann.env.files import FREE_SPACE, is_full, naming, read_file, write_durable
 from neumann.env.interfaces import Disk, File
 from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format.record import SLOT_BYTES, SLOT_COUNT
@@ -51,7 +51,7 @@ class TwoSlotFile(Generic[T]):
         except OSError as error:
             if is_full(error):
                 raise DiskFull(
-                    f"not enough disk space for {self._path}: {error}", remedy="free disk space"
+                    f"not enough disk space for {self._path}: {error}", remedy=FREE_SPACE
                 ) from error
             raise self._failure(error) from error
 

@@ -1,0 +1,25 @@
+"""The lock of a data directory."""
+
+from __future__ import annotations
+
+import errno
+import os
+
+import pytest
+
+from neumann.env.lock import DirectoryLock
+from neumann.errors import InUse
+
+
+def test_the_lock_needs_no_free_block_and_names_no_earlier_holder(tmp_path, monkeypatch):
+    def no_space(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    path = tmp_path / "lock"
+    path.write_text("1\n")
+    monkeypatch.setattr(os, "pwrite", no_space)
+    release = DirectoryLock(str(path))
+    with pytest.raises(InUse):
+        DirectoryLock(str(path))
+    release()
+    assert not path.read_text()

@@ -1,0 +1,74 @@
+"""A node on a file system that is full or has no hard links, and what its start syncs."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import os
+
+import pytest
+
+import neumann.sync
+from neumann.errors import StorageFailed
+from tests.campaigns.crash.witness import LIMIT_S, Witness
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("number", [errno.EPERM, errno.EXDEV])
+def test_a_store_without_hard_links_warns_then_stops_and_loses_no_row(tmp_path, monkeypatch, caplog, number):
+    def refuse(source, target):
+        raise OSError(number, os.strerror(number), source)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "link", refuse)
+        with pytest.raises(neumann.NeumannError), neumann.sync.open(tmp_path / "old", shared=False) as db:
+            db.put("t", "k", 1)
+            db.snapshot()
+        levels = [level for name, level, _ in caplog.record_tuples if name == "neumann.replica.file_system"]
+        assert levels == [logging.WARNING]
+        with pytest.raises(StorageFailed) as refused, neumann.sync.open(tmp_path / "old", shared=False):
+            pass
+        assert refused.value.detail["reason"] == "no_hard_links"
+    with neumann.sync.open((tmp_path / "old").rename(tmp_path / "new"), shared=False) as db:
+        assert db.get("t", "k").value == 1
+        db.snapshot()
+
+
+def test_a_sole_voter_that_cannot_extend_its_log_names_the_full_disk():
+    async def script(world):
+        machine = world.watched
+        await world.formed()
+        await world.write(machine, 1)
+        await world.stop(machine)
+        machine.disk.has_no_room = lambda change: change.what in ("allocate", "link")
+        await world.start(machine)
+        await asyncio.sleep(5)
+        serves, reason, remedy = machine.node.serving()
+        assert not serves and machine.paths.wal in reason and "df -i" in remedy
+        machine.disk.has_no_room = None
+        await world.until(world.is_formed, LIMIT_S, "it leads again")
+        await world.write(machine, 1)
+
+    with Witness("full", 1, "n1") as world:
+        world.loop.run(script(world), 100.0)
+
+
+def test_a_start_syncs_no_old_segment_and_no_old_snapshot():
+    async def script(world):
+        machine = world.watched
+        world.shared.capacity_bytes = 0  # The archive takes nothing, so the node keeps all segments.
+        await world.formed()
+        for _ in range(8):
+            await world.write(machine, 1)
+            await world.on(machine, lambda node: node.snapshot())
+        world.crash(machine, loses_power=False)
+        world.changes.clear()
+        await world.start(machine)
+        synced = {change.path for change in world.changes if change.what in ("sync", "sync_dir")}
+        for directory in (machine.paths.wal, machine.paths.snapshots):
+            present = {f"{directory}/{name}" for name in machine.disk.list(directory)}
+            assert len(present) >= 8 and len(present & synced) <= 3
+
+    with Witness("old files", 1, "n1") as world:
+        world.loop.run(script(world), 100.0)
