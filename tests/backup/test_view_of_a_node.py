@@ -108,6 +108,10 @@ def test_in_a_conflict_reads_are_refused_and_checks_keep_the_side_of_the_node(mo
         read(months, survivor)
     report = verify.verify(months.repository(), verify.FULL, cluster=ClusterView(None, survivor))
     assert report.ok and report.backup.id == months.cluster.manifest.snapshot_id
+    [warning] = report.warnings
+    assert survivor.timeline in warning and own(rehearsal) in warning
+    outdated = Running(own(rehearsal), is_serving=False)
+    assert manage.pin(months.repository(), "latest", running=outdated).id == report.backup.id
     listing = list_repository(months.repository(), KEEP, T0, report)
     assert [one.id for one in listing.timelines if one.state == "lives"] == [survivor.timeline]
     assert_nothing_expires(months, survivor)
@@ -120,6 +124,21 @@ def test_a_time_that_is_too_early_gets_the_windows_of_today(months, rehearsal):
             read(months, NOT_RUNNING, too_early, timeline)
         assert own(months.cluster) in refused.value.remedy
         assert (own(rehearsal) in refused.value.remedy) == (not timeline)
+
+
+def test_a_refused_read_names_the_timeline_of_the_node(months, survivor, rehearsal):
+    with pytest.raises(BeyondArchive) as refused:
+        read(months, survivor, Target(TargetKind.TIME, "too late", time_ns=T0 + 9 * DAY))
+    assert f"--timeline {survivor.timeline}" in refused.value.remedy
+
+
+def test_a_timeline_that_the_repository_lacks_is_disputed_only_in_its_own_cluster(months):
+    months.pass_days(3)
+    just_restored = Running("2-new", False, months.cluster.manifest.history.cluster_id)
+    _, [warning] = read(months, just_restored)
+    assert "2-new" in warning
+    assert_nothing_expires(months, just_restored)
+    assert read(months, Running("2-new", False, bytes(16))) == (own(months.cluster), [])
 
 
 # --- what a check records ------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 A cluster that serves decides what `latest` means. A node that does not serve may have missed a restore, or
 it may be production without a leader beside a rehearsal, and the repository can look the same in both cases.
 So it decides nothing, but it does not count as stopped either. Its timeline is *disputed* if the repository
-has it as neither retired nor fenced, and does not by itself mean that one by `latest`. Then:
+of its cluster shows it as neither retired nor fenced, and does not by itself mean that one by `latest`. Then:
 
 - Reads follow the repository with a warning, and are refused in a conflict.
 - Checks and listings do the same, but keep the node's side of a conflict, so that an election fails no check.
@@ -26,6 +26,7 @@ class Running:
 
     timeline: str
     is_serving: bool = True
+    cluster_id: bytes = b""
 
     @property
     def serving_timeline(self) -> str:
@@ -39,18 +40,38 @@ class Running:
 
     def is_disputed(self, catalog: Catalog) -> bool:
         own = self._unconfirmed(catalog)
-        return own is not None and timelines.latest_sides(catalog) != [own]
+        return self._is_missing(catalog) if own is None else timelines.latest_sides(catalog) != [own]
 
     def warnings(self, catalog: Catalog, followed: History, target: Target = LATEST) -> list[str]:
         """A warning if the repository alone has led the target off this node's lineage."""
         own = self._unconfirmed(catalog)
-        if own is None or followed.records[-1] in own.records:
+        if own is not None and followed.records[-1] not in own.records:
+            advice = f"unless the node has missed a restore, read and restore with --timeline {self.timeline}"
+        elif self._is_missing(catalog):
+            advice = "the repository has nothing of that timeline"
+        else:
             return []
         return [
             f"in the repository, {target.text} means timeline {followed.timeline}, but this node, which does "
-            f"not serve, is on timeline {self.timeline}; unless the node has missed a restore, read and "
-            f"restore with --timeline {self.timeline}"
+            f"not serve, is on timeline {self.timeline}; {advice}"
         ]
+
+    def check_warnings(self, catalog: Catalog, checked: History) -> list[str]:
+        """The same for a check, which must not hide the conflict in which it has kept the node's side."""
+        if str(checked.timeline) != self.timeline or not self.is_disputed(catalog):
+            return self.warnings(catalog, checked)
+        sides = " and ".join(str(side.timeline) for side in timelines.latest_sides(catalog))
+        return [
+            f"the timelines {sides} conflict; this result is for {self.timeline}, the timeline of this node, "
+            "which does not serve and may have missed a restore"
+        ]
+
+    def _is_missing(self, catalog: Catalog) -> bool:
+        """Whether the node does not serve, and the repository of its cluster does not know its timeline."""
+        if self.is_serving or not self.cluster_id:
+            return False
+        known = map(str, [*catalog.histories, *catalog.retired])
+        return self.timeline not in known and self.cluster_id in catalog.cluster_ids()
 
     def _unconfirmed(self, catalog: Catalog) -> History | None:
         """The history of a node that does not serve, if the repository has its timeline as a live one."""

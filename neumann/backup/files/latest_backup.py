@@ -28,6 +28,8 @@ def latest_backup(
     running: Running,
     on_unreadable_log: Callable[[Exception], None],
     catalog: Catalog | None = None,
+    *,
+    is_check: bool = False,
 ) -> Latest:
     """The newest backup on the lineage that a restore follows. One that a restore has abandoned may have a
     higher index. If that lineage has no backup, or the log is unreadable, it is the newest of all.
@@ -36,8 +38,9 @@ def latest_backup(
     backups, because a restore makes the indexes jump: a rehearsal's backup would stay the newest forever."""
     try:
         catalog = catalog or with_histories(open_log(repository), backups)
-        sides = timelines.latest_sides(catalog, running.checked_timeline(catalog))
-        warnings = running.warnings(catalog, sides[0]) if len(sides) == 1 else []
+        timeline = running.checked_timeline(catalog) if is_check else running.serving_timeline
+        sides = timelines.latest_sides(catalog, timeline)
+        warnings = running.check_warnings(catalog, sides[0]) if len(sides) == 1 else []
     except (NeumannError, OSError) as error:
         on_unreadable_log(error)
         sides, warnings = [], []

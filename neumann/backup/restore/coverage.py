@@ -81,7 +81,7 @@ def cluster_in(status: StatusView) -> ClusterView:
     reported = leader.protect if leader is not None else None, (status.backup_settings or {}).get("repo")
     return ClusterView(
         archived,
-        Running(archived.timeline, status.is_serving),
+        Running(archived.timeline, status.is_serving, archived.cluster_id),
         is_caught_up=is_caught_up,
         repositories=frozenset(filter(None, reported)),
     )

@@ -278,7 +278,7 @@ def plan_without_base(plan: Plan, error: Corrupt) -> Plan:
     again = plan.finder.plan(plan.request, plan.catalog, corrupt)
     if again.path.cut.history != plan.path.cut.history:
         raise Unavailable("the archive's timelines changed during the restore", remedy="run it again")
-    return replace(again, notes=(*again.notes, *warnings_in(plan.notes)))
+    return replace(again, notes=tuple(dict.fromkeys([*again.notes, *warnings_in(plan.notes)])))
 
 
 def check_repository_alone(plan: Plan) -> None:
@@ -359,9 +359,14 @@ def _path_to_target(request: Request, catalog: Catalog, bases: list[Snapshot]) -
     try:
         path = path_between_runs(catalog, bases, target, lineage)
         return path or find_path(catalog, bases, target, lineage)
-    except BeyondArchive as refusal:
-        if target.kind is TargetKind.TIME and not request.timeline:
-            name_current_windows(catalog, bases, lineage[-1].history, running, refusal)
+    except _REFUSALS as refusal:
+        if request.timeline:
+            raise
+        chosen = lineage[-1].history
+        if isinstance(refusal, BeyondArchive) and target.kind is TargetKind.TIME:
+            name_current_windows(catalog, bases, chosen, running, refusal)
+        warnings = request.running.warnings(catalog, chosen, target)
+        refusal.remedy = "; ".join(filter(None, [refusal.remedy, *warnings]))
         raise
 
 

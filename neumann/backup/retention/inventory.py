@@ -152,7 +152,7 @@ def _suspension(catalog: Catalog, running: Running) -> str:
         return f"the running timeline {running.timeline} is retired"
     if not running.is_disputed(catalog):
         return ""
-    sides = " or ".join(str(side.timeline) for side in timelines.latest_sides(catalog))
+    sides = " or ".join(str(side.timeline) for side in timelines.latest_sides(catalog)) or "none"
     return (
         f"this node does not serve, and is on timeline {running.timeline}, but in the repository `latest` "
         f"means {sides}; name a node that serves with --admin, or see {admin_command('status')}"

@@ -124,9 +124,10 @@ def expire_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
 def listing_params(node: Node) -> dict[str, Any]:
     """The params of `list_backups` for this node's [backup] repo."""
     if node.replica is None:
-        return {"timeline": "", "is_serving": False, "is_stored": False}
+        return {"cluster_id": b"", "timeline": "", "is_serving": False, "is_stored": False}
     config, (is_serving, _, _) = node.config.backup, node.serving()
     return {
+        "cluster_id": node.replica.identity.cluster_id,
         "timeline": str(node.replica.identity.timeline),
         "is_serving": is_serving,
         "is_stored": is_serving and config.protect == config.repo,
@@ -137,10 +138,11 @@ def listing_params(node: Node) -> dict[str, Any]:
 def list_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
     """Make the JSON document of `backup-list`. With `is_stored`, that of a large repository is cached there.
 
-    params: timeline ("" if no replica runs), is_serving, is_stored. Result: listing, as JSON text.
+    params: cluster_id, timeline ("" if no replica runs), is_serving, is_stored. Result: listing, as JSON.
     """
     timeline = params["timeline"]
-    cluster = ClusterView(None, Running(timeline, params["is_serving"]))
+    is_serving = params.get("is_serving", bool(timeline))  # During an upgrade in place, the node is older.
+    cluster = ClusterView(None, Running(timeline, is_serving, params["cluster_id"]))
     with _opened(env, params) as (repository, config):
         keep = limits.for_leader_listing(repository, config.backup)
         version, now_ns = _listing_version(repository, keep, timeline), env.clock.wall_ns()
