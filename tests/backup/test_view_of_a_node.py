@@ -191,3 +191,11 @@ def test_a_missing_end_is_recorded_in_the_configured_repository(months):
 
 def test_the_missing_end_of_an_abandoned_timeline_is_not_recorded(months, rehearsal):
     assert failures_and_records(months.repository(), ahead(months)) == ({ArchiveGap}, [])
+
+
+def test_a_gap_in_a_rehearsal_does_not_fail_a_backup_of_production(months, survivor):
+    rehearsal = restored(months.cluster, months.cluster.manifest.point.index, f"{months.root}/rehearsal")
+    rehearsal.put("later", 1)
+    rehearsal.seal()
+    min((months.path / "wal").glob(f"*{own(rehearsal).partition('-')[2]}*.wal")).unlink()
+    assert failures_and_records(months.repository(), ClusterView(None, survivor)) == ({ArchiveGap}, [])
