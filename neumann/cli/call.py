@@ -21,7 +21,7 @@ from click.core import ParameterSource
 
 from neumann.cli import option_groups, output, settings
 from neumann.config import BackupConfig, Config, SecurityConfig, decode, split_address
-from neumann.errors import BadInput, ConfigError, NeumannError
+from neumann.errors import BadInput, ConfigError, NeumannError, Unavailable
 
 if TYPE_CHECKING:  # loaded by the commands that need a node; wal-push runs for each segment and needs none
     import ssl
@@ -162,7 +162,10 @@ class Call:
         """Request the node's status."""
         from neumann.format.status import StatusView
 
-        return StatusView.from_json(self.node.get("/admin/status").body)
+        reply = self.node.get("/admin/status").body
+        if "verdict" not in reply:
+            raise Unavailable(f"{self.node.url} did not reply with a node's status", remedy="check --admin")
+        return StatusView.from_json(reply)
 
     @cached_property
     def _first_status(self) -> StatusView:

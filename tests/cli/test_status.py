@@ -7,6 +7,7 @@ import pytest
 from neumann.cli import status
 from neumann.cli.http_client import Reply
 from neumann.format.status import Problem, assess, down
+from tests.backup.months import Months
 from tests.cli.sole_node import write
 from tests.support.cluster import Cluster
 from tests.support.histories import segment_files
@@ -100,3 +101,10 @@ def test_an_archive_that_is_starting_is_not_called_absent(admin, monkeypatch, co
     monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
     printed = admin(command).out
     assert "nothing is archived yet" in printed and "no archive" not in printed
+
+
+def test_another_service_on_the_admin_port_does_not_stop_a_listing(admin, monkeypatch, tmp_path):
+    months = Months(tmp_path)
+    months.pass_days(1)
+    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: Reply(200, {}, {}))
+    assert admin("backup-list", "--repo", months.path).code == 0
