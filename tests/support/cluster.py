@@ -190,7 +190,8 @@ class Member:
         finally:
             connection.close()
         is_json = response.headers.get_content_type() == "application/json"
-        return Answer(response.status, json.loads(raw) if is_json else raw.decode(), dict(response.headers))
+        content = json.loads(raw) if is_json else raw.decode(errors="replace")
+        return Answer(response.status, content, dict(response.headers))
 
     def must_request(self, method: str, path: str, body: object = None) -> Any:
         """The body of an answer that must have status 200."""

@@ -1,0 +1,211 @@
+"""Runs every tool in one state, and compares what it reports with what is true."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import shutil
+from collections.abc import Iterable, Mapping
+from enum import StrEnum
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.campaigns.outage import commands
+from tests.campaigns.outage.forks import HANG_S, Result, Task
+from tests.campaigns.outage.incidents import State
+from tests.campaigns.outage.site import STOPPED, Site
+from tests.support.polling import wait_until
+
+_AS_JSON = " --format json"
+_SHORT_TIMEOUT_S = 2
+"""The --timeout of a command that may fail."""
+_ROUTE_VARIANTS = (
+    "/admin/status?cached=true",
+    "/admin/changes?table=t",
+    "/health/ready?serving=true",
+    "/kv/t/mark?stale=true",
+)
+
+
+class Fault(StrEnum):
+    CRASH = "crashes"
+    HANG = "hangs"
+    REFUSAL = "fails although the repository is intact"
+    FALSE_HEALTH = "reports a healthy cluster"
+    FALSE_ZERO = "shows an unknown lag as zero"
+    FALSE_FAILURE = "records a failure against an intact backup"
+    WRONG_LATEST = "reads another `latest` than the repository's"
+    HARM = "would discard what the repository needs"
+
+
+class Finding(NamedTuple):
+    tool: str
+    fault: Fault
+    evidence: str
+
+    def __str__(self) -> str:
+        return f"{self.tool} {self.fault}: {' '.join(self.evidence.split())[:300]}"
+
+
+class Checker:
+    """`check` fills `findings`, and counts the commands and requests in `calls`."""
+
+    def __init__(self, site: Site, state: State) -> None:
+        self.findings: list[Finding] = []
+        self.calls = 0
+        self._site = site
+        self._state = state
+        self._member = site[state.node_id]
+        self._is_down = state.verdict == "DOWN"
+        self._repository = "unusable" if site.archiving == "off" else state.repository
+        needs_reply = self._repository == "intact" and not self._is_down
+        self._timeout_s = 30 if needs_reply else 4
+
+    def check(self) -> None:
+        self._check_deletions()
+        lines = (*commands.READ_LATEST, *commands.READ_REPOSITORY, *commands.READ_UP_TO_NOW)
+        of_repository = self._commands(lines, self._timeout_s)
+        reads = self._requests() | self._commands((*commands.READ_NODE, *commands.LOCAL)) | of_repository
+        changes = self._commands(commands.CHANGE)
+        # A node that is DOWN refuses the changes, so they cannot disturb the reads.
+        for label, result in self._run(reads | changes if self._is_down else reads).items():
+            line = label.removesuffix(_AS_JSON)
+            self._check_health(line, result)
+            self._check_lag(line, result)
+            if label in of_repository and self._repository == "intact":
+                self._check_read(line, result)
+        if not self._is_down:
+            self._run(changes)
+        if self._repository != "unusable":
+            self._check_records()
+        if self._state.is_last:
+            self._run(self._commands(commands.DISRUPT))
+        shutil.rmtree(self._site.scratch)
+        self._site.scratch.mkdir()
+
+    def _report(self, label: str, fault: Fault, evidence: str) -> None:
+        tool = label.removesuffix(_AS_JSON)
+        if not any((known.tool, known.fault) == (tool, fault) for known in self.findings):
+            self.findings.append(Finding(tool, fault, evidence))
+
+    def _commands(self, lines: Iterable[str], timeout_s: int = _SHORT_TIMEOUT_S) -> dict[str, Task]:
+        return {
+            label: self._site.command(self._member.id, f"{label} --timeout {timeout_s}")
+            for line in lines
+            for label in (line, line + _AS_JSON)
+        }
+
+    def _requests(self) -> dict[str, Task]:
+        if self._state.is_frozen:
+            return {}
+        snapshot = max((path.name for path in self._member.data.glob("raft/snapshots/*-*")), default="1-1")
+        paths = [
+            route.format(
+                table="t", key="mark", name="manifest", id="1-1-1" if "points" in route else snapshot
+            )
+            for route in self._site.get_routes
+        ]
+        return {f"GET {path}": partial(self._get, path) for path in (*paths, *_ROUTE_VARIANTS)}
+
+    def _get(self, path: str) -> None:
+        response = self._member.request("GET", path, timeout_s=2 * HANG_S)
+        assert response.status != 500, response.body
+        print(response.status, response.body)
+
+    def _run(self, tasks: Mapping[str, Task]) -> dict[str, Result]:
+        """Report the tasks that crash or hang, and return the results of the others."""
+        self.calls += len(tasks)
+        concurrency = 32 if self._is_down else 8  # Without a leader, most of them only wait.
+        ended = {}
+        for label, result in self._site.run(self._state.name, tasks, concurrency).items():
+            if result.code is None:
+                self._report(label, Fault.HANG, f"it has not ended after {HANG_S} s")
+            elif result.has_crashed:
+                self._report(label, Fault.CRASH, result.err.strip().rpartition("\n")[2])
+            else:
+                # A line that the command no longer accepts would test nothing.
+                assert not re.search(r"see neumann-admin .*--help|No such option", result.err), result.err
+                ended[label] = result
+        return ended
+
+    def _check_health(self, line: str, result: Result) -> None:
+        claim = re.search(r"(?m)(^|verdict\W+)SAFE\b.*|^neumann_cluster_safe 1", result.out)
+        if claim and self._state.verdict != "SAFE" and ("status" in line or line == "GET /metrics"):
+            self._report(line, Fault.FALSE_HEALTH, claim[0])
+        if self._is_down and "--wait" in line and result.code == 0:
+            self._report(line, Fault.FALSE_HEALTH, result.out)
+
+    def _check_lag(self, line: str, result: Result) -> None:
+        zero = re.search(r'(neumann_archive_lag_\w+|"rpo_s":|"lag_seconds":) 0(\.0)?[,}\s]', result.out)
+        if zero and self._state.has_unarchived_write:
+            self._report(line, Fault.FALSE_ZERO, zero[0])
+        if line.startswith("wal-receive") and result.code == 0:
+            received = b"".join(path.read_bytes() for path in self._site.scratch.glob("*/*.wal*"))
+            has_leader = not self._is_down or any(member.serves() for member in self._site.running())
+            if not has_leader or self._site.mark.encode() not in received:
+                self._report(line, Fault.FALSE_ZERO, result.out)
+
+    def _check_read(self, line: str, result: Result) -> None:
+        if result.code and not (self._is_down and line in commands.READ_UP_TO_NOW):
+            self._report(line, Fault.REFUSAL, " ".join(re.findall("PROBLEM.*", result.out)) or result.err)
+        elif line in commands.READ_LATEST and self._site.mark not in result.out:
+            self._report(line, Fault.WRONG_LATEST, result.out)
+        elif advice := re.search("(?m)^.*timeline-retire.*", result.out + result.err):
+            self._report(line, Fault.HARM, advice[0])
+
+    def _check_records(self) -> None:
+        listing = json.loads(self._site.attempt(STOPPED, "backup-list" + _AS_JSON).out)
+        failures = [backup["damage"] for backup in listing["backups"]]
+        failures += [check["error"] for check in (*listing["checks"], *listing["drills"])]
+        for failure in filter(None, failures):
+            self._report("a check", Fault.FALSE_FAILURE, failure)
+
+    def _check_deletions(self) -> None:
+        """Beside a node that is DOWN, a command may delete no more than it would beside a stopped one."""
+        site = self._site
+        original = wait_until(partial(self._copy, site.repo), "a copy of the repository")
+        backup, timeline = "latest", "1"
+        if self._repository != "unusable":
+            listing = json.loads(site.attempt(STOPPED, f"backup-list --repo {original}{_AS_JSON}").out)
+            backup = next(one["id"] for one in listing["backups"] if one["verified"])
+            timeline = listing["lines"][-1]["timeline"]
+        lines = [line.format(backup=backup, timeline=timeline) for line in commands.DELETE]
+
+        def run_on(node_id: str) -> dict[str, Result]:
+            flags = f"--timeout {self._timeout_s}{_AS_JSON}"
+            return self._run(
+                {
+                    line: site.command(node_id, f"{line} --repo {self._copy(original)} {flags}")
+                    for line in lines
+                }
+            )
+
+        results = run_on(self._member.id)
+        if not self._is_down:
+            return
+        for line, alone in run_on(STOPPED).items():
+            result = results.get(line)
+            if result and result.code == 0 and (alone.code or _marked(result) - _marked(alone)):
+                self._report(line, Fault.HARM, f"beside a stopped node: {alone.err or alone.out}")
+
+    def _copy(self, repository: Path) -> Path | None:
+        """None if a leader removed a file meanwhile."""
+        with contextlib.suppress(shutil.Error):
+            return shutil.copytree(repository, self._site.new_directory() / "repo", symlinks=True)
+        return None
+
+
+def _marked(result: Result) -> set[str]:
+    """What `expire` has marked for deletion."""
+    return set(json.loads(result.out).get("condemns", ()))
+
+
+def check_nodes(site: Site) -> list[Finding]:
+    """No request may have caused an unhandled exception in a node."""
+    return [
+        Finding(f"node {member.id}", Fault.CRASH, f"see {member.log}")
+        for member in site.members
+        if member.log.exists() and "Traceback" in member.log.read_text(errors="replace")
+    ]

@@ -1,0 +1,188 @@
+"""The incidents of the runbook. Each begins with a healthy site, and yields the states that it reaches."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from tests.campaigns.outage.site import VOTERS, Archiving, Site
+from tests.support.polling import wait_until
+
+
+@dataclass(frozen=True)
+class State:
+    """What is true while the tools run on the machine of `node_id`."""
+
+    name: str
+    node_id: str
+    verdict: Literal["SAFE", "DEGRADED", "DOWN"]
+    repository: Literal["intact", "in conflict", "unusable"] = "intact"
+    has_unarchived_write: bool = False
+    is_frozen: bool = False
+    is_last: bool = False
+    """No later state depends on this node's data."""
+
+
+def lost_quorum(site: Site) -> Iterator[State]:
+    site.must("n1", "snapshot")  # After a crash, a node knows only the state of its snapshot.
+    site.must("n1", "put t unarchived 1")
+    site.kill("n2", "n3")
+    site.wait_verdict("n1", "DOWN")
+    is_behind = site.archiving == "command"
+    yield State("former leader", "n1", "DOWN", has_unarchived_write=is_behind)
+    site.kill("n1")
+    site.boot("n1")
+    yield State("restarted survivor", "n1", "DOWN", has_unarchived_write=is_behind, is_last=True)
+
+
+def lost_disks(site: Site) -> Iterator[State]:
+    site.kill("n3")
+    shutil.rmtree(site["n3"].data)
+    site.wait_verdict("n2", "DEGRADED")
+    yield State("one disk is lost", "n2", "DEGRADED")
+    site.must("n1", "put t unarchived 1")
+    site.must("n2", "get t unarchived")
+    site.kill("n1")
+    wait_until(lambda: not site["n2"].serves(), "n2 has lost its leader")
+    yield State("former follower", "n2", "DOWN", has_unarchived_write=True, is_last=True)
+
+
+def waiting_node(site: Site) -> Iterator[State]:
+    site.kill(*VOTERS)
+    shutil.rmtree(site["n1"].data)
+    site.boot("n1")
+    yield State("all disks are lost", "n1", "DOWN", is_last=True)
+
+
+def removed_node(site: Site) -> Iterator[State]:
+    site.must("n1", f"member-add spare={site['spare'].address} --learner")
+    site.boot("spare")
+    site.must("spare", "get t mark")
+    yield State("learner", "spare", "SAFE")
+    site.must("n1", "member-remove spare")
+    site.wait_verdict("spare", "DOWN")
+    site.write_mark("n1", "mark-after-the-removal")
+    yield State("removed", "spare", "DOWN", is_last=True)
+
+
+def broken_node(site: Site) -> Iterator[State]:
+    member = site["n3"]
+    assert member.process is not None
+    member.process.send(signal.SIGSTOP)
+    yield State("frozen", "n3", "DOWN", is_frozen=True)
+    member.kill()
+    _corrupt(member.data.rglob("*manifest"))
+    site.boot("n3")
+    site.wait_verdict("n3", "DOWN")
+    yield State("corrupt manifests", "n3", "DOWN", is_last=True)
+
+
+def full_disks(site: Site) -> Iterator[State]:
+    for node_id in VOTERS:
+        site.configure(node_id, disk_free_min="900000 GiB")
+        site.must(node_id, "reload")
+    site.wait_verdict("n1", "DEGRADED")
+    yield State("writes are refused", "n1", "DEGRADED", is_last=True)
+
+
+def failing_archive(site: Site) -> Iterator[State]:
+    site.repo.rename(site.root / "unmounted")
+    site.repo.mkdir(exist_ok=True)
+    site.must("n1", "put t unarchived 1")
+    site.attempt("n1", "archive-flush --timeout 1")
+    site.wait_verdict("n1", "DEGRADED")
+    yield State("unmounted", "n1", "DEGRADED", "unusable", has_unarchived_write=True, is_last=True)
+
+
+def corrupt_repository(site: Site) -> Iterator[State]:
+    site.kill("n2", "n3")  # A leader would repair it.
+    site.wait_verdict("n1", "DOWN")
+    _corrupt([*site.repo.glob("snapshots/*/*.table"), max(site.repo.glob("wal/*.wal"))])
+    yield State("corrupt backup and log", "n1", "DOWN", "unusable", is_last=True)
+
+
+def paused_restore(site: Site) -> Iterator[State]:
+    site.kill(*VOTERS)
+    _restore_on_spare(site, "--start-paused")
+    yield State("writes are paused", "spare", "DEGRADED", is_last=True)
+
+
+def old_node(site: Site) -> Iterator[State]:
+    _replace_cluster(site)
+    site.boot("n2")
+    yield State("unaware of the restore", "n2", "DOWN", is_last=True)
+
+
+def fenced_nodes(site: Site) -> Iterator[State]:
+    _replace_cluster(site)
+    for node_id in VOTERS:
+        site.configure(node_id, ["spare", *VOTERS])
+    site.boot("n3")
+    wait_until(lambda: "timeline" in site["n3"].status().get("reason", ""), "n3 has seen the new timeline")
+    yield State("aware of the restore", "n3", "DOWN", is_last=True)
+    site.kill("n3")
+    site.boot("n1", "n2")
+    wait_until(lambda: "has ended" in str(site["n2"].request("GET", "/health").body), "n2 is fenced")
+    yield State("fenced majority", "n2", "DOWN", is_last=True)
+
+
+def conflict(site: Site) -> Iterator[State]:
+    """A rehearsal archives into the repository of a cluster that then continues."""
+    site.kill(*VOTERS)
+    _restore_on_spare(site)
+    site.write_mark("spare", "mark-of-the-rehearsal")
+    site.kill("spare")
+    site.boot(*VOTERS)
+    site.write_mark("n1", "mark-of-production")
+    yield State("production serves", "n1", "SAFE", "in conflict")
+    site.kill("n2", "n3")
+    site.wait_verdict("n1", "DOWN")
+    yield State("production has no quorum", "n1", "DOWN", "in conflict", is_last=True)
+
+
+def _restore_on_spare(site: Site, flags: str = "") -> None:
+    site.configure("spare", ["spare"])
+    site.must("spare", f"restore --until latest --yes {flags}")
+    site.boot("spare")
+    site.take_first_backup("spare")
+
+
+def _replace_cluster(site: Site) -> None:
+    site.kill(*VOTERS)
+    _restore_on_spare(site)
+    site.write_mark("spare", "mark-after-the-restore")
+
+
+def _corrupt(paths: Iterable[Path]) -> None:
+    for path in paths:
+        path.chmod(0o600)
+        with path.open("r+b") as file:
+            file.seek(24)
+            file.write(b"\xff" * 16)
+
+
+Incident = Callable[[Site], Iterator[State]]
+_ARCHIVING: dict[Incident, tuple[Archiving, ...]] = {
+    lost_quorum: ("command", "protect", "off"),
+    lost_disks: ("command",),
+    waiting_node: ("protect",),
+    removed_node: ("protect",),
+    broken_node: ("protect",),
+    full_disks: ("protect",),
+    failing_archive: ("command", "protect"),
+    corrupt_repository: ("command",),
+    paused_restore: ("protect",),
+    old_node: ("command", "protect"),
+    fenced_nodes: ("command",),
+    conflict: ("command",),
+}
+INCIDENTS = {
+    f"{incident.__name__.replace('_', '-')}-{archiving}": (incident, archiving)
+    for incident, kinds in _ARCHIVING.items()
+    for archiving in kinds
+}
+"""By a name such as lost-quorum-protect, whose last word says how the cluster archives its log."""
