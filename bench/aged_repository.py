@@ -1,4 +1,4 @@
-"""Seconds and requests of commands on a month-old repository on S3, beside one that is two days old."""
+"""Seconds and requests of commands, and of a run without a volume, on a month-old repository on S3."""
 
 from __future__ import annotations
 
@@ -8,22 +8,30 @@ import subprocess
 import time
 from pathlib import Path
 
+from bench.harness.baseline import install, run_module
 from bench.harness.measured import Measured, Round, growth, progress, tell
-from bench.harness.stage import OURS, Stage
+from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.format.times import time_text
-from tests.support.aged_repository import LAST_POINT, TABLE, time_of, write_aged
+from tests.campaigns.losses.scenario import environment
+from tests.released.releases import ROOT
+from tests.support.aged_repository import LAST_POINT, TABLE, add_part, time_of, write_aged
 from tests.support.bucket import LOCATION, Bucket, serving
 from tests.support.cluster import BIN
+from tests.support.relay import Direction, Relay
+from tests.support.remotes import Store
 
 _DAY, _LATENCY_S = 1440, 0.03
 
 
 def measure(stage: Stage) -> Measured:
-    """Both repositories have a day of log after their last backup: 1,440 segments."""
+    """A second repository is two days old. Both have a day of log after their last backup: 1,440 segments
+    and a part. An earlier release does only the run without a volume."""
     root, days = stage.root / "aged_repository", 4 if stage.quick else 30
     progress(f"aged_repository: writing {days * _DAY:,} segments")
     write_aged(root / "old", days * _DAY, _DAY)
     write_aged(root / "new", 2 * _DAY, _DAY)
+    add_part(root / "old")
+    add_part(root / "new")
     restore = ("wal-replay", "--node-id", "n1", "--to", str(root / "restored"))
     recently = time_text(time_of(days * _DAY - 100))
     commands = {
@@ -41,11 +49,28 @@ def measure(stage: Stage) -> Measured:
                 figures |= _run(old, name, words, root)
             if number == stage.rounds and (stage.quick or stage.large):  # it reads every segment
                 figures |= _run(old, "drill", ("drill",), root) | {"drill_in_parallel": old.peak}
-            rounds.append({OURS: figures})
+            sides = {OURS: figures | _run_without_a_volume(ROOT, root)}
+            if stage.against and THEIRS in stage.sides:
+                sides[THEIRS] = _run_without_a_volume(install(stage.root, stage.against).directory, root)
+            rounds.append(sides)
             tell("aged_repository", number, stage.rounds, rounds[-1])
     shutil.rmtree(root)
     meaning = f"as long to restore after {days} days as after two"
-    return Measured("aged_repository", meaning, tuple(rounds), growth("restore_s", "restore_two_days_old_s"))
+    ratio = growth("restore_s", "restore_two_days_old_s")
+    return Measured("aged_repository", meaning, tuple(rounds), ratio, stage.against or "")
+
+
+def _run_without_a_volume(release: Path, root: Path) -> dict[str, float]:
+    """The run writes to its repository, so it gets a copy of the old one."""
+    copy = shutil.copytree(root / "old", root / "run/repository")
+    with (
+        serving(copy) as bucket,
+        Relay(bucket.server_port, up=Direction(_LATENCY_S / 2), down=Direction(_LATENCY_S / 2)) as relay,
+        environment(Store(relay.port).environ),
+    ):
+        figures = run_module(release, "bench.harness.short_run", root / "run/data", LOCATION)
+    shutil.rmtree(root / "run")
+    return figures | {"run_requests": bucket.requests, "run_listing_requests": bucket.pages}
 
 
 def _run(bucket: Bucket, name: str, words: tuple[str, ...], root: Path) -> dict[str, float]:

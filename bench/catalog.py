@@ -14,7 +14,15 @@ from bench.harness.stage import Stage
 _MAIN_LOADS = ("put_single", "put_pipelined", "put_connections", "bulk_load", "http_kv", "get_linearizable")
 MAIN = (*_MAIN_LOADS, "put_open_loop", "point_get", "restore", "idle")
 """What `--quick` runs without a name. These take less than five minutes together."""
-WITH_AGAINST = (*_MAIN_LOADS, "aged_store", "busy_store", "index_memory", "sql_filter", "write_amplification")
+WITH_AGAINST = (
+    *_MAIN_LOADS,
+    "aged_repository",
+    "aged_store",
+    "busy_store",
+    "index_memory",
+    "sql_filter",
+    "write_amplification",
+)
 """The benchmarks that can measure an earlier release too. In a load on a cluster, it replaces etcd."""
 
 GROUPS = {

@@ -17,7 +17,7 @@ from neumann.format.manifest import Archiving
 from neumann.format.table import Version
 from tests.support.tables import write_table
 
-TABLE, LAST_POINT, OLD_KEY = "t", "last", "old"
+TABLE, LAST_POINT, OLD_KEY, PART_KEY = "t", "last", "old", "part"
 _START_NS, _MINUTE_NS = 1_700_000_000 * 10**9, 60 * 10**9
 _BLOCK_BYTES, _ROWS_A_SEGMENT, _KEYS = 32 * 1024, 20, 10_000
 
@@ -74,6 +74,22 @@ def write_aged(
             if remaining == per_backup:
                 remember_log(repository)
     return len(rows)
+
+
+def add_part(root: Path) -> Path:
+    """Continue the log with a part of one write, as `protect` leaves its open segment. Returns its path."""
+    newest = max((root / names.WAL).glob(f"*{names.SEGMENT}"))
+    data = newest.read_bytes()
+    cluster_id, timeline, *_ = segment.decode_header(data, str(newest))
+    last = frame.decode_run(data[segment.SEGMENT_HEADER_BYTES :])[-1].header
+    head = segment.SegmentHeader(cluster_id, timeline, last.last_index + 1, last.term, last.chain)
+    put = command.encode_put(TABLE, PART_KEY, command.pack_value(1))
+    write = frame.encode(frame.Kind.DATA, head.first_index, last.term, last.time_ns + 1, last.chain, [put])
+    path = newest.with_name(names.segment_name(timeline, head.first_index) + names.PART)
+    path.write_bytes(segment.encode_header(head) + write.data)
+    (root / names.CLAIM).mkdir(exist_ok=True)
+    (root / names.CLAIM / names.CLAIM_USED).write_bytes(b"used")
+    return path
 
 
 def write_month(root: Path, segments_a_day: int, rows_a_segment: int) -> int:

@@ -3,6 +3,7 @@ objects. It has no multipart uploads, so a backup must have small table files.""
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import os
 import re
@@ -10,8 +11,9 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import islice
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -36,8 +38,12 @@ class Bucket(ThreadingHTTPServer):
         self.environ = Store(self.server_port).environ
         self.cold: set[str] = set()
         self.cold_class = "GLACIER"
+        self.is_failing: Callable[[], bool] = lambda: False
+        """Decides for each request whether it gets status 503."""
         self.lock = threading.Lock()
         self.downloads: Counter[str] = Counter()
+        self.listed: Counter[str] = Counter()
+        """How many listings have shown each key."""
         self.methods: Counter[str] = Counter()
         """The requests by their HTTP method. A listing is a GET."""
         self.requests = self.pages = self.open = self.peak = self.sent_bytes = self.table_bytes = 0
@@ -46,6 +52,7 @@ class Bucket(ThreadingHTTPServer):
 
     def reset(self) -> None:
         self.downloads.clear()
+        self.listed.clear()
         self.methods.clear()
         self.requests = self.pages = self.peak = self.sent_bytes = self.table_bytes = 0
 
@@ -67,7 +74,9 @@ class Bucket(ThreadingHTTPServer):
         """ListObjectsV2."""
         prefix, limit = query.get("prefix", ""), min(_PAGE, int(query.get("max-keys", _PAGE)))
         after = query.get("continuation-token") or query.get("start-after", "")
-        keys = [key for key in self._matching(prefix, is_recursive="delimiter" not in query) if key > after]
+        matching = self._matching(prefix, after, is_recursive="delimiter" not in query)
+        keys = list(islice((key for key in matching if key > after), limit + 1))
+        self.listed.update(keys[:limit])
         parts = [self._describe(key) for key in keys[:limit]]
         parts.append(
             f"<KeyCount>{len(parts)}</KeyCount><IsTruncated>{str(len(keys) > limit).lower()}</IsTruncated>"
@@ -76,11 +85,15 @@ class Bucket(ThreadingHTTPServer):
             parts.append(f"<NextContinuationToken>{keys[limit - 1]}</NextContinuationToken>")
         return f"<ListBucketResult>{''.join(parts)}</ListBucketResult>".encode()
 
-    def _matching(self, prefix: str, *, is_recursive: bool) -> Iterator[str]:
-        for key in self._keys(prefix[: prefix.rfind("/") + 1]):
+    def _matching(self, prefix: str, after: str, *, is_recursive: bool) -> Iterator[str]:
+        """Begins one key before `after`, because that may be the directory which contains it."""
+        keys = self._keys(prefix[: prefix.rfind("/") + 1])
+        for key in keys[max(0, bisect.bisect(keys, after) - 1) :]:
             if key.startswith(prefix):
                 yield from (
-                    self._matching(key, is_recursive=True) if is_recursive and key[-1] == "/" else [key]
+                    self._matching(key, after, is_recursive=True)
+                    if is_recursive and key[-1] == "/"
+                    else [key]
                 )
 
     def _keys(self, directory: str) -> list[str]:
@@ -141,6 +154,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _respond(self, key: str, query: dict[str, str], body: bytes) -> tuple[int, dict[str, str], bytes]:
         bucket, path = self.server, self.server.root / key
+        if bucket.is_failing():
+            return _error(503, "SlowDown")
         if "uploads" in query:
             return 200, {}, b"<ListMultipartUploadsResult/>"
         if "delete" in query:
