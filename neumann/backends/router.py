@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 from neumann.backends import bad_sectors
@@ -99,9 +99,9 @@ class Backends:
         key_file, _ = self._encrypted.get(location, ("", None))
         return key_file
 
-    def outlast_outages(self) -> None:
-        """From now on, retry the transient errors of an object store for a minute. See outages.py."""
-        self._retries.limit_s = OUTAGE_S
+    def outlast_outages(self, limit_s: float = OUTAGE_S) -> None:
+        """From now on, retry the transient errors of an object store for this long. See outages.py."""
+        self._retries.limit_s = limit_s
 
     def mount(self, backend: Backend) -> None:
         """Serve everything at and below the backend's location from it."""
@@ -122,6 +122,14 @@ class Backends:
         """A listing with sizes. Until the next one, `open` and `stat` of its files cost no request."""
         backend, key = self._route(path)
         entries = self._listed[backend.path(key)] = backend.list(key, after=after)
+        return dict(entries)
+
+    def entries_again(self, path: str, earlier: Mapping[str, Entry], after: str) -> dict[str, Entry]:
+        """Like `entries`, but the names up to `after` come from the caller's `earlier` listing. The last one
+        that is remembered here may be another thread's, and older or incomplete."""
+        backend, key = self._route(path)
+        kept = {name: entry for name, entry in earlier.items() if name <= after}
+        entries = self._listed[backend.path(key)] = kept | backend.list(key, after=after)
         return dict(entries)
 
     def is_listed_cold(self, path: str) -> bool:

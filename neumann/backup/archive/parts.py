@@ -11,7 +11,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
+from neumann.backends.base import Entry
 from neumann.backends.prefetch import Prefetcher
+from neumann.backends.router import Backends
 from neumann.env.interfaces import Files
 from neumann.env.scratch import Spool
 from neumann.errors import (
@@ -23,6 +25,8 @@ from neumann.format import names
 from neumann.format.ids import Timeline
 
 _LISTINGS = 3
+_SKIPPED_NAMES_MIN = 1000
+"""Skipping less than a page saves nothing, and on S3 the first listing that skips takes extra requests."""
 
 
 class PartBytes(Mapping[str, bytes]):
@@ -70,11 +74,28 @@ class Parts(NamedTuple):
     """For example those that fail authentication."""
 
 
+class _Listing:
+    """The listings of one directory by one caller."""
+
+    def __init__(self, disk: Files, directory: str) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._entries: dict[str, Entry] = {}
+
+    def refresh(self, after: str = "") -> list[str]:
+        """All names. Those up to `after` may be from the previous call."""
+        if not isinstance(self._disk, Backends) or self._disk.is_on_disk(self._directory):
+            return self._disk.list(self._directory)
+        self._entries = self._disk.entries_again(self._directory, self._entries, after)
+        return list(self._entries)
+
+
 def list_with_parts(
     disk: Files, directory: str, prefetcher: Prefetcher, is_known: Callable[[str], bool]
 ) -> tuple[list[str], Parts]:
-    """The names in the directory, as listed after its parts were read, and those parts."""
-    listed = disk.list(directory) if directory else []
+    """The names in the directory, whose end is listed after its parts were read, and those parts."""
+    listing = _Listing(disk, directory)
+    listed = listing.refresh() if directory else []
     read = PartBytes()
     parts = Parts(read, set(), {})
     vanished: list[str] = []
@@ -96,12 +117,23 @@ def list_with_parts(
             except Corrupt as error:
                 parts.unreadable[path], read[path] = error, b""
         if wanted:
-            listed = disk.list(directory)
+            timeline, _ = part_key(wanted[0])
+            listed = listing.refresh("" if vanished else _end_of_old_log(listed, timeline))
         if not vanished:
             break
     read.keep_longest(vanished)
     parts.unreadable.update((path, vanished_error(path)) for path in vanished)
     return listed, parts
+
+
+def _end_of_old_log(listed: list[str], timeline: Timeline) -> str:
+    """The last segment before the parts of this timeline, or "" if the log up to there is short. A segment
+    that replaces one of those parts sorts after it."""
+    parts = enumerate(map(names.parse_part, listed))
+    position = next(position for position, part in parts if part is not None and part.timeline == timeline)
+    if position < _SKIPPED_NAMES_MIN:
+        return ""
+    return next(filter(names.parse_segment, reversed(listed[:position])), "")
 
 
 def part_key(path: str) -> tuple[Timeline, int]:

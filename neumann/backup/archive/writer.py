@@ -22,6 +22,7 @@ from itertools import islice
 from neumann.backends import bad_sectors
 from neumann.backends.base import Backend, Stored
 from neumann.backup.archive import backups_only, claim, ownership
+from neumann.backup.archive.catalog import NO_END
 from neumann.backup.archive.log_keys import after_index, key_of, parse_name
 from neumann.errors import Corrupt, FormatTooNew, Unavailable, WrongHistory
 from neumann.format import history as history_format
@@ -35,6 +36,7 @@ from neumann.storage.wal.segment_file import (
 
 OWN_REPOSITORY = "point [backup] protect at a new repository and run neumann-admin reload"
 _OWNER_CANDIDATES = 10
+_SHORT_PAGE = 100
 
 
 class OtherBytes(Exception):
@@ -198,7 +200,7 @@ def _refuse_stale_fork(backend: Backend, history: History) -> None:
     expired. No conflict would show its writes, so this timeline could become `latest` without them."""
     fork = history.records[-1]
     assert fork.parent is not None
-    listed = backend.list(names.WAL, after=after_index(fork.parent, 0))
+    listed = _list_starts(backend, fork.parent)
     starts: dict[Timeline, int] = {}
     for timeline, first_index in sorted(filter(None, map(parse_name, listed))):
         starts.setdefault(timeline, first_index)
@@ -220,6 +222,20 @@ def _refuse_stale_fork(backend: Backend, history: History) -> None:
                 f"timeline {history.timeline}, which may lack its writes",
                 remedy=f"restore latest again; or, to keep this state, {OWN_REPOSITORY}",
             )
+
+
+def _list_starts(backend: Backend, first: Timeline) -> set[str]:
+    """The names in wal/ from this timeline on, with only the start of each long log."""
+    listed: set[str] = set()
+    after = after_index(first, 0)
+    while True:
+        page = backend.list(names.WAL, after=after, limit=_SHORT_PAGE)
+        listed.update(page)
+        if len(page) < _SHORT_PAGE:
+            return listed
+        after = max(page)
+        if (last := parse_name(after)) is not None:
+            after = max(after, after_index(last.timeline, NO_END))
 
 
 def _create_history(backend: Backend, history: History) -> None:

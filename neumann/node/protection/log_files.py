@@ -24,7 +24,8 @@ from neumann.storage.wal.segment_file import (
     seal_frame,
 )
 
-PAGE = 1000
+PAGE = 999
+"""The most names that take one request: S3 sends 1,000, and its backend reads one beyond the limit."""
 _LISTINGS = 3
 
 
