@@ -163,10 +163,13 @@ class Leadership:
             await self.schedule.record_limits()
 
     def needs_overtime(self) -> bool:
-        """Whether only the first backup of an automatically restored store, its check or expiry is left. Each
-        run of a job without a volume starts these again, so it might never finish them."""
+        """Whether an automatically restored store has only its first look for rivals left, or its first
+        backup, check or expiry. Each run of a job without a volume starts these again, so it might never
+        finish them."""
         is_uploaded = self.stream.index >= self.replica.applier.lag.last_write_index
-        return self._history.records[-1].is_automatic and self.schedule.is_in_first_round and is_uploaded
+        is_looking = self.stream.is_attached and self._monitor.view is None
+        is_unfinished = is_looking or self.schedule.is_in_first_round
+        return self._history.records[-1].is_automatic and is_unfinished and is_uploaded
 
     async def finish(self, through: int) -> None:
         """Upload the log through this index, after `cancel`."""

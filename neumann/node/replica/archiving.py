@@ -102,8 +102,8 @@ class Protector(Protocol):
 
     def needs_overtime(self) -> bool:
         """Whether the shutdown should wait up to OVERTIME_S longer. That is so if the log is uploaded, but
-        the first backup after an automatic restore, its verification or expiry is unfinished. A short job
-        without a volume restarts that work in every run, and would otherwise never complete it."""
+        the first look for rivals, backup, verification or expiry after an automatic restore is unfinished.
+        A short job without a volume restarts that work in every run, and might never complete it."""
         ...
 
     async def finish(self, replica: Context, through: int) -> None:
