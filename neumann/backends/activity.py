@@ -20,9 +20,16 @@ def note_received() -> None:
         listener()
 
 
+def note_retry() -> None:
+    """A failed request will be repeated. The job is still alive, but its call has made no progress."""
+    for listener in tuple(_listeners):
+        listener()
+
+
 @contextlib.contextmanager
 def listening(listener: Callable[[], None]) -> Iterator[None]:
-    """Call `listener` whenever this process receives bytes. Any thread may call it, and it must not raise."""
+    """Call `listener` whenever this process receives bytes, or retries a request. Any thread may call it, and
+    it must not raise."""
     _listeners.append(listener)
     try:
         yield

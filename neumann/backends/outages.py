@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TypeVar
 
-from neumann.backends.activity import note_received
+from neumann.backends.activity import note_retry
 from neumann.errors import Unavailable
 
 OUTAGE_S = 60.0
@@ -61,5 +61,5 @@ class Retries:
         if (now_s := time.monotonic()) >= self._next_log_s:
             self._next_log_s = now_s + _LOG_INTERVAL_S
             _log.warning("%s; retrying for up to %.0f s", error.message, left_s)
-        note_received()  # an application that waits for this restore must not give up before it does
+        note_retry()  # an application that waits for this restore must not give up before it does
         return not abandoned.get(threading.Event()).wait(min(pause_s, left_s))

@@ -11,9 +11,12 @@ from __future__ import annotations
 import contextlib
 import logging
 
+from neumann.backends import activity
+from neumann.backends.base import Backend
 from neumann.backup.archive import claim
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.conflict import Conflict
+from neumann.backup.archive.log_keys import after_index, parse_name
 from neumann.backup.archive.search import Query, search
 from neumann.backup.archive.writes import last_index
 from neumann.backup.files.access import backends_of, open_repository
@@ -24,9 +27,11 @@ from neumann.backup.restore.adopt import read_identity
 from neumann.backup.standing import Directory, Leftover, standing_of_directory
 from neumann.config import Config
 from neumann.embedded import closing, protection_note
-from neumann.env.interfaces import Disk, Env
+from neumann.env.interfaces import Clock, Disk, Env
 from neumann.errors import Corrupt, NeumannError, Unavailable, WrongHistory
+from neumann.format import names
 from neumann.format.history import History
+from neumann.format.ids import Timeline
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, Decision, look
@@ -39,21 +44,46 @@ from neumann.storage.wal.segment_file import configurations_of
 log = logging.getLogger(__name__)
 
 COMPARE_S = 15.0
-"""How long a repository that does not respond delays the start of an existing directory."""
+"""How long a repository that fails or does not respond delays the start of an existing directory."""
+_SHORT_PAGE = 10
 
 
-def compare(env: Env, config: Config) -> Leftover:
+class Deadline:
+    """When a start stops waiting for `compare`, which updates this from its threads.
+
+    Arriving bytes postpone it, so that a slow link does not revive an outdated directory. A directory on the
+    newest timeline gets no more time, because it would only wait for the download of its own log."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.may_be_postponed = True
+        self.is_missed = False
+        """Whether the start has continued without the result."""
+        self._clock = clock
+        self._started_ns = self._received_ns = clock.monotonic_ns()
+
+    @property
+    def left_s(self) -> float:
+        since_ns = self._received_ns if self.may_be_postponed else self._started_ns
+        return COMPARE_S - (self._clock.monotonic_ns() - since_ns) / 1e9
+
+    def note_received(self) -> None:
+        self._received_ns = self._clock.monotonic_ns()
+
+
+def compare(env: Env, config: Config, deadline: Deadline | None = None) -> Leftover:
     """Blocks, and holds no lock while it reads the repository. Logs a conflict with `latest`.
 
     Raises WrongHistory for rows of another cluster, ArchiveGap if the repository has lost the files of a
     later run, and Unavailable as `keep_uncompared` does."""
     paths, location = Paths(config.node.data_dir), config.backup.protect
+    deadline = deadline or Deadline(env.clock)
+    backends_of(env).outlast_outages(COMPARE_S)
     lost = None
     try:
         if (member := _sole_member(env.disk, paths, config.node.id)) is None:
             return Leftover.KEPT
         manifest, own = member
-        with contextlib.closing(backends_of(env)):
+        with contextlib.closing(backends_of(env)), activity.listening_to_call(deadline.note_received):
             is_empty = _never_held_a_row(manifest, own)
             action = _first_start(env, config) if is_empty else Action.WAIT
             if action is Action.FORM:
@@ -62,6 +92,7 @@ def compare(env: Env, config: Config) -> Leftover:
             if action is Action.RESTORE:
                 is_owner = manifest.history.cluster_id in claim.owners(repository.backend)
                 return Leftover.KEPT if is_owner else Leftover.EMPTY
+            deadline.may_be_postponed = not _is_newest(repository.backend, manifest.history.timeline)
             archive = open_log(repository)
             if not archive.histories:
                 with_histories(archive, repository.backups(with_records=False))
@@ -76,7 +107,8 @@ def compare(env: Env, config: Config) -> Leftover:
             elif is_empty:
                 return Leftover.EMPTY
     except (NeumannError, OSError) as error:
-        keep_uncompared(env, config, str(error))
+        if not deadline.is_missed:
+            keep_uncompared(env, config, str(error))
         return Leftover.KEPT
     raise lost or WrongHistory(
         f"{paths.root} has rows of cluster {manifest.history.cluster_id.hex()}, and {location} is the "
@@ -118,6 +150,17 @@ def set_aside(env: Env, root: str) -> None:
 def _first_start(env: Env, config: Config) -> Action:
     """FORM if the repository is missing or empty, RESTORE if it is only claimed, and otherwise WAIT."""
     return check_repository(env, config, Decision(Action.FORM, "", ""), bootstrap=True).action
+
+
+def _is_newest(backend: Backend, timeline: Timeline) -> bool:
+    """Whether the names on both sides of this timeline's log show that no other one can have replaced it.
+
+    A sibling has the same counter, so it may sort first even if it began later."""
+    starts = after_index(Timeline(timeline.counter, 0), 0), names.history_name(timeline)
+    listed = [name for after in starts for name in backend.list(names.WAL, after=after, limit=_SHORT_PAGE)]
+    timelines = {log_name.timeline for log_name in map(parse_name, listed) if log_name is not None}
+    timelines.update(filter(None, map(names.parse_history, listed)))
+    return timelines == {timeline} and names.retired_name(timeline) not in listed
 
 
 def _sole_member(disk: Disk, paths: Paths, node_id: str) -> tuple[Manifest, Catalog] | None:

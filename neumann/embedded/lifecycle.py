@@ -39,6 +39,7 @@ from neumann.node.node import Node
 
 log = logging.getLogger(__name__)
 _T = TypeVar("_T")
+_DEADLINE_POLL_S = 0.25
 
 
 class Process(Protocol):
@@ -106,12 +107,29 @@ async def _run_node(process: Process, config: Config) -> bool:
     return True
 
 
-async def _on_files(process: Process, work: Callable[[Env], _T]) -> _T:
+async def _on_files(process: Process, work: Callable[[Env], _T], env: Env | None = None) -> _T:
     """Each call has its own thread, because one that was cancelled may still be blocked."""
     thread = process.io_thread("leftover")
-    result: _T = await thread.run(partial(work, process.file_env()))
+    result: _T = await thread.run(partial(work, env or process.file_env()))
     thread.close()
     return result
+
+
+async def _compare(process: Process, config: Config, env: Env) -> Leftover:
+    """A directory that cannot be compared in time is kept."""
+    deadline = leftover.Deadline(env.clock)
+    compare = partial(leftover.compare, config=config, deadline=deadline)
+    comparison = asyncio.ensure_future(_on_files(process, compare, env))
+    try:
+        while deadline.left_s > 0:
+            await asyncio.wait([comparison], timeout=_DEADLINE_POLL_S)
+            if comparison.done():
+                return comparison.result()
+    finally:
+        comparison.cancel()
+    deadline.is_missed = True
+    await _on_files(process, partial(leftover.keep_uncompared, config=config, cause="no response in time"))
+    return Leftover.KEPT
 
 
 async def _replace_leftover(process: Process, config: Config, may_compare: bool) -> None:
@@ -119,14 +137,9 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
     is_exempt = not may_compare or config.node.others
     if is_exempt and not await _on_files(process, partial(leftover.is_placeholder, config=config)):
         return
-    try:
-        async with asyncio.timeout(leftover.COMPARE_S):
-            state = await _on_files(process, partial(leftover.compare, config=config))
-    except TimeoutError:
-        await _on_files(
-            process, partial(leftover.keep_uncompared, config=config, cause="no response in time")
-        )
-        return
+    # This Env remembers that the repository has answered, so the restore retries even its first request.
+    env = process.file_env()
+    state = await _compare(process, config, env)
     if state is not Leftover.KEPT and config.node.others:
         raise RefusedByState(
             f"{root} holds an empty store without peers, and {config.backup.protect} has backups",
@@ -134,11 +147,11 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
         )
     if state is Leftover.EMPTY:
         await _on_files(process, partial(leftover.set_aside, root=root))
-        await _on_files(process, partial(_restore, config=config))
+        await _on_files(process, partial(_restore, config=config), env)
     elif state is Leftover.OUTDATED:
         why = "outdated, and its state moves to aside/"
         try:
-            await _on_files(process, partial(_restore, config=config, why=why))
+            await _on_files(process, partial(_restore, config=config, why=why), env)
         except (DiskFull, InUse):
             raise
         except NeumannError as error:

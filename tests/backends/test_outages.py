@@ -9,6 +9,7 @@ import botocore.endpoint
 import pytest
 
 from neumann import Repository
+from neumann.backends import activity
 from neumann.backends.outages import Retries
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import Backends
@@ -162,3 +163,16 @@ def test_an_interrupted_restore_does_not_wait_for_its_downloads(store, caplog):
     before = len(store.requests)
     prefetcher.close()
     assert len(store.requests) <= before + 2 * TRIES
+
+
+def test_a_retry_keeps_a_job_alive_but_is_no_progress_of_its_call(store):
+    backend, heard = patient(), []
+    backend.probe()
+    store.reset(lambda number, request: error(403, "AccessDenied") if heard else DOWN)
+    with (
+        activity.listening(lambda: heard.append("job")),
+        activity.listening_to_call(lambda: heard.append("call")),
+        pytest.raises(AccessDenied),
+    ):
+        backend.probe()
+    assert heard == ["job"]

@@ -5,6 +5,7 @@ from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
+from neumann.backends.activity import note_received
 from neumann.backends.router import Backends
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import open_repository
@@ -39,6 +40,8 @@ class Link(Storage):
         super().__init__(objects, random=random)
         self.latency_s = random.choice((0.01, 0.05, 0.15))
         self.first_upload_s = 0.0
+        self.read_s = 0.0
+        """On a slow day, every download and listing takes this long."""
         self.slow_uploads = None
         """The uploads whose key contains this text take minutes."""
 
@@ -54,13 +57,17 @@ class Link(Storage):
             if operation == "put" and not self.is_down:
                 self.late.append(effect)
             raise
-        return super().request(operation, key, effect)
+        result = super().request(operation, key, effect)
+        note_received()
+        return result
 
     def _delay_s(self, operation, key):
         if operation == "put" and self.slow_uploads is not None and self.slow_uploads in key:
             return 300.0
         if operation == "put" and self.first_upload_s and not self.requests["put"]:
             return self.first_upload_s
+        if operation in ("get", "list") and self.read_s:
+            return self.read_s
         if operation != "put" and self.random.random() < 0.8:  # most reads are fast, which keeps a seed short
             return 0.0
         return self.random.uniform(0.001, self.latency_s)

@@ -74,6 +74,11 @@ FAULTS = {
             )
         ],
     ),
+    "slow-link-revives-an-outdated-directory": Fault(
+        0,
+        ("stale",),
+        [_patch("embedded.leftover:_is_newest", "return timelines", "return True or timelines")],
+    ),
     "stray-copy-replaces-production": Fault(
         3,
         ("replaced",),

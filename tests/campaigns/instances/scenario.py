@@ -7,6 +7,7 @@ import pytest
 
 from neumann.backends import s3
 from neumann.backup import verify
+from neumann.backup.archive import parts, writer
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.errors import RefusedByState, WrongHistory
 from tests.campaigns.instances.blocking import pause
@@ -23,6 +24,7 @@ class Scenario:
     def __init__(self, loop, seed, has_exit_handlers):
         self.random = Random(seed)
         self.operator = Random(f"operator {seed}")
+        self.links = Random(f"links {seed}")
         self.exits = Random(f"exits {seed}") if has_exit_handlers else None
         self.world = World(loop, self.random, seed)
         self.skews_s = self.random.choice(((0,), (0,), (0, 20, -20), (0, 0, 0, DAY_S, -3600)))
@@ -148,7 +150,11 @@ class Scenario:
         away = self.start()
         if await world.open(away):
             await self.finish(away)
-        await self.use(world.start(home.machine))
+        back = world.start(home.machine)
+        if self.links.random() < 0.4:
+            world.note("slow start", back.name)
+            back.link.read_s = 3.0
+        await self.use(back)
 
     async def killed_start(self):
         """The process dies during `open`, or after one of its first uploads."""
@@ -280,6 +286,9 @@ def simulate(seed, *, has_exit_handlers=True):
     with SimLoop() as loop, pytest.MonkeyPatch.context() as patch:
         patch.setattr(verify, "sleep", pause)
         patch.delattr(s3, "connect")  # code that bypasses its Env must fail, and not reach a real service
+        if seed % 2:  # Listings skip these short logs as they would skip long ones.
+            patch.setattr(parts, "_SKIPPED_NAMES_MIN", 1)
+            patch.setattr(writer, "_SHORT_PAGE", 2)
         scenario = Scenario(loop, seed, has_exit_handlers)
         world = scenario.world
         try:

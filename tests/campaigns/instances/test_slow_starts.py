@@ -1,0 +1,83 @@
+"""How long `open` and `close` wait for a slow repository."""
+
+import asyncio
+from random import Random
+
+import pytest
+
+from neumann.embedded.leftover import COMPARE_S
+from neumann.node.protection.rivals import Rivals
+from neumann.node.replica.archiving import SHUTDOWN_S
+from tests.campaigns.instances.blocking import pause
+from tests.campaigns.instances.bucket import ROWS
+from tests.campaigns.instances.world import World
+from tests.campaigns.sim.loop import SimLoop
+
+
+def after_runs_on_two_machines(script):
+    """Run `script(world, outdated, current, empty)`, whose last arguments are machines."""
+
+    async def main():
+        for machine in world.machines[:2]:
+            instance = world.start(machine)
+            assert await world.open(instance)
+            await world.write(instance)
+            await world.close(instance)
+        await script(world, *world.machines)
+
+    with SimLoop() as loop:
+        world = World(loop, Random(0))
+        try:
+            loop.run(main(), 10_000)
+        finally:
+            for machine in world.machines:
+                if machine.is_up:
+                    machine.exit()
+
+
+def test_a_slow_link_does_not_revive_an_outdated_directory():
+    async def script(world, outdated, current, empty):
+        instance = world.start(outdated)
+        instance.link.read_s = COMPARE_S - 1
+        assert await instance.open() is None
+        assert await instance.keys(ROWS) == world.checker.promised
+
+    after_runs_on_two_machines(script)
+
+
+@pytest.mark.parametrize(("is_current", "read_s"), [(True, 2.0), (False, 1000.0)], ids=["current", "silent"])
+def test_a_current_directory_and_a_silent_repository_get_no_more_time(is_current, read_s):
+    async def script(world, outdated, current, empty):
+        instance = world.start(current if is_current else outdated)
+        instance.link.read_s = read_s
+        assert await asyncio.wait_for(instance.open(), COMPARE_S + 2) is None
+
+    after_runs_on_two_machines(script)
+
+
+@pytest.mark.parametrize("end", ["close", "upload_before_exit"])
+def test_overtime_covers_the_first_look_for_rivals(end, monkeypatch):
+    decide = Rivals._decide
+
+    def decide_slowly(rivals):
+        pause(SHUTDOWN_S + 4)
+        return decide(rivals)
+
+    async def script(world, outdated, current, empty):
+        monkeypatch.setattr(Rivals, "_decide", decide_slowly)
+        instance = world.start(empty)
+        assert await world.open(instance)
+        await world.write(instance)
+        assert await getattr(instance, end)() is None
+
+    after_runs_on_two_machines(script)
+
+
+def test_a_repository_that_hangs_from_the_start_gets_no_overtime():
+    async def script(world, outdated, current, empty):
+        instance = world.start(current)
+        instance.link.on_request = lambda operation, key: pause(1000)
+        assert await instance.open() is None
+        await asyncio.wait_for(instance.close(), SHUTDOWN_S + 1)
+
+    after_runs_on_two_machines(script)

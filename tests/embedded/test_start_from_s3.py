@@ -1,0 +1,96 @@
+"""`restore_if_missing` with a bucket that fails for a moment, or has a long log."""
+
+import asyncio
+import shutil
+from types import SimpleNamespace
+
+import botocore.endpoint
+import pytest
+
+import neumann.sync
+from neumann.embedded import leftover, lifecycle
+from neumann.embedded.options import NODE_ID, config_of
+from neumann.env.io_thread import RealIoThread
+from neumann.format import names
+from neumann.format.ids import Timeline
+from neumann.runtime import file_env
+from tests.campaigns.losses.scenario import environment
+from tests.support.aged_repository import PART_KEY, TABLE, add_part, write_aged
+from tests.support.bucket import LOCATION, serving
+from tests.support.memory_backend import MemoryBackend, Storage
+
+TRIES = 4
+"""So many requests fail before botocore gives up."""
+PARENT, OWN = Timeline(1, 9), Timeline(2, 5)
+
+
+@pytest.fixture(scope="module")
+def two_runs(tmp_path_factory):
+    root = tmp_path_factory.mktemp("two-runs")
+    for name in ("outdated", "current"):
+        with neumann.sync.open(root / name, protect=root / "bucket", restore_if_missing=True) as db:
+            db.put(TABLE, "last run", name)
+    return root
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("module", "step"), [(leftover, "open_log"), (lifecycle, "restore_latest")])
+def test_a_short_outage_does_not_revive_an_outdated_directory(two_runs, tmp_path, monkeypatch, module, step):
+    shutil.copytree(two_runs, tmp_path, ignore=shutil.ignore_patterns(".run"), dirs_exist_ok=True)
+    failures = iter([True] * (TRIES + 1))
+    function = getattr(module, step)
+
+    def begin_outage(*arguments, **options):
+        bucket.is_failing = lambda: next(failures, False)
+        return function(*arguments, **options)
+
+    monkeypatch.setattr(module, step, begin_outage)
+    monkeypatch.setattr(botocore.endpoint, "time", SimpleNamespace(sleep=lambda seconds: None))  # no backoff
+    process = SimpleNamespace(file_env=file_env, io_thread=RealIoThread)
+    config = config_of(str(tmp_path / "outdated"), NODE_ID, {"protect": LOCATION})
+    with serving(tmp_path / "bucket") as bucket, environment(bucket.environ):
+        asyncio.run(lifecycle._replace_leftover(process, config, may_compare=True))
+    assert not any(failures)
+    with neumann.sync.open(tmp_path / "outdated") as db:
+        assert db.get(TABLE, "last run").value == "current"
+
+
+@pytest.mark.parametrize(
+    ("other", "is_newest"),
+    [
+        ("Thumbs.db", True),
+        (names.retired_name(PARENT), True),
+        (names.retired_name(OWN), False),
+        (names.history_name(Timeline(2, 4)), False),
+        (names.history_name(Timeline(2, 6)), False),
+        (names.segment_name(Timeline(3, 1), 1), False),
+    ],
+)
+def test_a_sibling_a_successor_or_a_retirement_may_have_replaced_a_timeline(other, is_newest):
+    log = [names.segment_name(timeline, index) for timeline in (PARENT, OWN) for index in range(1, 50)]
+    listed = [*log, names.history_name(PARENT), names.history_name(OWN), other]
+    backend = MemoryBackend(storage=Storage({f"wal/{name}": b"" for name in listed}))
+    assert leftover._is_newest(backend, OWN) is is_newest
+
+
+@pytest.mark.integration
+def test_a_start_lists_the_old_log_at_most_four_times(tmp_path):
+    write_aged(tmp_path / "bucket", 1500, 100, rows_a_segment=1)
+    add_part(tmp_path / "bucket")
+    old = sorted(tmp_path.glob("bucket/wal/*.wal"))[1200]
+    backups = set(tmp_path.glob("bucket/snapshots/*"))
+    listings = []
+
+    def count_until_the_first_backup():
+        """Its verification lists the log too, and may overtake `wait_protected`."""
+        if set(tmp_path.glob("bucket/snapshots/*")) == backups:
+            listings.append(bucket.listed[f"wal/{old.name}"])
+        return False
+
+    with serving(tmp_path / "bucket") as bucket, environment(bucket.environ):
+        bucket.is_failing = count_until_the_first_backup
+        with neumann.sync.open(tmp_path / "data", protect=LOCATION, restore_if_missing=True) as db:
+            assert db.get(TABLE, PART_KEY) is not None
+            db.put(TABLE, "new", 1)
+            db.wait_protected(timeout_s=120)
+    assert 0 < max(listings) <= 4
