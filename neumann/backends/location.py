@@ -66,13 +66,22 @@ def resolve(given: str | os.PathLike[str], what: str = "the location") -> str:
     text = os.fspath(given)
     if not text:
         raise BadInput(f"{what} is empty", remedy=_FORMS)
-    host, colon, _ = text.partition(":")
-    if not colon or "/" in host:
+    if _is_local(text):
         text = os.path.expanduser(text)
         if text.startswith("~"):
             raise BadInput(f"{given}: there is no such home directory", remedy="use an absolute path")
         text = absolute_path(text)
     return normalize(text, what)
+
+
+def is_relative(given: str) -> bool:
+    """Whether `resolve` would start at the working directory."""
+    return _is_local(given) and not given.startswith(("/", "~"))
+
+
+def _is_local(text: str) -> bool:
+    host, colon, _ = text.partition(":")
+    return not colon or "/" in host
 
 
 def join(location: str, key: str) -> str:

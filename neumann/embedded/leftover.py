@@ -35,7 +35,7 @@ from neumann.format.ids import Timeline
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, Decision, look
-from neumann.node.lifecycle.restoring import check_repository
+from neumann.node.lifecycle.restoring import check_repository, warn_of_empty_start
 from neumann.node.protection import seen_rivals
 from neumann.remedy import repository_options
 from neumann.storage.store.manifests import load_newest
@@ -87,6 +87,7 @@ def compare(env: Env, config: Config, deadline: Deadline | None = None) -> Lefto
             is_empty = _never_held_a_row(manifest, own)
             action = _first_start(env, config) if is_empty else Action.WAIT
             if action is Action.FORM:
+                warn_of_empty_start(config)
                 return Leftover.KEPT
             repository = open_repository(env, location, config.backup.encryption_key_file)
             if action is Action.RESTORE:

@@ -34,7 +34,7 @@ from neumann.errors import (
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, decide, look
 from neumann.node.discovery.progress import RecoveryProgress
-from neumann.node.lifecycle.restoring import check_repository
+from neumann.node.lifecycle.restoring import check_repository, warn_of_empty_start
 from neumann.node.node import Node
 
 log = logging.getLogger(__name__)
@@ -72,23 +72,24 @@ async def run(process: Process, config: Config, *, restore_if_missing: bool, may
     # Another instance may start to use the repository between the check for backups and the node's own.
     restores = restore_if_missing and not config.node.others
     for _ in range(2 if restores else 1):
+        action = None
         if restores:
-            await unless_stopped(process.stop, _on_files(process, partial(_restore_if_empty, config=config)))
-        if await _run_node(process, config):
+            restore = _on_files(process, partial(_restore_if_empty, config=config))
+            action = await unless_stopped(process.stop, restore)
+        if await _run_node(process, config, found_no_backups=action is Action.FORM):
             return
     raise empty_beside_backups(config)
 
 
-async def unless_stopped(stop: asyncio.Event, work: Awaitable[object]) -> None:
-    """Wait for `work`, but cancel it when `stop` is set."""
-    tasks = [asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())]
-    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    for task in tasks:
-        if not task.cancel():
-            task.result()
+async def unless_stopped(stop: asyncio.Event, work: Awaitable[_T]) -> _T | None:
+    """The result of `work`. When `stop` is set, it is cancelled, and the result is None."""
+    working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
+    await asyncio.wait([working, stopping], return_when=asyncio.FIRST_COMPLETED)
+    stopping.cancel()
+    return None if working.cancel() else working.result()
 
 
-async def _run_node(process: Process, config: Config) -> bool:
+async def _run_node(process: Process, config: Config, *, found_no_backups: bool) -> bool:
     """Run the node until it is no longer needed. False if it is alone and empty while backups exist."""
     if process.stop.is_set():
         return True
@@ -96,6 +97,8 @@ async def _run_node(process: Process, config: Config) -> bool:
         if not config.node.others:  # no peer could end a wait
             if node.host.decision.has_backups:
                 return False
+            if found_no_backups:
+                warn_of_empty_start(config)
             node.host.refuse_member_of_cluster()
             await wait_for_replay(node, process.stop)
         if config.backup.protect:
@@ -160,13 +163,13 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
             log.error("%s is outdated, but is not replaced, because the restore failed: %s", root, error)
 
 
-def _restore_if_empty(env: Env, config: Config) -> None:
+def _restore_if_empty(env: Env, config: Config) -> Action | None:
     """Restore if a node without peers would only wait, because it is empty and backups exist. Unavailable if
-    it would wait because the repository can't be read."""
+    it would wait because the repository can't be read. Returns what the node would have done, if known."""
     try:
         on_disk = look(env.disk, Paths(config.node.data_dir), config.node.id)
     except (NeumannError, OSError):  # the starting node repairs or reports its own files
-        return
+        return None
     with closing(backends_of(env)):
         planned = decide(on_disk, config.node.id, {}, {}, bootstrap=True)
         decision = check_repository(env, config, planned, bootstrap=True)
@@ -174,6 +177,7 @@ def _restore_if_empty(env: Env, config: Config) -> None:
             _restore(env, config)
         elif decision.is_about_repository and decision.action is Action.WAIT:
             raise Unavailable(decision.reason, remedy=decision.remedy)
+        return decision.action
 
 
 def _restore(env: Env, config: Config, why: str = "empty") -> None:

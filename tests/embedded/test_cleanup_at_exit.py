@@ -241,6 +241,7 @@ def test_the_upload_outlasts_a_short_outage_and_its_node_process(tmp_path, start
     worker = start("protect").opened()
     worker("db.wait_protected()")
     wait_until(lambda: worker("bool(db.status().protection.last_verification)"), "a backup is verified")
+    capfd.readouterr()  # The warning of the first start has this test's name in its paths.
     outage = Outage(tmp_path / "repo")
     worker("db.put('t', 'k', 1)")
     worker.send("sys.exit()")

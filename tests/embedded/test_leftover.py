@@ -242,6 +242,17 @@ def test_an_empty_directory_is_restored_after_a_failure_that_followed_setting_it
     assert run("foreign") == ["a", "b"]
 
 
+@pytest.mark.parametrize(
+    ("name", "repository", "count"),
+    [("new", "unmounted/repo", 1), ("blank", "unmounted/repo", 1), ("new", "repo", 0), ("B", "repo", 0)],
+)
+def test_only_an_empty_start_logs_that_it_found_no_backups(name, repository, count, tmp_path, caplog):
+    run(name, protect=tmp_path / repository)
+    warnings = [record.getMessage() for record in caplog.records if record.name == "neumann.empty_start"]
+    assert len(warnings) == count
+    assert all(str(tmp_path / repository) in warning for warning in warnings)
+
+
 def test_rows_of_another_cluster_are_refused():
     write_locally("foreign", "row")
     with pytest.raises(WrongHistory):

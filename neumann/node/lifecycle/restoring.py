@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import logging
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -32,6 +33,8 @@ from neumann.remedy import admin_command
 from neumann.runtime import EnvJob
 
 _POLL_S = 0.25
+_empty_start_log = logging.getLogger("neumann.empty_start")
+"""embedded/shared.py mutes this logger by its name."""
 
 
 def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap: bool) -> Decision:
@@ -66,6 +69,16 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
         f"no node has data, and {repo} has backups of a cluster; a new one needs another repository",
         run_stopped(config.node.id, "restore", "--repo", repo, "--until", "latest"),
     )._replace(has_backups=True)
+
+
+def warn_of_empty_start(config: Config) -> None:
+    """`restore_if_missing` cannot tell a first start from one whose repository is not mounted yet."""
+    _empty_start_log.warning(
+        "%s has no backups, so an empty store starts; if this is not its first start, stop it, "
+        "mount the repository or correct protect, and move %s elsewhere",
+        config.backup.protect,
+        config.node.data_dir,
+    )
 
 
 def _shows_backups(env: Env, root: str) -> bool:

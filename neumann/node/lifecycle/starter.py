@@ -170,6 +170,8 @@ class Starter:
             case Action.FORM:
                 if await self._is_confirmed(planned):
                     await host.formation.form()
+                    if planned.action is Action.RESTORE:
+                        restoring.warn_of_empty_start(host.config)
             case Action.ADOPT:
                 if await self._is_confirmed(decision):
                     await host.formation.adopt()
