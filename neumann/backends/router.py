@@ -132,6 +132,10 @@ class Backends:
         entries = self._listed[backend.path(key)] = kept | backend.list(key, after=after)
         return dict(entries)
 
+    def is_listed(self, path: str) -> bool:
+        """Whether the last listing of its directory showed this file. If not, it may still exist."""
+        return self._entry(*self._route(path)) is not None
+
     def is_listed_cold(self, path: str) -> bool:
         """Whether the last listing of its directory showed this file in cold storage."""
         directory, _, name = path.rpartition("/")
@@ -255,6 +259,11 @@ def is_plain_file(files: Files, path: str) -> bool:
 def open_exact(files: Files, path: str) -> ReadableFile:
     """Open a file for reads at offsets, without reading ahead."""
     return files.open_exact(path) if isinstance(files, Backends) else files.open(path)
+
+
+def is_listed(files: Files, path: str) -> bool:
+    """See `Backends.is_listed`. A local file needs no listing, because it is cheap to look for."""
+    return isinstance(files, Backends) and not files.is_on_disk(path) and files.is_listed(path)
 
 
 def is_cold(files: Files, path: str) -> bool:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from neumann.backends.s3 import S3Backend
 from neumann.env.scratch import Spool
 from neumann.errors import ColdObject
 from neumann.format.times import time_text
@@ -164,3 +165,15 @@ def test_encryption_adds_only_a_few_requests(original: Path, tmp_path: Path, mon
                 run_admin([*COMMANDS[name], "--repo", LOCATION, *key], bucket.environ, monkeypatch).code == 0
             )
             assert bucket.requests <= RECENT + OVERHEAD, name
+
+
+def test_only_the_copy_of_a_restore_looks_for_a_table_file(admin, monkeypatch) -> None:
+    looked_for, stat = [], S3Backend.stat
+
+    def note_stat(backend: S3Backend, key: str):
+        looked_for.append(key)
+        return stat(backend, key)
+
+    monkeypatch.setattr(S3Backend, "stat", note_stat)
+    assert admin(*COMMANDS["latest"]).code == 0
+    assert 0 < sum(key.endswith(".table") for key in looked_for) <= 3

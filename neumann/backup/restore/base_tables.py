@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 
 from neumann.backends.router import find_cold, is_cold, require_warm
-from neumann.backup.restore.download import Original, download, locate
+from neumann.backup.restore.download import Original, download, listed_sizes, locate
 from neumann.env.files import sync_and_link
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ColdObject, Corrupt
@@ -34,6 +34,11 @@ def find_tables(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[
     originals = locate(files, directory, refs)
     require_warm(files, [one.path for one in originals.values() if is_cold(files, one.path)])
     return originals
+
+
+def require_listed_tables(files: Files, directory: str, refs: Sequence[TableRef]) -> None:
+    """Raise as `find_tables` would have at the last listing. That suits a plan: the copy looks again."""
+    require_warm(files, [path for path in listed_sizes(files, directory, refs) if is_cold(files, path)])
 
 
 @contextlib.contextmanager
@@ -86,7 +91,7 @@ def copied_bytes(
     if is_linked(source, root):
         return 0
     missing = [ref for ref in refs if not _intact_copy(disk, reuse, ref)]
-    return sum(original.size for original in locate(files, source, missing).values())
+    return sum(listed_sizes(files, source, missing).values())
 
 
 def is_linked(source: str, root: str) -> bool:

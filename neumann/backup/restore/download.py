@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher, read_each
 from neumann.backends.reader_pool import ReaderPool
-from neumann.backends.router import entry_of, open_exact, parallel_reads
+from neumann.backends.router import entry_of, is_listed, open_exact, parallel_reads
 from neumann.env import helpers
 from neumann.env.files import size_of
 from neumann.env.interfaces import Disk, Files
@@ -21,7 +21,7 @@ from neumann.errors import Corrupt
 from neumann.format import names
 from neumann.format.manifest import TableRef
 from neumann.progress import Progress, no_progress
-from neumann.storage.snapshot.publish import table_path
+from neumann.storage.snapshot.publish import possible_table_paths, table_path
 from neumann.storage.store.table_reader import BorrowedFile, Table
 
 RANGE_BYTES = 4 * 1024 * 1024
@@ -49,6 +49,18 @@ def locate(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[Table
             return Original(path, size_of(files, path), entry_of(files, path).version)
 
     return dict(zip(refs, read_each(files, directory, find, refs), strict=True))
+
+
+def listed_sizes(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[str, int]:
+    """Like `locate`, for a plan, which trusts the listings that it has just made. Returns sizes by path."""
+
+    def find(ref: TableRef) -> tuple[str, int]:
+        listed = (path for path in possible_table_paths(directory, ref.digest) if is_listed(files, path))
+        path = next(listed, "") or table_path(files, directory, ref.digest)
+        with _required(path):
+            return path, size_of(files, path)
+
+    return dict(read_each(files, directory, find, refs))
 
 
 def download(

@@ -24,7 +24,7 @@ from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.files.lost_timelines import LostTimeline
 from neumann.backup.restore import lost_end, newest_backup
-from neumann.backup.restore.base_tables import check_tables, find_tables
+from neumann.backup.restore.base_tables import check_tables, require_listed_tables
 from neumann.backup.restore.bases import CANDIDATES, has_nearer_base, unlikely_backups
 from neumann.backup.restore.clock_errors import refuse_unreliable_time
 from neumann.backup.restore.membership import Membership
@@ -264,7 +264,7 @@ def _refusal_for_loss(
 
 def locate_base(files: Files, snapshot: Snapshot) -> None:
     """The `BaseCheck` for table files that are verified later, while they are copied."""
-    find_tables(files, snapshot.directory, snapshot.manifest.tables)
+    require_listed_tables(files, snapshot.directory, snapshot.manifest.tables)
 
 
 def verify_base(files: Files, snapshot: Snapshot) -> None:

@@ -109,12 +109,14 @@ def list_published(
 
 def table_path(disk: Files, directory: str, digest: bytes) -> str:
     """Where the table of the snapshot in `directory` is. If it is nowhere, the path in that directory."""
-    own = f"{directory}/{names.table_name(digest)}"
-    if disk.exists(own):
-        return own
+    paths = possible_table_paths(directory, digest)
+    return next(filter(disk.exists, paths), paths[0])
+
+
+def possible_table_paths(directory: str, digest: bytes) -> list[str]:
+    """Where a table file of the snapshot in `directory` may be. The first one that exists counts."""
     pools = _pool(posixpath.dirname(directory)), _pool(directory)  # the second one for a flat copy
-    pooled = (f"{pool}/{names.table_name(digest)}" for pool in pools)
-    return next(filter(disk.exists, pooled), own)
+    return [f"{parent}/{names.table_name(digest)}" for parent in (directory, *pools)]
 
 
 def _pool(snapshots: str) -> str:
