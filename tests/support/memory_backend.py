@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fnmatch
+import re
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -40,6 +41,7 @@ Fault = Literal["error", "lost response", "timeout"]
 write takes effect later, when `Storage.deliver_late` is called."""
 FAULTS: tuple[Fault, ...] = ("error", "lost response", "timeout")
 T = TypeVar("T")
+_FORBIDDEN_BY_WINDOWS = re.compile(r'["*:<>?|\\]|[. ](/|$)')
 
 
 @dataclass
@@ -53,6 +55,9 @@ class Storage:
     Hard links are keys with the very same bytes object. `bad_sectors` has such objects, each with an offset
     that gives EIO. Reads of the `garbled` keys have a wrong bit, although the stored bytes are right. A write
     that would exceed `capacity_bytes` gives ENOSPC.
+
+    With `has_windows_names`, a write to a name that Windows forbids gives EINVAL. `foreign` has the keys of
+    other programs' files, and `foreign_deletes` every attempt to delete one of them, or its directory.
     """
 
     objects: dict[str, bytes] = field(default_factory=dict)
@@ -64,6 +69,9 @@ class Storage:
     garbled: set[str] = field(default_factory=set)
     capacity_bytes: int | None = None
     cold: set[str] = field(default_factory=set)
+    has_windows_names: bool = False
+    foreign: set[str] = field(default_factory=set)
+    foreign_deletes: list[str] = field(default_factory=list)
     random: Random | None = None
     fault_rate: float = 0.0
     on_request: Callable[[Operation, str], None] | None = None
@@ -216,6 +224,9 @@ class MemoryBackend(Backend):
 
     def remove_all(self, keys: Iterable[str]) -> None:
         if doomed := [self._key(key) for key in keys]:
+            prefixes = tuple(f"{key}/" for key in doomed)
+            foreign = [key for key in self.storage.foreign if f"{key}/".startswith(prefixes)]
+            self.storage.foreign_deletes += foreign
             self.storage.request("delete", doomed[0], lambda: [self._visible().pop(k, None) for k in doomed])
 
     def _key(self, key: str) -> str:
@@ -259,6 +270,8 @@ class MemoryBackend(Backend):
         full = self._key(key)
 
         def put() -> None:
+            if self.storage.has_windows_names and _FORBIDDEN_BY_WINDOWS.search(full):
+                raise OSError(errno.EINVAL, "Invalid argument", self.path(key))
             result = change(self._writable().get(full))
             if isinstance(result, Exception):
                 raise result

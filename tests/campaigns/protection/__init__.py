@@ -10,6 +10,7 @@ Live: once faults stop, the cluster returns to SAFE. An operator acts only on a 
 Patient: on a slow link, a node does not keep repeating a transfer that makes progress (`link.py`).
 
 `lasting.py` adds damage that stays, and judges everything that the repository lists: see `properties.py`.
+`mounts.py` adds the traits of a NAS: names that Windows forbids are refused, and other programs leave files.
 
 The ordinary faults are failing requests, slow links, lost and corrupt objects, leader changes, restores,
 second writers and jumps of months. `--lasting` adds flipped bits, bad sectors, zeroed seals, the loss of a

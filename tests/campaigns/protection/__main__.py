@@ -15,9 +15,9 @@ from tests.support.environment import isolate
 
 
 def run(seed, key_file, faults, kind):
-    varies = kind is Scenario
+    variations = dict.fromkeys(("with_merges", "with_bandwidth", "with_mounts"), kind is Scenario)
     try:
-        return simulate(seed, key_file, faults, kind, with_merges=varies, with_bandwidth=varies).counts, ""
+        return simulate(seed, key_file, faults, kind, **variations).counts, ""
     except Exception:
         return Counter(), traceback.format_exc(limit=-3)
 

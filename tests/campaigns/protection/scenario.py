@@ -16,6 +16,7 @@ from neumann.format import names
 from neumann.format.status import Status
 from neumann.node import status as node_status
 from neumann.node.protection.report import LAG_S_MAX
+from tests.campaigns.protection import mounts
 from tests.campaigns.protection.link import HANG_S
 from tests.campaigns.protection.world import DAY_S, Host, World
 from tests.campaigns.sim import merges
@@ -99,6 +100,14 @@ class Scenario:
             await self.raising([compacting], self.run())
             compacting.cancel()
 
+    async def run_on_mount(self, work, random):
+        if not mounts.draw_traits(self.world, random):
+            await work
+            return
+        other_programs = self.world.loop.create_task(mounts.leave_foreign_files(self.world, random))
+        await self.raising([other_programs], work)
+        other_programs.cancel()
+
     async def compact(self):
         """Beside all faults, an operator requests full merges. The first may raise the feature level."""
         while True:
@@ -179,6 +188,7 @@ class Scenario:
         with contextlib.suppress(NeumannError), mock.patch.object(verify, "sleep"):
             report = verify.verify(repository, verify.FULL._replace(cluster=False), env=env)
             self.world.note("checked", *(problem.message for problem in report.problems))
+            mounts.check_report(self.world, report)
             self._damaged()
             self.hidden = {}
 
@@ -270,7 +280,7 @@ class Scenario:
 
     def _some_key(self):
         """Mostly one that `latest` needs."""
-        keys = sorted(self.world.storage.objects)
+        keys = sorted(self.world.storage.objects.keys() - self.world.storage.foreign)
         kind = self.random.choice(
             (r"\.wal$", r"\.wal$", r"\.part$", r"\.table$", "manifest$", "history$", "")
         )
@@ -395,17 +405,27 @@ def new_key_file(directory):
     return f"{directory}/key"
 
 
-def simulate(seed, key_file="", faults=None, kind=Scenario, *, with_merges=False, with_bandwidth=False):
+def simulate(
+    seed,
+    key_file="",
+    faults=None,
+    kind=Scenario,
+    *,
+    with_merges=False,
+    with_bandwidth=False,
+    with_mounts=False,
+):
     """Run one seed and return its World. An AssertionError has the last events as a note.
 
-    `with_merges` and `with_bandwidth` are for runs that rely neither on the events of a certain seed nor on
-    long-lived files."""
+    `with_merges`, `with_bandwidth` and `with_mounts` are for runs that rely neither on the events of a
+    certain seed nor on long-lived files."""
     with SimLoop() as loop:
         scenario = kind(loop, seed, key_file, faults)
         if with_bandwidth:
             scenario.draw_bandwidth(Random(f"{seed}/bandwidth"))
+        work = scenario.run_with_merges(seed) if with_merges else scenario.run()
         try:
-            loop.run(scenario.run_with_merges(seed) if with_merges else scenario.run())
+            loop.run(scenario.run_on_mount(work, Random(f"{seed}/mount")) if with_mounts else work)
         except Exception as error:
             world = scenario.world
             error.add_note("\n".join(list(world.trace.lines)[-25:]))
