@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from neumann.backup.archive.targets import parse_time
-from neumann.backup.files.repository import CHECK, Records, RepositoryFiles
+from neumann.backup.files.repository import CHECK, RECORDS, Records, RepositoryFiles
 from neumann.errors import BadInput, Corrupt, NeumannError
 from neumann.format import names
 from neumann.format.times import time_text
@@ -47,7 +47,17 @@ class Check(NamedTuple):
 
 
 def write_check(repository: RepositoryFiles, check: Check) -> None:
-    repository.write_record(CHECK, f"{time_text(check.ended_ns, 3)}-{check.backup}", check._asdict())
+    """The record's name has no colons, which exFAT, NTFS and SMB refuse or change.
+
+    Releases up to 0.10.0 write colons, and their leaders take the name that sorts last for the newest. Within
+    an hour, a colon sorts after every digit, so an hour that has such a name continues with them.
+    """
+    time = time_text(check.ended_ns, 3)
+    hour = time[: time.index(":") + 1]
+    following = repository.backend.list(f"{RECORDS}/{CHECK}", after=hour, limit=1)
+    if not any(name.startswith(hour) for name in following):
+        time = time.replace(":", "")
+    repository.write_record(CHECK, f"{time}-{check.backup}", check._asdict())
 
 
 def time_of_next_check(repository: RepositoryFiles, backup_id: str, now_ns: int) -> int:
@@ -71,7 +81,10 @@ def checks_in(records: Records) -> list[Check]:
 
 def check_names(repository: RepositoryFiles) -> list[tuple[str, str]]:
     """(record name, backup id) of all checks, newest first. Reads none of them."""
-    parsed = map(_NAME.fullmatch, reversed(repository.record_names(CHECK)))
+    newest_first = sorted(
+        repository.record_names(CHECK), key=lambda name: name.replace(":", ""), reverse=True
+    )
+    parsed = map(_NAME.fullmatch, newest_first)
     return [(one[0], one[2]) for one in parsed if one]
 
 
