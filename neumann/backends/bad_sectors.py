@@ -17,6 +17,7 @@ from neumann.backends.base import Backend
 from neumann.env.interfaces import ReadableFile
 from neumann.errors import Corrupt
 from neumann.format import names
+from neumann.format.system_files import is_system_file
 
 T = TypeVar("T")
 _NEIGHBORS_MAX = 8
@@ -67,7 +68,8 @@ class CheckedFile:
 
 def _can_read_neighbor(backend: Backend, key: str) -> bool:
     def others_in(directory: str) -> list[str]:
-        keys = (posixpath.join(directory, name) for name in backend.list(directory, limit=_NEIGHBORS_MAX))
+        listed = backend.list(directory, after="0", limit=_NEIGHBORS_MAX)  # Hidden files sort before that.
+        keys = (posixpath.join(directory, name) for name in listed if not is_system_file(name))
         return [other for other in keys if other != key]
 
     # The backup of an empty store is a manifest alone, so the log stands in for its neighbors.

@@ -20,6 +20,7 @@ from neumann.format import names
 from neumann.format.ids import LogPoint
 from neumann.format.manifest import Manifest
 from neumann.format.status import StatusView
+from neumann.format.system_files import has_content
 from neumann.remedy import admin_command
 
 _EMBEDDED_ID = "embedded"
@@ -76,7 +77,7 @@ def refuse_clear_text(
         may_have_key = is_embedded and protect is not None and not _shows_clear_text(backends, protect)
     else:
         may_have_key = bool(key_file)
-    if may_have_key and (is_own or (is_embedded and not target.list(folder, limit=1))):
+    if may_have_key and (is_own or (is_embedded and not has_content(target.list(folder)))):
         has = "has" if key_file else "may have"
         raise WrongKey(
             f"refusing to write clear text to {target.location}: the node {has} an encryption key",

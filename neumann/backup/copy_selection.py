@@ -16,6 +16,7 @@ from neumann.backup.retention import inventory
 from neumann.errors import Corrupt, NeumannError, RefusedByState
 from neumann.format import names
 from neumann.format.ids import Timeline
+from neumann.format.system_files import has_content
 from neumann.remedy import admin_command, repository_options
 
 
@@ -32,8 +33,8 @@ class Site(NamedTuple):
 
     @property
     def is_empty(self) -> bool:
-        """Whether it has neither backups nor anything in wal/."""
-        return not self.backups and not self.catalog.names
+        """Whether it has neither backups nor any content in wal/."""
+        return not self.backups and not has_content(self.catalog.names)
 
 
 class Selection(NamedTuple):

@@ -44,7 +44,9 @@ def pin(
     """Keep the backup with this id or name regardless of its age. This replaces an earlier pin."""
     backup = _find(repository, wanted, running)
     write_pin(repository, backup.id, FOREVER_NS if until_ns is None else until_ns)
-    if backup.id not in {other.id for other in repository.backups(with_records=False)}:
+    current = next((other for other in repository.published() if other.id == backup.id), None)
+    # The files of other programs keep a deleted backup's directory, which the new pin makes visible.
+    if current is None or (current.manifest is None and backup.manifest is not None):
         repository.remove_record(PIN, backup.id)
         raise NotFound(f"backup {backup.id} was deleted concurrently", remedy="neumann-admin backup-list")
     return Pin(backup.id, until_ns)

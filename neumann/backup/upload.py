@@ -129,9 +129,7 @@ def remove_leftovers(repository: RepositoryFiles, now_ns: int) -> list[str]:
             continue
         folder = f"{names.SNAPSHOTS}/{name.rpartition('.')[0]}"
         if not repository.files.exists(f"{repository.location}/{folder}/{names.MANIFEST}"):
-            for file in repository.files.list(f"{repository.location}/{folder}"):
-                repository.remove(f"{folder}/{file}")
-            repository.backend.remove_directory(folder)
+            repository.remove_remains(folder)
             removed.append(folder)
         repository.remove_record(BEGUN, name)
     repository.backend.abort_uploads(now_ns - _DAY_NS)

@@ -24,6 +24,7 @@ from neumann.format import names
 from neumann.format.claim import Claim
 from neumann.format.history import History
 from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.format.system_files import has_content
 from neumann.storage.wal.segment_file import intact_frames
 
 _OWNER = f"{names.CLAIM}/{names.CLAIM_OWNER}"
@@ -90,7 +91,8 @@ def unused_history(files: Files, repo: str) -> History | None:
     listed = files.list(f"{repo}/{names.CLAIM}")
     if names.CLAIM_USED in listed or names.CLAIM_OWNER not in listed:
         return None
-    if any(files.list(f"{repo}/{folder}") for folder in _TRACES_OF_BACKUPS) or _has_log(files, repo):
+    has_backups = any(has_content(files.list(f"{repo}/{folder}")) for folder in _TRACES_OF_BACKUPS)
+    if has_backups or _has_log(files, repo):
         return None
     path = f"{repo}/{_OWNER}"
     claim = claim_format.decode(read_file(files, path), path)

@@ -28,7 +28,9 @@ def read_owners(
 ) -> Iterator[bytes]:
     """The cluster id in each history file among the first `limit` names, read on demand. Without one, that in
     each segment and part. Files that are corrupt, or that raise `skip`, do not count."""
-    keys = {name: posixpath.join(folder, name) for name in backend.list(folder, limit=limit)}
+    # Hidden files sort before the digits, and macOS adds one for each file. They must not use up the limit.
+    listed = backend.list(folder, after="0" if limit else "", limit=limit)
+    keys = {name: posixpath.join(folder, name) for name in listed}
     has_history = False
     for name, key in keys.items():
         with contextlib.suppress(Corrupt, skip):

@@ -31,8 +31,10 @@ from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.archive.repairable import mark_repairable
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.archive.timelines import Position, Stretch
+from neumann.backup.files.repository import without_deleted
 from neumann.env.interfaces import Files
 from neumann.errors import (
+    AccessDenied,
     ArchiveGap,
     BadInput,
     BeyondArchive,
@@ -716,7 +718,10 @@ def snapshots_in(
     """(usable snapshots, a note for each other one) of a directory, or of `only` some names in it. "" has
     none."""
     snapshots, notes = [], []
-    for published in list_published(disk, directory, only) if directory else ():
+    listed = list_published(disk, directory, only) if directory else []
+    with contextlib.suppress(AccessDenied, OSError):  # A restore needs no records: the notes then stay.
+        listed = without_deleted(disk, directory, listed)
+    for published in listed:
         if published.complete and published.manifest is not None:
             snapshots.append(Snapshot(published.manifest, published.path, "snapshot"))
         else:

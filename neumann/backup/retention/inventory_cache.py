@@ -26,7 +26,7 @@ from neumann.backup.retention.inventory import Inventory
 from neumann.backup.retention.policy import DAY_NS, Contents, Keep, own_verified
 from neumann.format import manifest as manifest_format
 from neumann.format.manifest import Manifest
-from neumann.storage.snapshot.publish import Published, list_published
+from neumann.storage.snapshot.publish import Published
 
 _NAME = "inventory"
 _ENTRIES_MAX = 5000
@@ -78,8 +78,7 @@ class InventoryCache:
         return inventory.take(self._repository, self._running, catalog, newest_first, checks)
 
     def _read_backups(self, listed: list[str]) -> dict[str, Backup]:
-        found = list_published(self._repository.files, self._repository.snapshots, listed)
-        return {published.id: Backup(published) for published in found}
+        return {published.id: Backup(published) for published in self._repository.published(listed)}
 
     def _read_checks(self) -> list[Check]:
         repository = self._repository

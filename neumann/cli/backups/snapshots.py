@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from neumann.backup.archive import sources
+from neumann.backup.files.repository import without_deleted
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import local, open_backends
@@ -36,7 +37,9 @@ def snapshot_list(call: Call, directory: str | None) -> None:
     else:
         with open_backends() as files:
             path = sources.directory(files, local(directory), "--dir")
-            snapshots = [listing.summary(p) for p in list_published(files, path)]
+            snapshots = [
+                listing.summary(p) for p in without_deleted(files, path, list_published(files, path))
+            ]
     call.show({"snapshots": snapshots}, lambda: _list_text(snapshots))
 
 

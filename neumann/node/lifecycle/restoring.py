@@ -27,6 +27,7 @@ from neumann.env.interfaces import IoThread
 from neumann.errors import NeumannError, Unavailable
 from neumann.format import names
 from neumann.format.names import Paths
+from neumann.format.system_files import has_content
 from neumann.node.discovery.decision import Action, Decision
 from neumann.node.discovery.quorum_loss import run_stopped
 from neumann.remedy import admin_command
@@ -83,10 +84,10 @@ def warn_of_empty_start(config: Config) -> None:
 
 def _shows_backups(env: Env, root: str) -> bool:
     """An interrupted copy may have nothing but the records, which sort first."""
-    if any(env.backends.list(f"{root}/{folder}") for folder in (names.WAL, names.SNAPSHOTS)):
+    if any(has_content(env.backends.list(f"{root}/{folder}")) for folder in (names.WAL, names.SNAPSHOTS)):
         return True
     kinds = [kind for kind in env.backends.list(f"{root}/{RECORDS}") if kind in (BACKUP, CHECK, LOG)]
-    return any(env.backends.list(f"{root}/{RECORDS}/{kind}") for kind in kinds)
+    return any(has_content(env.backends.list(f"{root}/{RECORDS}/{kind}")) for kind in kinds)
 
 
 def _is_unused(env: Env, config: Config) -> bool:

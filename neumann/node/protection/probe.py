@@ -14,6 +14,7 @@ import errno
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import filterfalse
 from typing import NamedTuple
 
 from neumann.backends import bad_sectors
@@ -24,7 +25,7 @@ from neumann.backup.archive.catalog import NO_END
 from neumann.backup.archive.log_keys import first_index_of
 from neumann.backup.files.check_records import Check, check_names, read_check
 from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
-from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.files.repository import RepositoryFiles, deleted_backups
 from neumann.backup.files.verdict import Verdict, verdict_of
 from neumann.backup.restore.losses import Losses, read_losses
 from neumann.errors import ColdObject, Corrupt
@@ -140,9 +141,8 @@ def probe(
     if not (run.findings.segments or run.findings.parts):
         run.findings.lacks_log = log_files.is_empty(run.backend)
     losses = run.findings.losses
-    run.findings.losses = losses._replace(
-        backups=losses.backups & {names.snapshot_name(*one) for one in backups}
-    )
+    lost = sorted(losses.backups & listed.keys())
+    run.findings.losses = losses._replace(backups=frozenset(filterfalse(run.is_deleted, lost)))
     run.findings.higher = tuple(names.snapshot_name(*one) for one in backups if one[0] >= highest)
     if (
         before.uses_parent
@@ -191,11 +191,18 @@ class _Probe:
 
     # --- the base backup ---------------------------------------------------------------------------
 
+    def is_deleted(self, backup: str) -> bool:
+        """Whether a listed directory is only kept in place by the files of other programs."""
+        repository = self._repository
+        return bool(deleted_backups(repository.files, repository.snapshots, [backup]))
+
     def find_base(self, backups: list[str], listed: Mapping[str, Mapping[str, Entry] | None]) -> None:
         """Choose as a restore does: the newest complete backup, or else the empty state. `listed` has the
         files of those backups whose directories are already known."""
-        history, pool = self._history, None
-        for backup in backups[:_CANDIDATES_MAX]:
+        history, pool, deleted = self._history, None, 0
+        for number, backup in enumerate(backups):
+            if number - deleted == _CANDIDATES_MAX:
+                break
             directory = f"{names.SNAPSHOTS}/{backup}"
             key = f"{directory}/{names.MANIFEST}"
             try:
@@ -206,6 +213,8 @@ class _Probe:
             except ColdObject:
                 self.findings.cold_backup = backup
                 break
+            if manifest is None and self.is_deleted(backup):
+                deleted += 1
             if manifest is None or manifest.history != history:
                 continue
             wanted = [names.table_name(ref.digest) for ref in manifest.tables]

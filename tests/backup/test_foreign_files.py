@@ -1,0 +1,122 @@
+"""The files of other programs are neither backups nor corruption, and are never deleted."""
+
+import shutil
+
+import pytest
+
+import neumann.sync
+from neumann.backends import bad_sectors
+from neumann.backup import manage, upload
+from neumann.backup.archive.ownership import read_owners
+from neumann.backup.copy import copy
+from neumann.backup.expire import delete_backup
+from neumann.backup.files.check_records import remove_checks
+from neumann.backup.files.repository import BACKUP, BEGUN, CHECK, PIN
+from neumann.backup.integrity import check_backups
+from neumann.backup.restore.path import snapshots_in
+from neumann.errors import Corrupt, NotFound, RefusedByState
+from tests.backup.months import DAY, Months, files_in
+from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend, Storage
+
+FOREIGN = {"@eaDir/manifest@SynoEAStream", ".DS_Store", "._manifest.1f.tmp", "report.tmp", "notes.txt"}
+
+
+def add_files(directory, names=FOREIGN):
+    for name in names:
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text("of another program")
+
+
+@pytest.fixture
+def months(tmp_path):
+    months = Months(tmp_path)
+    months.pass_days(2)
+    return months
+
+
+@pytest.fixture
+def oldest(months):
+    """The oldest backup, and its directory, which has foreign files."""
+    backup = months.repository().backups()[-1]
+    add_files(directory := months.path / "snapshots" / backup.id)
+    return backup, directory
+
+
+def test_a_deleted_backup_is_gone_although_its_directory_stays(months, oldest):
+    repository, (backup, directory) = months.repository(), oldest
+    add_files(months.path / "records/pin", [".index.json"])
+    delete_backup(repository, backup)
+    assert files_in(directory) == FOREIGN
+    checked = check_backups(repository)
+    assert len(checked.backups) == 1 and not checked.problems and not checked.skipped
+    assert snapshots_in(repository.files, repository.snapshots)[1] == []
+    (offsite := months.root / "offsite").mkdir()
+    assert copy(repository, months.repository(offsite), lambda: 0).ok
+
+
+@pytest.mark.parametrize("trace", [BACKUP, PIN, CHECK, "table file", "temporary file", "empty directory"])
+def test_a_lost_backup_is_still_reported(months, oldest, trace):
+    repository, (backup, directory) = months.repository(), oldest
+    repository.remove_backup(backup)
+    if trace != CHECK:
+        remove_checks(repository, {backup.id})
+    if trace in (BACKUP, PIN):
+        repository.write_record(trace, backup.id, {})
+    elif trace.endswith("file"):
+        add_files(directory, backup.tables if trace == "table file" else ["manifest.1f.tmp"])
+    elif trace == "empty directory":
+        shutil.rmtree(directory)
+        directory.mkdir()
+    assert [error.detail["path"] for error in check_backups(repository).problems] == [str(directory)]
+
+
+def test_the_cleanup_of_a_killed_backup_removes_only_its_own_files(months):
+    repository, directory = months.repository(), months.path / "snapshots/900-1"
+    add_files(directory, [*FOREIGN, f"{'a' * 64}.table", f"{'b' * 64}.table.1f.tmp", "manifest.20.tmp"])
+    repository.write_record(BEGUN, "900-1.1f", {"begun_ns": 0, "tables": []})
+    upload.remove_leftovers(repository, 2 * DAY)
+    assert files_in(directory) == FOREIGN
+    assert not repository.record_names(BEGUN) and not check_backups(repository).problems
+
+
+def test_a_pin_notices_a_concurrent_deletion(months, oldest, monkeypatch):
+    repository, (backup, _), write_pin = months.repository(), oldest, manage.write_pin
+
+    def write_too_late(*arguments):
+        delete_backup(repository, backup)
+        write_pin(*arguments)
+
+    monkeypatch.setattr(manage, "write_pin", write_too_late)
+    with pytest.raises(NotFound):
+        manage.pin(repository, backup.id)
+    assert not repository.record_names(PIN)
+
+
+def test_hidden_files_do_not_hide_the_owner(months):
+    add_files(months.path / "wal", [f"._{number}" for number in range(20)])
+    assert list(read_owners(months.repository().backend, "wal", 20))
+
+
+def test_a_bad_sector_is_recognized_beside_a_foreign_directory():
+    key = "snapshots/1-1/manifest"
+    storage = Storage(dict.fromkeys([key, "snapshots/1-1/@eaDir/x", "wal/1"], b"x"), unreadable={key})
+    backend = MemoryBackend(storage=storage, capabilities=FILE_SYSTEM)
+    with pytest.raises(Corrupt):
+        bad_sectors.checked(backend, key, lambda: backend.read(key))
+
+
+def test_system_files_do_not_make_an_empty_mount_point_a_copy(months):
+    (offsite := months.root / "offsite").mkdir()
+    copy(months.repository(), months.repository(offsite), lambda: DAY)
+    shutil.rmtree(offsite)
+    add_files(offsite, ["wal/.DS_Store"])
+    with pytest.raises(RefusedByState):
+        copy(months.repository(), months.repository(offsite), lambda: DAY)
+
+
+@pytest.mark.integration
+def test_a_new_store_starts_in_a_repository_that_has_only_system_files(tmp_path):
+    add_files(tmp_path / "repo", ["wal/.DS_Store", "snapshots/@eaDir/x", "records/check/Thumbs.db"])
+    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", restore_if_missing=True) as db:
+        db.put("t", "a", 1)
+        db.wait_protected()
