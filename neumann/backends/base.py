@@ -23,7 +23,10 @@ from neumann.backends.location import join
 from neumann.backends.remote import ReadAhead, RemoteFile
 from neumann.env.files import no_file
 from neumann.env.interfaces import ReadableFile
-from neumann.errors import ColdObject, Corrupt, Unavailable
+from neumann.errors import ColdObject, Corrupt, RefusedByState, Unavailable
+
+LINK_FAILED = "cannot create a hard link"
+"""The beginning of `strerror` where an EIO may mean that the file system has no hard links."""
 
 
 class Capabilities(NamedTuple):
@@ -221,6 +224,9 @@ class Backend(ABC):
         """Replace an object by a link to another one, atomically. Needs `hard_links`."""
         raise AssertionError("this backend has no hard links")
 
+    def check_links(self) -> None:  # noqa: B027
+        """A mount may lack the `hard_links` of its backend. If so, raise an error that `is_link_error`."""
+
     def sync(self, key: str) -> bool:
         """Make an object durable that an interrupted writer left. False if it must be written again."""
         return True
@@ -282,6 +288,21 @@ class ConcurrentWriter(Unavailable):
 
 def concurrent_writer(path: str) -> ConcurrentWriter:
     return ConcurrentWriter(f"another process is writing {path}", remedy="try again")
+
+
+def no_hard_links(location: str) -> RefusedByState:
+    return RefusedByState(
+        f"{location} is on a file system without hard links, where a new file could replace an existing one",
+        remedy="use another file system, such as ext4, XFS or NFS",
+        detail={"reason": "no_hard_links"},
+    )
+
+
+def is_link_error(error: RefusedByState | OSError) -> bool:
+    """Whether `create` or `check_links` failed because it could not create a hard link."""
+    if isinstance(error, OSError):
+        return (error.strerror or "").startswith(LINK_FAILED)
+    return error.detail.get("reason") == "no_hard_links"
 
 
 def read_back_failed(path: str) -> Corrupt:

@@ -15,22 +15,26 @@ import posixpath
 from collections.abc import Callable, Iterable
 
 from neumann.backends.base import (
+    LINK_FAILED,
     Backend,
     Capabilities,
     ConcurrentWriter,
     Entry,
     Stored,
     concurrent_writer,
+    no_hard_links,
     read_back_failed,
     taken,
 )
 from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import FileStat, ReadableFile, WritableFiles
-from neumann.errors import BadInput, NotFound, RefusedByState, Unavailable
+from neumann.errors import BadInput, NotFound, Unavailable
 from neumann.format.names import TEMPORARY
 
 _NO_LINKS = frozenset({errno.EPERM, errno.ENOTSUP, errno.ENOSYS})
 """What link(2) returns on FAT, exFAT and some network file systems."""
+_LINK_TEST = "records/link-test"
+"""The name is fixed, so that the next test removes what a killed one has left."""
 _WRITE_TRIES = 20
 
 
@@ -106,13 +110,11 @@ class DirectoryBackend(Backend):
         except FileNotFoundError as error:  # another writer has removed the temporary file
             raise (taken(path) if self._files.exists(path) else concurrent_writer(path)) from error
         except OSError as error:
-            if error.errno not in _NO_LINKS:
-                raise
-            raise RefusedByState(
-                f"{self.location} is on a file system without hard links, where a new file could replace "
-                "an existing one",
-                remedy="use another file system, such as ext4, XFS or NFS",
-            ) from error
+            if error.errno in _NO_LINKS:
+                raise no_hard_links(self.location) from error
+            if error.errno == errno.EIO:  # It may be transient, but `rclone mount` always returns it.
+                error.strerror = f"{LINK_FAILED} ({error.strerror}): the file system may have no hard links"
+            raise
         finally:
             self._unlink(temporary)
         self._files.sync_dir(posixpath.dirname(path))
@@ -173,6 +175,12 @@ class DirectoryBackend(Backend):
         finally:
             self._unlink(temporary)  # a rename between two links to one file leaves both
         self._files.sync_dir(posixpath.dirname(path))
+
+    def check_links(self) -> None:
+        # A concurrent test may disturb this one. The caller's first real link then has the error.
+        with contextlib.suppress(FileExistsError, ConcurrentWriter):
+            self.create(_LINK_TEST, b"")
+        self.remove(_LINK_TEST)
 
     def sync(self, key: str) -> bool:
         with contextlib.closing(self._files.open(self.path(key))) as file:

@@ -12,14 +12,17 @@ neither backups nor log at the target: `expire` runs separately in each reposito
 from __future__ import annotations
 
 import contextlib
+import logging
 import posixpath
 from collections.abc import Callable, Container, Iterable, Iterator
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple
 
 import neumann.upgrade_guard_legacy  # noqa: F401
+from neumann.backends.base import is_link_error
 from neumann.backup import upload
 from neumann.backup.archive import claim
+from neumann.backup.archive.backups_only import has_archive
 from neumann.backup.archive.backups_only import start as start_backups_only
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.compressed import explain
@@ -69,6 +72,7 @@ from neumann.progress import Progress
 from neumann.remedy import admin_command, repository_options
 from neumann.storage.wal.segment_file import End, intact_frames, scan_part
 
+_logger = logging.getLogger("neumann.backup")
 _Work = dict[str, Callable[[], int | None]]
 """Transfers by backup id or file name. Each returns the bytes that it moved, or None for nothing to do."""
 _FENCED = b"fenced at the source of this copy\n"
@@ -129,12 +133,12 @@ def copy(
     present = {backup.id for backup in there.backups if records.verdict(backup).is_verified}
     wanted = selection.backups - present - inventory.unfinished(source, backups)
     missing = {backup.id: backup for backup in reversed(backups) if backup.id in wanted}
-    intact: set[str] = set()
+    create = partial(upload.create, target, intact=set(), warn=cache(_logger.warning))  # It warns only once.
 
     def copy_backup(backup: Backup) -> int | None:
         if backup.id in selection.unverified:
             read_backup(source, backup)  # first: once it is at the target, it is `latest` there
-        return _copy_backup(source, target, backup, clock, intact, has_failed=records.has_failed(backup.id))
+        return _copy_backup(source, target, backup, clock, create, has_failed=records.has_failed(backup.id))
 
     work: _Work = {}
     for name in _markers_to_copy(here, there, selection):  # first: they decide what `latest` means
@@ -204,9 +208,28 @@ def _prepare(here: Site, there: Site, listed: list[str], *, backups_only: bool) 
     selection = select_backups(here, there) if backups_only else None
     target.backend.probe(repair=True)  # both copies of the wrapped key, if it is encrypted
     if selection is None:
+        if has_archive(listed) and not has_archive(there.catalog.names):
+            with _suggesting_backups_only():  # Once the target has a backup, it would refuse that mode.
+                target.backend.check_links()
         return select_all(here, there, listed, track_expired(target))
     start_backups_only(target.backend, next(iter(here.catalog.histories.values())))
     return selection
+
+
+@contextlib.contextmanager
+def _suggesting_backups_only() -> Iterator[None]:
+    """The log needs hard links at the target, but backups do not."""
+    advice = "to copy without the log, use --backups-only (in Python, backups_only=True) on an empty location"
+    try:
+        yield
+    except RefusedByState as error:
+        if is_link_error(error):
+            error.remedy = f"{error.remedy}; or, {advice}"
+        raise
+    except OSError as error:
+        if is_link_error(error):
+            error.strerror = f"{error.strerror}; {advice}"
+        raise
 
 
 def _transfer(
@@ -416,7 +439,8 @@ def _push_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> Pu
     """In a repository, a segment without a seal is corrupt, so it must not stop the copy of other files."""
     path, is_history = f"{source.location}/{names.WAL}/{name}", names.parse_history(name) is not None
     try:
-        return push(source.files, path, target.folder(names.WAL), create=is_history)
+        with _suggesting_backups_only():
+            return push(source.files, path, target.folder(names.WAL), create=is_history)
     except RefusedByState as error:
         if error.detail.get("reason") != "open":
             raise
@@ -511,7 +535,7 @@ def _copy_backup(
     target: RepositoryFiles,
     backup: Backup,
     clock: Callable[[], int],
-    intact: set[str],
+    create: Callable[[upload.Source, int], upload.Copied],
     *,
     has_failed: bool,
 ) -> int | None:
@@ -519,7 +543,7 @@ def _copy_backup(
     verified. One that `has_failed` a check there must pass a check of its rows instead."""
     path, now_ns = backup.published.path, clock()
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
-    made = upload.create(target, upload.Source(manifest, BackupTables(source, path)), now_ns, intact=intact)
+    made = create(upload.Source(manifest, BackupTables(source, path)), now_ns)
     _remove_partial_tables(target, backup)
     if has_failed:
         for problem in verify(target, Scope(backup=backup.id, record=True)).problems:

@@ -6,6 +6,7 @@ is replaced atomically, and nothing is deleted: the mark may come from reads tha
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import posixpath
 from collections import defaultdict
@@ -61,6 +62,7 @@ def _replace(
 ) -> None:
     for path in paths:
         if path != paths[0] and repository.backend.capabilities.hard_links:
-            repository.backend.link_over(paths[0], path)
-        else:
-            copy_table(*original, repository, path, now_ns, moved)
+            with contextlib.suppress(OSError):  # The mount may have no hard links, and a copy is as good.
+                repository.backend.link_over(paths[0], path)
+                continue
+        copy_table(*original, repository, path, now_ns, moved)

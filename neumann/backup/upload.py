@@ -4,15 +4,19 @@ Only table files that the repository lacks are transferred. The others are hard 
 are already in `tables/`. The manifest is written last and makes the backup visible, so the copy can be
 killed, repeated, or run by two writers at once. `repository.py` describes the layout, and how this avoids a
 race with `expire`. Table files that are known to be corrupt are repaired first: see `repair.py`.
+
+On a mount without hard links, such as exFAT, every table file is transferred.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 from bisect import bisect_right
 from collections.abc import Callable
 from typing import NamedTuple
 
+from neumann.backends.base import is_link_error
 from neumann.backup import damage
 from neumann.backup.archive.ownership import require_own
 from neumann.backup.files.header_cache import open_log
@@ -21,7 +25,7 @@ from neumann.backup.repair import Original, repair
 from neumann.backup.tables import copy_table
 from neumann.env.files import size_of
 from neumann.env.interfaces import Openable
-from neumann.errors import ColdObject, Corrupt, NeumannError, NotFound, WrongHistory
+from neumann.errors import ColdObject, Corrupt, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.format import manifest as manifest_format
 from neumann.format import names
 from neumann.format.manifest import Manifest, TableRef, layout_digest
@@ -61,12 +65,14 @@ def create(
     progress: Progress | None = None,
     *,
     intact: set[str] | None = None,
+    warn: Callable[[str], None] = _log.warning,
 ) -> Copied:
     """Copy the snapshot. Raises WrongHistory if the repository belongs to another cluster, and Corrupt if a
     table file is corrupt on the node or reads back differently from the repository.
 
     With `intact`, a table file is reused only after every byte of it was checked. The set collects the paths
-    that are known to be intact, so that the next call does not read them again.
+    that are known to be intact, so that the next call does not read them again. `warn` is told if the
+    repository cannot share table files between backups.
     """
     manifest = manifest_format.decode(source.manifest, "the manifest of the node")
     stored = check_owner(repository, manifest)
@@ -81,6 +87,8 @@ def create(
     repository.write(f"{work.directory}/{names.MANIFEST}", source.manifest)
     work.copy_marked()
     repository.remove_record(BEGUN, begun)
+    if work.lacks_links:
+        warn(f"cannot create hard links in {repository.location}, so each backup takes its full size there")
     return Copied(manifest, work.moved, work.size, work.repaired)
 
 
@@ -153,6 +161,7 @@ class _Work:
         self.moved = 0
         self.size = 0
         self.repaired: tuple[str, ...] = ()
+        self.lacks_links = False
         self._repository = repository
         self._source = source
         self._manifest = manifest
@@ -179,6 +188,8 @@ class _Work:
         self.size = missing_bytes + sum(
             repository.files.stat(f"{root}/{path}").size_bytes for path in there.values()
         )
+        if not there:
+            self._check_links()
         for ref, path in there.items():
             self._link(ref, path)
         uses_pool = may_reuse and not repository.backend.capabilities.hard_links
@@ -261,8 +272,17 @@ class _Work:
             return None
         return files, next(ref for ref in newest.tables if names.table_name(ref.digest) == name)
 
+    def _check_links(self) -> None:
+        """A first backup links nothing, but it is the one that an operator watches."""
+        try:
+            self._repository.backend.check_links()
+        except (RefusedByState, OSError) as error:
+            if not is_link_error(error):
+                raise
+            self.lacks_links = True
+
     def _link(self, ref: TableRef, path: str) -> None:
-        """Give a table of an earlier backup a name in this one."""
+        """Give a table of an earlier backup a name in this one, or copy it if that fails."""
         backend, name = self._repository.backend, names.table_name(ref.digest)
         if not backend.capabilities.hard_links or path == f"{self.directory}/{name}":
             return
@@ -271,7 +291,11 @@ class _Work:
             self._note_intact(f"{self.directory}/{name}")
         except FileExistsError:
             return  # another writer of this backup was faster
-        except FileNotFoundError:  # it has expired meanwhile
+        except OSError as error:
+            # Mounts refuse links with many errors, even EIO. If the storage has failed, the copy fails too.
+            # ENOENT and EMLINK concern one file: it has expired meanwhile, or has too many links.
+            self.lacks_links |= error.errno not in (errno.ENOENT, errno.EMLINK)
+            self._expected += size_of(self._source.files, name)
             self._copy(ref, self.directory)
 
     def _copy(self, ref: TableRef, directory: str) -> None:

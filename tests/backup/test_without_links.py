@@ -1,0 +1,95 @@
+"""A mount without hard links holds backups at their full size, and refuses the log."""
+
+import errno
+import os
+
+import pytest
+
+from neumann import Repository
+from neumann.backends.keys import create_key_file
+from neumann.backup import damage, upload
+from neumann.backup.copy import copy
+from neumann.errors import RefusedByState
+from tests.backup.conftest import problems_in
+from tests.backup.months import Months, files_in
+
+ERRORS = pytest.mark.parametrize("code", ["EPERM", "ENOTSUP", "ENOSYS", "EIO"])
+
+
+@pytest.fixture
+def code():
+    return "EPERM"
+
+
+@pytest.fixture
+def mount(tmp_path, monkeypatch, code):
+    """A directory in which link(2) fails with this error."""
+    directory, real_link, number = tmp_path / "mount", os.link, getattr(errno, code)
+
+    def link(source, target):
+        if str(target).startswith(f"{directory}/"):
+            raise OSError(number, os.strerror(number), source)
+        real_link(source, target)
+
+    directory.mkdir()
+    monkeypatch.setattr(os, "link", link)
+    return directory
+
+
+@pytest.fixture
+def months(tmp_path):
+    months = Months(tmp_path)
+    months.pass_days(1)
+    return months
+
+
+def back_up(months, location):
+    """Take another backup that has the same table files."""
+    months.cluster.put("other", 1)
+    source = months.same_rows(months.repository().find("latest").id)
+    return upload.create(months.repository(location), source, 0)
+
+
+@ERRORS
+def test_each_backup_copies_all_files_and_warns(months, mount, caplog):
+    for run in (1, 2):
+        copied = back_up(months, mount)
+        assert copied.moved_bytes == copied.bytes > 0
+        assert [record.levelname for record in caplog.records] == ["WARNING"] * run
+    assert [backup.is_complete for backup in months.repository(mount).backups()] == [True, True]
+
+
+def test_a_copy_of_several_backups_warns_once(months, mount, tmp_path, caplog):
+    (source := tmp_path / "source").mkdir()
+    for _ in range(3):
+        back_up(months, source)
+    assert not caplog.records
+    result = copy(months.repository(source), months.repository(mount), lambda: 0)
+    assert result.ok and files_in(mount) == files_in(source) and len(caplog.records) == 1
+
+
+@ERRORS
+def test_a_copy_of_the_log_is_refused_with_a_remedy_that_works(months, mount, code):
+    source, target = months.repository(), months.repository(mount)
+    with pytest.raises(OSError if code == "EIO" else RefusedByState, match=r"hard links.*--backups-only"):
+        copy(source, target, lambda: 0)
+    assert not [path for path in mount.rglob("*") if path.is_file()]
+    assert copy(source, target, lambda: 0, backups_only=True).ok and not problems_in(target)
+
+
+def test_a_new_encrypted_repository_is_refused(months, mount, tmp_path):
+    create_key_file(key_file := f"{tmp_path}/key")
+    with pytest.raises(RefusedByState):
+        Repository(months.path).copy_to(Repository(mount, encryption_key_file=key_file), backups_only=True)
+
+
+def test_a_repair_replaces_every_corrupt_copy(months, mount):
+    for _ in range(2):
+        back_up(months, mount)
+    repository, paths = months.repository(mount), sorted(mount.glob("snapshots/*/*.table"))
+    intact = [path.read_bytes() for path in paths]
+    for path in paths:
+        path.write_bytes(b"corrupt")
+    damage.record(repository, damage.examine(repository, list(map(str, paths))).corrupt, 0)
+    assert len(back_up(months, mount).repaired) == 2
+    assert [path.read_bytes() for path in paths] == intact
