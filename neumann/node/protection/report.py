@@ -22,6 +22,7 @@ from neumann.remedy import admin_command, free_repository
 LAG_S_MAX = 5.0
 """For SAFE, in addition to `upload_interval`."""
 _ARCHIVER_FAILURES_MAX = 3
+_STARTING_S_MAX = 20.0
 _AUTOMATIC = f"the leader is repairing this; to follow it: {admin_command('status', '--wait', 300)}"
 _CHECK_STORAGE = "check that the leader can reach and write the repository: neumann-admin archive-check"
 USES_PARENT = "a restore depends on the files of the earlier timeline"
@@ -49,6 +50,7 @@ class Report:
         self._monitor = monitor
         self._schedule = schedule
         self._failures = failures
+        self._started_ns = replica.env.clock.monotonic_ns()
 
     def obstacle(self) -> Problem | None:
         """What is known to keep the uploaded writes out of a restore of `latest`."""
@@ -140,9 +142,7 @@ class Report:
             yield Problem("lag", f"{self._location} lacks the writes of the last {lag_s:.0f} s", remedy)
         if view is None or lag_s is None or not self._stream.is_confirmed:
             if not failing:
-                yield Problem(
-                    "starting", f"the leader has not yet confirmed the log in {self._location}", _WAIT
-                )
+                yield self._unconfirmed(view)
         elif self._monitor.is_stale and not failing:
             yield Problem("probe", f"{self._location} does not respond", _CHECK_STORAGE)
         if view is None:
@@ -161,6 +161,13 @@ class Report:
         if 0 < 2 * every_s <= (age_s := self._schedule.backup_age_s(view)):
             cause = f"no backup has been verified for {age_s:,.0f} s, and backup_every is {every_s:g} s"
             yield Problem("backup-age", cause, "neumann-admin backup && neumann-admin backup-verify")
+
+    def _unconfirmed(self, view: View | None) -> Problem:
+        """A request to a hung mount never fails, so only the elapsed time reveals it."""
+        waited_s = (self._replica.env.clock.monotonic_ns() - self._started_ns) / 1e9
+        if view is None and waited_s > _STARTING_S_MAX:
+            return Problem("probe", f"{self._location} is slow, or does not respond", _CHECK_STORAGE)
+        return Problem("starting", f"the leader has not yet confirmed the log in {self._location}", _WAIT)
 
     def _remedy(self, error: NeumannError) -> str:
         if "in_repository" in error.detail:
