@@ -42,11 +42,11 @@ async def test_the_directories_of_deleted_backups_are_neither_bases_nor_damage(i
 @simulated
 async def test_backups_expire_beside_foreign_files_and_with_windows_names(it):
     it.world.storage.has_windows_names = True
-    storage = await it.start(FILE_SYSTEM)
+    storage = await it.start(FILE_SYSTEM, keep_snapshot_days=1, keep_full_days=1, keep_weekly_days=1)
     other_programs = asyncio.create_task(mounts.leave_foreign_files(it.world, Random(1)))
     for _ in range(8):
         await it.world.write()
-        it.suspend(400)
+        it.suspend(7)
         await asyncio.sleep(10)
     await it.recover()
     other_programs.cancel()
