@@ -51,7 +51,7 @@ _first_rows: WeakKeyDictionary[View, dict[tuple[str, bool], bytes | None]] = Wea
 
 def fold(name: str) -> str:
     """The name in lower case (ASCII only). To SQL names with the same fold are one name."""
-    return name.translate(_LOWER)
+    return name.lower() if name.isascii() else name.translate(_LOWER)  # `lower` is much faster.
 
 
 def column_of(field: str) -> str:
