@@ -139,7 +139,8 @@ class Checker:
 
     def _check_lag(self, line: str, result: Result) -> None:
         zero = re.search(r'(neumann_archive_lag_\w+|"rpo_s":|"lag_seconds":) 0(\.0)?[,}\s]', result.out)
-        if zero and self._state.has_unarchived_write:
+        # A listing shows the RPO that earlier drills have measured.
+        if zero and self._state.has_unarchived_write and line != "backup-list":
             self._report(line, Fault.FALSE_ZERO, zero[0])
         if line.startswith("wal-receive") and result.code == 0:
             received = b"".join(path.read_bytes() for path in self._site.scratch.glob("*/*.wal*"))
