@@ -20,7 +20,7 @@ FREE_SPACE = "free disk space, or inodes (df -i)"
 """The remedy for a full disk. The operating system reports both with the same error."""
 FREE_SPACE_AND_WAIT = f"{FREE_SPACE}; the node resumes automatically"
 _NO_LINKS = frozenset({errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EXDEV})
-_NO_DIRECTORY_SYNC = frozenset({errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP})
+_NO_DIRECTORY_SYNC = frozenset({errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP, errno.EROFS})
 _AGAIN_BYTES = 1024 * 1024
 _RECORD_BYTES_MAX = 32 * 1024 * 1024
 """No manifest, history, vote or note comes near it."""
@@ -91,7 +91,7 @@ def sync_file(disk: Disk, path: str) -> None:
 
 def try_sync_parent(disk: Disk, path: str) -> bool:
     """Make a name durable in a directory that is not ours. False if this user may not read that directory,
-    or if its file system does not sync directories."""
+    or if its file system is read-only or does not sync directories."""
     try:
         disk.sync_dir(posixpath.dirname(path))
     except OSError as error:

@@ -201,7 +201,8 @@ class Disk(WritableFiles, Protocol):
         ...
 
     def sync_all(self, files: Sequence[str], directories: Sequence[str]) -> None:
-        """Sync files, which may be thousands, and directories, in any order."""
+        """Sync files, which may be thousands, and directories, in any order. Skip those that are gone, or
+        that this user may not read."""
         ...
 
     def free_bytes(self, path: str) -> int:

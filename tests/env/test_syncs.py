@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
+import fcntl
 import os
+from types import SimpleNamespace
 
 import pytest
 
 from neumann.cli.certificates import create_certificates
 from neumann.env import disk
+from neumann.env.files import try_sync_parent
 from neumann.offline.tools.streams import private_output
 from neumann.server.tokens import create_token
 
@@ -61,16 +65,33 @@ def test_a_device_needs_no_sync(write):
     write(os.devnull)
 
 
+def replace_syncfs(monkeypatch, result):
+    """Returns the list of its calls."""
+    calls = []
+    library = SimpleNamespace(syncfs=lambda fd: calls.append(fd) or result)
+    monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: library)
+    return calls
+
+
+@pytest.mark.parametrize("result", [0, -1])
 @pytest.mark.parametrize("write", [export, token, certificates])
-def test_in_an_unreadable_directory_everything_is_synced_instead(tmp_path, monkeypatch, write):
+def test_in_an_unreadable_directory_no_other_mount_is_synced(tmp_path, monkeypatch, write, result):
     def deny(self, path):
         raise OSError(errno.EACCES, "Permission denied", path)
 
-    calls = []
+    calls = replace_syncfs(monkeypatch, result)
     monkeypatch.setattr(disk.RealDisk, "sync_dir", deny)
-    monkeypatch.setattr(os, "sync", lambda: calls.append("sync"))
+    monkeypatch.delattr(os, "sync")
     write(str(tmp_path / "output"))
     assert calls
+
+
+def test_a_data_directory_may_be_mounted_on_a_read_only_file_system(tmp_path, monkeypatch):
+    def refuse(fd):
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    monkeypatch.setattr(os, "fsync", refuse)
+    assert not try_sync_parent(disk.RealDisk(), str(tmp_path))
 
 
 def create_files(directory, count):
@@ -82,7 +103,7 @@ def create_files(directory, count):
 
 @pytest.mark.parametrize("count", [1, 70])
 def test_without_a_sync_of_the_file_system_each_file_is_synced(tmp_path, monkeypatch, synced, count):
-    monkeypatch.setattr(disk, "_try_sync_file_system", lambda path: False)
+    replace_syncfs(monkeypatch, -1)
     disk.RealDisk().sync_all(create_files(tmp_path, count), [str(tmp_path)])
     assert_durable(tmp_path, synced)
 
@@ -95,5 +116,29 @@ def test_many_files_take_no_sync_of_their_own(tmp_path, synced):
 
 @pytest.mark.parametrize("count", range(4))
 def test_an_error_in_any_thread_is_raised(tmp_path, count):
-    with pytest.raises(FileNotFoundError):
-        disk.RealDisk().sync_all([*create_files(tmp_path, count), str(tmp_path / "missing")], [])
+    with pytest.raises(OSError) as raised:
+        disk.RealDisk().sync_all([*create_files(tmp_path, count), os.devnull], [])
+    assert raised.value.errno == errno.EINVAL
+
+
+@pytest.mark.parametrize("count", [1, 70])
+def test_a_deleted_snapshot_and_an_unreadable_file_are_skipped(tmp_path, monkeypatch, synced, count):
+    def deny(path, *more, real=os.open, **options):
+        if path == f"{tmp_path}/foreign":
+            raise OSError(errno.EACCES, "Permission denied", path)
+        return real(path, *more, **options)
+
+    replace_syncfs(monkeypatch, -1)
+    monkeypatch.setattr(os, "open", deny)
+    files = [f"{tmp_path}/foreign", f"{tmp_path}/gone/manifest", *create_files(tmp_path, count)]
+    disk.RealDisk().sync_all(files, [f"{tmp_path}/gone", str(tmp_path)])
+    assert_durable(tmp_path, synced)
+
+
+def test_macos_flushes_the_drive_once_after_all_files(tmp_path, monkeypatch, synced):
+    flushes = []
+    monkeypatch.setattr(disk, "_FULL_SYNC", 51)
+    monkeypatch.setattr(fcntl, "fcntl", lambda *_: flushes.append(set(synced)))
+    disk.RealDisk().sync_all(create_files(tmp_path, 10), [str(tmp_path)])
+    (flushed,) = flushes
+    assert_durable(tmp_path, flushed)

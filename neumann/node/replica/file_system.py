@@ -26,7 +26,8 @@ def sync_state(disk: Disk, paths: Paths, manifest: Manifest, wal: Log, published
     """Sync what the next start needs, and the snapshot that the node reports as published.
 
     Opening has synced the vote, the sync mark and the open segment. A start tolerates the loss of older
-    segments and snapshots, of which there may be tens of thousands.
+    segments and snapshots, of which there may be tens of thousands. It has read every file that it needs, so
+    one that is unreadable, or a snapshot that a user deletes meanwhile, does not stop it.
     """
     directories = [paths.root, paths.raft, paths.store]
     files = [paths.identity, paths.restored, *_manifests_and_tables(disk, paths.store)]

@@ -373,9 +373,9 @@ class SimDisk:
             change.make_durable()
 
     def sync_all(self, files: Sequence[str], directories: Sequence[str]) -> None:
-        for path in files:
+        for path in filter(self.exists, files):
             self.open(path).sync()
-        for path in directories:
+        for path in filter(self.exists, directories):
             self.sync_dir(path)
 
     def free_bytes(self, path: str) -> int:
