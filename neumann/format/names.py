@@ -46,6 +46,7 @@ ARCHIVED = "archived"
 SKIPPED = "skipped"
 EXPIRY = "expiry"
 COMMITTED = "committed"
+RIVALS = "rivals"
 MANIFEST = "manifest"
 RESTORE_JOURNAL = "restore.journal"
 SCRATCH = "scratch"
@@ -178,6 +179,7 @@ class Paths:
         "lock",
         "raft",
         "restored",
+        "rivals",
         "root",
         "scratch",
         "skipped",
@@ -208,3 +210,4 @@ class Paths:
         self.skipped = f"{self.raft}/{SKIPPED}"
         self.expiry = f"{self.raft}/{EXPIRY}"
         self.committed = f"{self.raft}/{COMMITTED}"
+        self.rivals = f"{self.raft}/{RIVALS}"

@@ -16,15 +16,10 @@ from neumann.format.names import Paths
 from neumann.format.node_files import decode_note, encode_note
 
 
-def path_of(paths: Paths) -> str:
-    """Where the record is stored."""
-    return f"{paths.raft}/rivals"
-
-
 def read(disk: Disk, paths: Paths) -> set[str]:
     """The recorded timelines, as text. Raises Corrupt or OSError if the record can't be read."""
     try:
-        return set(decode_note(read_file(disk, path_of(paths)), path_of(paths)))
+        return set(decode_note(read_file(disk, paths.rivals), paths.rivals))
     except FileNotFoundError:
         return set()
 
@@ -33,4 +28,4 @@ def record(disk: Disk, paths: Paths, rivals: Iterable[Timeline | str]) -> None:
     """Add these timelines. Blocks, and writes only if one of them is new."""
     known = read(disk, paths)
     if new := set(map(str, rivals)) - known:
-        write_durable(disk, path_of(paths), encode_note(sorted(known | new)))
+        write_durable(disk, paths.rivals, encode_note(sorted(known | new)))

@@ -30,7 +30,7 @@ def sync_state(disk: Disk, paths: Paths, manifest: Manifest, wal: Log, published
     one that is unreadable, or a snapshot that a user deletes meanwhile, does not stop it.
     """
     directories = [paths.root, paths.raft, paths.store]
-    files = [paths.identity, paths.restored, *_manifests_and_tables(disk, paths.store)]
+    files = [paths.identity, paths.restored, paths.rivals, *_manifests_and_tables(disk, paths.store)]
     if published is not None:
         snapshot = f"{paths.snapshots}/{published.snapshot_id}"
         directories += [paths.snapshots, snapshot]

@@ -11,6 +11,7 @@ import pytest
 
 import neumann.sync
 from neumann.errors import StorageFailed
+from neumann.node.protection import seen_rivals
 from tests.campaigns.crash.witness import LIMIT_S, Witness
 
 
@@ -71,4 +72,18 @@ def test_a_start_syncs_no_old_segment_and_no_old_snapshot():
             assert len(present) >= 8 and len(present & synced) <= 3
 
     with Witness("old files", 1, "n1") as world:
+        world.loop.run(script(world), 100.0)
+
+
+def test_a_start_syncs_the_record_of_rivals_which_nothing_can_rebuild():
+    async def script(world):
+        machine = world.watched
+        await world.formed()
+        await world.stop(machine)
+        seen_rivals.record(machine.disk, machine.paths, ["a timeline"])
+        world.changes.clear()
+        await world.start(machine)
+        assert machine.paths.rivals in {change.path for change in world.changes if change.what == "sync"}
+
+    with Witness("rivals", 1, "n1") as world:
         world.loop.run(script(world), 100.0)
