@@ -11,7 +11,12 @@ from pathlib import Path
 from bench.harness.baseline import install, run_module
 from bench.harness.measured import Measured, Round, growth, progress, tell
 from bench.harness.stage import OURS, THEIRS, Stage
+from neumann.backup.archive.catalog import NO_END
+from neumann.backup.files.access import opened
+from neumann.format import history as history_format
+from neumann.format import names
 from neumann.format.times import time_text
+from neumann.node.protection.probe import probe
 from tests.campaigns.losses.scenario import environment
 from tests.released.releases import ROOT
 from tests.support.aged_repository import LAST_POINT, TABLE, add_part, time_of, write_aged
@@ -32,6 +37,7 @@ def measure(stage: Stage) -> Measured:
     write_aged(root / "new", 2 * _DAY, _DAY)
     add_part(root / "old")
     add_part(root / "new")
+    _record_probe(root / "old")
     restore = ("wal-replay", "--node-id", "n1", "--to", str(root / "restored"))
     recently = time_text(time_of(days * _DAY - 100))
     commands = {
@@ -60,9 +66,19 @@ def measure(stage: Stage) -> Measured:
     return Measured("aged_repository", meaning, tuple(rounds), ratio, stage.against or "")
 
 
+def _record_probe(directory: Path) -> None:
+    """Write the cache that a leader with `protect` keeps. It holds ETags, so this goes through a bucket."""
+    [path] = directory.glob("wal/*.history")
+    history = history_format.decode(path.read_bytes(), str(path))
+    with serving(directory) as bucket, environment(bucket.environ), opened(LOCATION) as (_, repository):
+        findings = None
+        while findings is None or not findings.is_complete:
+            findings = probe(repository, history, NO_END, findings, {})
+
+
 def _run_without_a_volume(release: Path, root: Path) -> dict[str, float]:
     """The run writes to its repository, so it gets a copy of the old one."""
-    copy = shutil.copytree(root / "old", root / "run/repository")
+    copy = shutil.copytree(root / "old", root / "run/repository", copy_function=_link_or_copy)
     with (
         serving(copy) as bucket,
         Relay(bucket.server_port, up=Direction(_LATENCY_S / 2), down=Direction(_LATENCY_S / 2)) as relay,
@@ -71,6 +87,14 @@ def _run_without_a_volume(release: Path, root: Path) -> dict[str, float]:
         figures = run_module(release, "bench.harness.short_run", root / "run/data", LOCATION)
     shutil.rmtree(root / "run")
     return figures | {"run_requests": bucket.requests, "run_listing_requests": bucket.pages}
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    """Segments never change, but the bucket overwrites other files in place."""
+    if source.endswith(names.SEGMENT):
+        os.link(source, target)
+    else:
+        shutil.copy(source, target)
 
 
 def _run(bucket: Bucket, name: str, words: tuple[str, ...], root: Path) -> dict[str, float]:
