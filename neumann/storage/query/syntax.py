@@ -12,6 +12,7 @@ from neumann.storage.query.spelling import names_in, words_of
 SHIELD = "/*\ue001*/=1/**/"
 """Changes no result of IN. The comments set it apart from the user's text, also in a column's name."""
 _BEFORE_A_TABLE = frozenset({"from", "in", "join", ",", "(", "."})
+_OF_A_WRITE = frozenset({"alter", "create", "drop", "into", "update"})
 _TIGHTER_THAN_EQUALS = frozenset("+-*/%|&<>")
 
 
@@ -28,7 +29,12 @@ def join_columns(sql: str) -> set[str] | None:
 
 
 def possible_tables(sql: str) -> set[str]:
-    """The folds of the names at positions where a query can name a table."""
+    """The folds of the names at positions where a query can name a table.
+
+    In a write, every name counts. If SQLite did not know its table, DROP TABLE IF EXISTS would succeed.
+    """
+    if not _OF_A_WRITE.isdisjoint(word for word, _ in words_of(sql)):
+        return {*map(fold, names_in(sql))}
     words = dropwhile(lambda word: word not in ("from", "in"), (word for word, _ in words_of(sql)))
     candidates = dict.fromkeys(word for before, word in pairwise(words) if before in _BEFORE_A_TABLE)
     return {*map(fold, names_in(" ".join(candidates)))}

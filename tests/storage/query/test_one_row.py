@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from neumann.errors import BadInput
 from tests.support.query_state import State, rows_of
 
 
@@ -47,3 +48,11 @@ def test_a_table_is_found_wherever_it_can_be_named(tmp_path: Path, source: str) 
     state.put("T", "upper", 1)
     state.put("t", "lower", 1)
     assert rows_of(state.view(tmp_path), f"SELECT key FROM {source}") == [("upper",)]
+
+
+def test_a_conditional_drop_of_an_existing_table_is_refused(tmp_path: Path) -> None:
+    """Bug: SQLite was not given the table, so the statement reported success and left every row."""
+    state = State()
+    state.put("orders", "1", 1)
+    with pytest.raises(BadInput):
+        rows_of(state.view(tmp_path), "DROP TABLE IF EXISTS orders")
