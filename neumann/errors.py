@@ -119,7 +119,7 @@ class DiskFull(Unavailable):
 
 
 class AccessDenied(Unavailable):
-    """A repository's storage denied access. Grant the `permission` in `detail` before you retry."""
+    """A repository's storage denied access. Correct the credentials, or grant `detail["permission"]`."""
 
 
 class OutcomeUnknown(NeumannError):
