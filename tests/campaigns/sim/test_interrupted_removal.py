@@ -9,10 +9,13 @@ from dataclasses import replace
 import pytest
 
 from neumann.backup.restore import adopt
-from neumann.errors import OutcomeUnknown
+from neumann.errors import DiskFull, OutcomeUnknown, Unavailable
+from neumann.format.message import Append
+from neumann.node.leader_operations import _wait_for_holders
 from tests.campaigns.sim.formed import LIMIT_S, write
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.machine import Machine
+from tests.campaigns.sim.small_store import leave_free
 from tests.campaigns.sim.world import World
 
 pytestmark = pytest.mark.integration
@@ -22,9 +25,36 @@ DAY_NS = 86400 * SECOND_NS
 PROBED_S = 5.0
 """Long enough for several probes and election timeouts."""
 
+Script = Callable[[World, Machine, list[Machine]], Awaitable[None]]
 
-def run(voter_count: int, script: Callable[[World, Machine, list[Machine]], Awaitable[None]]) -> None:
-    """The script gets the removed leader, which runs, and the remaining voters, which are down."""
+
+async def crash_the_rest(world: World, removed: Machine, remaining: list[Machine]) -> None:
+    """The remaining voters are down, so the removed node loses its leadership."""
+    process, node = removed.running
+    for machine in remaining:
+        world.crash(machine)
+    with pytest.raises(OutcomeUnknown):
+        await process.call(node.member_remove(removed.name))
+    assert node.replica.raft.role != "leader"
+
+
+async def withhold_entries(world: World, removed: Machine, remaining: list[Machine]) -> None:
+    """Only heartbeats reach the remaining voters, so the removed node keeps leading."""
+    process, node = removed.running
+    send = node.replica.peers.send
+
+    def send_no_entries(node_id, message):
+        if not isinstance(message, Append) or message.last_index == message.prev_index:
+            send(node_id, message)
+
+    node.replica.peers.send = send_no_entries
+    with pytest.raises(TimeoutError):
+        await process.call(asyncio.wait_for(node.member_remove(removed.name), 1.0))
+    assert node.replica.leads
+
+
+def run(voter_count: int, script: Script, begin_removal: Script = crash_the_rest) -> None:
+    """The script gets the removed leader, which runs, and the remaining voters."""
 
     async def interrupt() -> None:
         removed = await form(world)
@@ -36,16 +66,15 @@ def run(voter_count: int, script: Callable[[World, Machine, list[Machine]], Awai
         await write(removed, range(3))
         await process.call(node.snapshot(LIMIT_S))
         await asyncio.sleep(1.0)
-        for machine in remaining:
-            world.crash(machine)
-        with pytest.raises(OutcomeUnknown):
-            await process.call(node.member_remove(removed.name))
-        assert len(node.replica.raft.voters) == voter_count - 1 and node.replica.raft.role != "leader"
+        await begin_removal(world, removed, remaining)
+        assert len(node.replica.raft.voters) == voter_count - 1
         await script(world, removed, remaining)
 
     with World("interrupted removal", voter_count + 1) as world:
         for machine in world.machines:
             machine.clock.set_right()
+            store = replace(machine.config.store, disk_free_bytes_min=1)
+            machine.config = replace(machine.config, store=store)
         world.loop.run(interrupt())
 
 
@@ -90,6 +119,23 @@ def test_it_is_completed_once_a_majority_of_the_rest_runs(voter_count, restarts,
         assert set(world.leader().raft.voters) == {machine.name for machine in remaining}
         assert abs(world.leader().state.time_ns - removed.clock.true_ns()) < 2 * SECOND_NS
         await world.until(lambda: world.replica(removed) is None, LIMIT_S, "the removed node knows it")
+
+    run(voter_count, script)
+
+
+@pytest.mark.parametrize("voter_count", [2, 4])
+def test_a_restarted_node_that_has_missed_its_removal_does_not_disturb_the_rest(voter_count):
+    async def script(world, removed, remaining):
+        disk_before_commit = removed.disk.fork()
+        await start(world, remaining)
+        await world.until(lambda: world.replica(removed) is None, LIMIT_S, "the removed node knows it")
+        world.crash(removed)
+        removed.disk = disk_before_commit
+        removed.set_peers([removed])  # Only the reports of its `peers` could make it stop.
+        await world.start(removed)
+        await expect_no_election(world)
+        assert world.replica(removed).raft.role == "precandidate"
+        await write(world.leading(), range(3, 6))
 
     run(voter_count, script)
 
@@ -161,3 +207,42 @@ def test_the_removed_leader_is_not_a_majority_for_its_own_snapshot():
         assert replica.peers.majority_snapshot(own, replica.raft.configuration) == reported
 
     run(2, script)
+
+
+def test_a_full_disk_of_the_removed_node_is_not_blamed_for_the_missing_leader():
+    async def script(world, removed, _):
+        await leave_free(removed, 0)
+        assert world.replica(removed).space.refusal is not None
+        with pytest.raises(Unavailable):
+            await write(removed, range(1))
+
+    run(2, script)
+
+
+def test_the_removed_leader_waits_until_the_voter_has_a_requested_snapshot():
+    async def script(world, removed, remaining):
+        process, node = removed.running
+        raft = node.replica.raft
+        holders = _wait_for_holders(node.replica, raft.last.index, raft.term, b"only here")
+        with pytest.raises(TimeoutError):
+            await process.call(asyncio.wait_for(holders, 1.0))
+
+    run(2, script, withhold_entries)
+
+
+def test_the_removed_leader_refuses_writes_if_the_disk_of_the_voter_is_full():
+    async def script(world, removed, remaining):
+        await leave_free(*remaining, 0)
+        gate = world.replica(removed).write_gate
+        await world.until(lambda: isinstance(gate(), DiskFull), LIMIT_S, "it refuses writes")
+
+    run(2, script, withhold_entries)
+
+
+def test_the_removed_leader_steps_down_if_its_own_disk_stays_full():
+    async def script(world, removed, remaining):
+        await leave_free(removed, 0)
+        raft = world.replica(removed).raft
+        await world.until(lambda: raft.role != "leader", LIMIT_S, "it steps down")
+
+    run(2, script, withhold_entries)
