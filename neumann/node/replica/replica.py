@@ -41,7 +41,7 @@ from neumann.format.frame import FrameHeader
 from neumann.format.ids import Candidate, Configuration, Incarnation, LogPoint
 from neumann.format.limits import FEATURE_LEVEL, FENCING_LEVEL
 from neumann.format.manifest import Manifest
-from neumann.format.message import MemberReport, Message, SnapshotOffer
+from neumann.format.message import MemberReport, Message, SnapshotOffer, VoteReply
 from neumann.format.names import Paths
 from neumann.format.node_files import Diverged, SyncMark
 from neumann.format.special import Archived, Ended, Marker, Noop, Pause, Special
@@ -435,8 +435,7 @@ class Replica(Context):
             self.raft.step_down("its process stalled")
         if self.peers.leader_traffic.take_heartbeat(self._ticked_ns):
             self.raft.leader_is_sending()
-        awaits_probe = self.raft.is_being_removed and self._ticked_ns >= self.may_finish_removal_until_ns
-        self.raft.defer_campaigns(self._stalls.defers_campaigns or awaits_probe)
+        self.raft.defer_campaigns(self._stalls.defers_campaigns or self._awaits_probe)
         self.raft.tick()
         if why := self._stalls.tick():
             log.error("%s: handing over leadership", why)
@@ -456,6 +455,8 @@ class Replica(Context):
     def step(self, sender: str, message: Message, incarnation: Incarnation) -> None:
         """An error in the core ends the replica; otherwise the network layer would only drop the
         connection."""
+        if isinstance(message, VoteReply) and self._awaits_probe:
+            return  # The permission to campaign has ended during this election.
         try:
             self.raft.step(sender, message, incarnation)
         except Exception as error:
@@ -601,6 +602,11 @@ class Replica(Context):
         if self.state.feature_level < FENCING_LEVEL or not has_others:
             return False
         return self._has_missed_ticks
+
+    @property
+    def _awaits_probe(self) -> bool:
+        """Whether this node is being removed, and no recent probe permits it to campaign."""
+        return self.raft.is_being_removed and self.env.clock.elapsed_ns() >= self.may_finish_removal_until_ns
 
     @property
     def _has_missed_ticks(self) -> bool:

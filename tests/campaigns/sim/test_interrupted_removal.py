@@ -165,7 +165,10 @@ def test_it_is_not_completed_beside_a_restored_timeline(absence):
     run(4, script)
 
 
-def test_a_probe_from_before_a_suspension_permits_no_campaign():
+@pytest.mark.parametrize("role", ["follower", "precandidate", "candidate"])
+def test_a_probe_from_before_a_suspension_permits_no_campaign(role):
+    """Bug: an election that had begun before the suspension was still won after it."""
+
     async def script(world, removed, remaining):
         restored, *returning = remaining
         (spare,) = [machine for machine in world.machines if machine not in (removed, *remaining)]
@@ -173,8 +176,10 @@ def test_a_probe_from_before_a_suspension_permits_no_campaign():
         process, node = removed.running
         await start(world, returning)
         await world.until(lambda: node.replica.may_finish_removal_until_ns, LIMIT_S, "it may campaign")
+        async with asyncio.timeout(PROBED_S):
+            while node.replica.raft.role != role:
+                await asyncio.sleep(0.00005)  # A pre-vote lasts only one round trip.
         process.stall()
-        assert node.replica.raft.role == "follower"
         await asyncio.sleep(PROBED_S)
         await continue_alone(world, restored)
         process.resume()
