@@ -218,8 +218,9 @@ def test_a_full_disk_of_the_removed_node_is_not_blamed_for_the_missing_leader():
     async def script(world, removed, _):
         await leave_free(removed, 0)
         assert world.replica(removed).space.refusal is not None
-        with pytest.raises(Unavailable):
+        with pytest.raises(Unavailable) as refused:
             await write(removed, range(1))
+        assert refused.value.code == "unavailable"
 
     run(2, script)
 
