@@ -137,7 +137,7 @@ def probe(
     highest = commit_index + _RESTORE_JUMP
     own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] < highest]
     run.find_base(own, listed)
-    run.read_log()
+    run.read_log(run.list_log())
     if not (run.findings.segments or run.findings.parts):
         run.findings.lacks_log = log_files.is_empty(run.backend)
     losses = run.findings.losses
@@ -169,7 +169,10 @@ def _ancestors_reach(repository: RepositoryFiles, history: History, backups: lis
             run.find_base(own, {})
         except ColdObject:  # the first backup of this timeline does not need those files
             return False
-        run.read_log(fork_index)
+        listed = run.list_log(fork_index)
+        if sum(name.endswith(names.SEGMENT) for name in listed.keys() - cache.ends) > _NEW_SEGMENTS_MAX:
+            return False  # A copy has no cache. Reading only some segments would just delay the first backup.
+        run.read_log(listed)
         if run.findings.cold_backup or run.end_of_parts() < fork_index:
             return False
         if (base := run.findings.base) is not None:
@@ -274,12 +277,17 @@ class _Probe:
 
     # --- the log -----------------------------------------------------------------------------------
 
-    def read_log(self, last_index: int = NO_END) -> None:
+    def list_log(self, last_index: int = NO_END) -> dict[str, Entry]:
         """Find the segments and parts after the base that begin at `last_index` or before it."""
         findings = self.findings
         findings.start = (findings.base.point if findings.base is not None else self._history.base).index
         listed = log_files.list_log(self.backend, self._history.timeline, findings.start)
-        own = {name: index for name in listed if (index := first_index_of(name)) <= last_index}
+        return {name: entry for name, entry in listed.items() if first_index_of(name) <= last_index}
+
+    def read_log(self, listed: Mapping[str, Entry]) -> None:
+        """Record these parts, and where each of these segments ends."""
+        findings = self.findings
+        own = {name: first_index_of(name) for name in listed}
         findings.parts = {name: listed[name] for name in own if name.endswith(names.PART)}
         findings.has_changed_part = any(
             old.size == new.size and old.version != new.version

@@ -1,0 +1,44 @@
+"""The first probe after a restore, whose parent timeline may lack its cache, as it does in a copy."""
+
+import pytest
+
+from neumann.backup.archive.catalog import NO_END
+from neumann.backup.archive.writer import ensure_history
+from neumann.backup.files.access import opened
+from neumann.format import history as history_format
+from neumann.format.history import LATEST_IF_MISSING, History, HistoryRecord
+from neumann.format.ids import Timeline
+from neumann.node.protection import log_files, probe
+from tests.support.aged_repository import time_of, write_aged
+
+SEGMENTS = 6
+BASE_INDEX = 10**12
+
+
+@pytest.mark.parametrize(
+    ("has_cache", "limit", "uses_parent", "reads"),
+    [(True, SEGMENTS - 1, True, 0), (False, SEGMENTS, True, SEGMENTS), (False, SEGMENTS - 1, False, 0)],
+)
+def test_it_reads_all_unknown_segments_or_none(tmp_path, monkeypatch, has_cache, limit, uses_parent, reads):
+    write_aged(tmp_path, 2 * SEGMENTS, SEGMENTS, rows_a_segment=1)
+    [path] = tmp_path.glob("wal/*.history")
+    parent = history_format.decode(path.read_bytes(), str(path))
+    last_index, time_ns = 4 * SEGMENTS, time_of(2 * SEGMENTS)  # Each segment has a row and a seal.
+    fork = HistoryRecord(
+        Timeline(2, 1), parent.timeline, last_index, time_ns, BASE_INDEX, 1, time_ns, LATEST_IF_MISSING
+    )
+    restored = History(parent.cluster_id, (*parent.records, fork))
+    read, read_seal = [], log_files.read_seal
+
+    def note_read(backend, name, entry):
+        read.append(name)
+        return read_seal(backend, name, entry)
+
+    with opened(str(tmp_path)) as (_, repository):
+        ensure_history(repository.backend, restored, is_new=True)
+        if has_cache:
+            probe.probe(repository, parent, NO_END, None, {})
+        monkeypatch.setattr(probe, "_NEW_SEGMENTS_MAX", limit)
+        monkeypatch.setattr(log_files, "read_seal", note_read)
+        findings = probe.probe(repository, restored, BASE_INDEX, None, {})
+    assert (findings.uses_parent, len(read)) == (uses_parent, reads)
