@@ -163,7 +163,7 @@ class Call:
         from neumann.format.status import StatusView
 
         reply = self.node.get("/admin/status").body
-        if "verdict" not in reply:
+        if not isinstance(reply, dict) or "verdict" not in reply:
             raise Unavailable(f"{self.node.url} did not reply with a node's status", remedy="check --admin")
         return StatusView.from_json(reply)
 

@@ -103,8 +103,9 @@ def test_an_archive_that_is_starting_is_not_called_absent(admin, monkeypatch, co
     assert "nothing is archived yet" in printed and "no archive" not in printed
 
 
-def test_another_service_on_the_admin_port_does_not_stop_a_listing(admin, monkeypatch, tmp_path):
+@pytest.mark.parametrize("body", [{}, None])
+def test_another_service_on_the_admin_port_does_not_stop_a_listing(admin, monkeypatch, tmp_path, body):
     months = Months(tmp_path)
     months.pass_days(1)
-    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: Reply(200, {}, {}))
+    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: Reply(200, body, {}))
     assert admin("backup-list", "--repo", months.path).code == 0
