@@ -117,6 +117,33 @@ def test_a_killed_delete_is_not_corruption(months, tmp_path):
     assert step > 3 and not (source / "snapshots" / middle).exists()
 
 
+def test_a_backup_in_progress_is_not_listed_as_corrupt(months):
+    repository = months.repository()
+    newest, *older = (backup.id for backup in repository.backups())
+    (months.path / "snapshots" / newest / "manifest").unlink()
+    assert listed(repository).backups[0].problem
+    repository.write_record(BEGUN, f"{newest}.00", {"begun_ns": T0, "tables": []})
+    assert [backup.id for backup in listed(repository).backups] == older
+
+
+@pytest.mark.parametrize("late", ["manifest", "."])
+def test_a_backup_that_finishes_during_a_listing_is_no_problem(months, monkeypatch, late):
+    repository = months.repository()
+    newest = repository.backups()[0].id
+    path = months.path / "snapshots" / newest / late
+    unwritten = path.rename(months.root / "unwritten")
+
+    def list_and_finish():
+        backups = months.repository().backups()
+        unwritten.rename(path)
+        repository.write_record(BACKUP, newest, {"name": "late"})
+        return backups
+
+    monkeypatch.setattr(repository, "backups", list_and_finish)
+    listing = listed(repository)
+    assert not listing.problems and not any(backup.problem for backup in listing.backups)
+
+
 def test_copy_skips_a_backup_in_progress_and_reports_an_incomplete_one(months, tmp_path):
     (tmp_path / "offsite").mkdir()
     source, target = months.repository(), months.repository(tmp_path / "offsite")
