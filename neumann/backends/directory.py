@@ -177,10 +177,11 @@ class DirectoryBackend(Backend):
         self._files.sync_dir(posixpath.dirname(path))
 
     def check_links(self) -> None:
-        # A concurrent test may disturb this one. The caller's first real link then has the error.
-        with contextlib.suppress(FileExistsError, ConcurrentWriter):
-            self.create(_LINK_TEST, b"")
-        self.remove(_LINK_TEST)
+        # The test may be denied, or disturbed by another. The caller's first real link then has the error.
+        with contextlib.suppress(PermissionError):
+            with contextlib.suppress(FileExistsError, ConcurrentWriter):
+                self.create(_LINK_TEST, b"")
+            self.remove(_LINK_TEST)
 
     def sync(self, key: str) -> bool:
         with contextlib.closing(self._files.open(self.path(key))) as file:

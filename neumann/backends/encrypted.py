@@ -19,7 +19,7 @@ from functools import partial
 import lz4.frame
 
 from neumann.backends.base import Backend, Entry, Stored, Upload
-from neumann.backends.keys import Keyring
+from neumann.backends.keys import COPIES, Keyring
 from neumann.env.interfaces import ReadableFile
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import names
@@ -128,6 +128,11 @@ class EncryptedBackend(Backend):
     def link_over(self, source: str, key: str) -> None:
         assert self._identity(source) == self._identity(key)
         self._storage.link_over(self._stored(source), self._stored(key))
+
+    def check_links(self) -> None:
+        # No file may precede the data key, whose creation needs a hard link anyway.
+        if self.capabilities.hard_links and self._storage.exists(COPIES[0]):
+            self._storage.at(names.ENCRYPTED).check_links()
 
     def sync(self, key: str) -> bool:
         return self._storage.sync(self._stored(key))

@@ -7,8 +7,11 @@ import pytest
 
 from neumann import Repository
 from neumann.backends.keys import create_key_file
+from neumann.backends.router import Backends
 from neumann.backup import damage, upload
 from neumann.backup.copy import copy
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from tests.backup.conftest import problems_in
 from tests.backup.months import Months, files_in
@@ -93,3 +96,30 @@ def test_a_repair_replaces_every_corrupt_copy(months, mount):
     damage.record(repository, damage.examine(repository, list(map(str, paths))).corrupt, 0)
     assert len(back_up(months, mount).repaired) == 2
     assert [path.read_bytes() for path in paths] == intact
+
+
+def test_an_encrypted_repository_that_was_moved_there_warns_too(months, mount, tmp_path, caplog):
+    create_key_file(key_file := f"{tmp_path}/key")
+    (earlier := tmp_path / "earlier").mkdir()
+    Backends(RealDisk()).repository(str(earlier), key_file).check_access()
+    earlier.rename(mount)
+    target = RepositoryFiles(Backends(RealDisk()), str(mount), b"x", key_file)
+    with pytest.raises(RefusedByState):
+        copy(months.repository(), target, lambda: 0)
+    assert copy(months.repository(), target, lambda: 0, backups_only=True).ok
+    assert len(caplog.records) == 1
+
+
+def test_a_backup_needs_no_permission_for_the_test_of_links(months, tmp_path, monkeypatch):
+    """The writer may own only the directories below records/."""
+    (target := tmp_path / "target").mkdir()
+    real_open = os.open
+
+    def open_unless_denied(path, *arguments, **options):
+        if os.path.dirname(path) == f"{target}/records" and not os.path.isdir(path):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
+        return real_open(path, *arguments, **options)
+
+    monkeypatch.setattr(os, "open", open_unless_denied)
+    back_up(months, target)
+    assert months.repository(target).find("latest").is_complete
