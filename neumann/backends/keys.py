@@ -26,6 +26,7 @@ from neumann.errors import (
 )
 from neumann.format import names
 from neumann.format.checksum import crc32c
+from neumann.format.system_files import has_content, is_system_file
 
 try:
     from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
@@ -179,9 +180,9 @@ class Keyring:
             return self._unwrap(intact)
         entries = self._storage.list(names.ENCRYPTED)
         is_used = any(f"{names.ENCRYPTED}/{name}" in COPIES for name in entries) or any(
-            self._storage.list(f"{names.ENCRYPTED}/{name}", limit=1)
+            self._has_content(f"{names.ENCRYPTED}/{name}")
             for name, entry in entries.items()
-            if entry.kind == "directory"
+            if entry.kind == "directory" and not is_system_file(name)
         )
         if is_used and (intact := self._intact()):  # another writer has just created it
             return self._unwrap(intact)
@@ -189,12 +190,17 @@ class Keyring:
             raise self._lost()
         # A running 0.4.0 may load this module after an upgrade, and it does not have `names.CLAIM`.
         clear_text = names.WAL, names.SNAPSHOTS, names.TABLES, "records/claim"
-        if any(self._storage.list(name, limit=1) for name in clear_text):
+        if any(map(self._has_content, clear_text)):
             raise WrongKey(
                 f"{self._storage.location} is not encrypted, but an encryption key file is set",
                 remedy="give --encryption-key-file ''; backup-copy --target-key-file makes an encrypted copy",
             )
         return None
+
+    def _has_content(self, directory: str) -> bool:
+        """The directory may be large, so it is listed in full only if it begins with a system file."""
+        first = self._storage.list(directory, limit=1)
+        return bool(first) and (has_content(first) or has_content(self._storage.list(directory)))
 
     def _intact(self) -> list[bytes]:
         return [copy for name in COPIES if (copy := self._read(name))]

@@ -6,6 +6,8 @@ import pytest
 
 import neumann.sync
 from neumann.backends import bad_sectors
+from neumann.backends.keys import create_key_file
+from neumann.backends.router import Backends
 from neumann.backup import manage, upload
 from neumann.backup.archive.ownership import read_owners
 from neumann.backup.copy import copy
@@ -14,6 +16,7 @@ from neumann.backup.files.check_records import remove_checks
 from neumann.backup.files.repository import BACKUP, BEGUN, CHECK, PIN
 from neumann.backup.integrity import check_backups
 from neumann.backup.restore.path import snapshots_in
+from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from tests.backup.months import DAY, Months, files_in
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend, Storage
@@ -120,3 +123,27 @@ def test_a_new_store_starts_in_a_repository_that_has_only_system_files(tmp_path)
     with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", restore_if_missing=True) as db:
         db.put("t", "a", 1)
         db.wait_protected()
+
+
+@pytest.mark.parametrize(
+    ("call", "name", "error"),
+    [("exists", "@eaDir/manifest", PermissionError), ("stat", "notes.txt", FileNotFoundError)],
+)
+def test_a_foreign_name_may_be_private_or_vanish(months, monkeypatch, call, name, error):
+    add_files(months.path / "snapshots")
+    real = getattr(RealDisk, call)
+
+    def fail_for_name(disk, path):
+        if path.endswith(name):
+            raise error(path)
+        return real(disk, path)
+
+    monkeypatch.setattr(RealDisk, call, fail_for_name)
+    assert len(months.repository().backups()) == 2
+
+
+@pytest.mark.parametrize("name", ["wal/.DS_Store", "encrypted/@eaDir/x", "encrypted/wal/.DS_Store"])
+def test_system_files_do_not_prevent_a_new_encrypted_repository(tmp_path, name):
+    create_key_file(key_file := f"{tmp_path}/key")
+    add_files(tmp_path / "repo", [name])
+    Backends(RealDisk()).repository(f"{tmp_path}/repo", key_file).check_access()

@@ -31,6 +31,7 @@ from neumann.format import manifest as manifest_format
 from neumann.format import names
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
+from neumann.format.system_files import is_system_file
 
 REQUESTED = "asked"
 """An empty file in a snapshot that was, or may have been, requested. It is pruned later."""
@@ -270,12 +271,22 @@ def _candidates(disk: Files, directory: str, only: Sequence[str] | None = None) 
         path = f"{directory}/{name}"
         if name.endswith(names.TEMPORARY) or _link_target(disk, path) is not None:
             continue
-        if names.parse_snapshot(name) or (
-            disk.stat(path).is_directory and disk.exists(f"{path}/{names.MANIFEST}")
-        ):
+        if names.parse_snapshot(name) or _is_renamed_snapshot(disk, path):
             yield path
     if names.MANIFEST in listed:
         yield directory
+
+
+def _is_renamed_snapshot(disk: Files, path: str) -> bool:
+    """The path may instead belong to another program, which can remove it or keep it private."""
+    try:
+        return disk.stat(path).is_directory and disk.exists(f"{path}/{names.MANIFEST}")
+    except FileNotFoundError:
+        return False
+    except PermissionError:
+        if is_system_file(posixpath.basename(path)):
+            return False
+        raise
 
 
 def _names(disk: Files, path: str) -> list[str]:
