@@ -117,13 +117,15 @@ def test_a_killed_delete_is_not_corruption(months, tmp_path):
     assert step > 3 and not (source / "snapshots" / middle).exists()
 
 
-def test_a_backup_in_progress_is_not_listed_as_corrupt(months):
+def test_a_backup_in_progress_is_listed_and_no_problem_names_it(months):
+    """That is how the console tells it from a corrupt one."""
     repository = months.repository()
-    newest, *older = (backup.id for backup in repository.backups())
+    newest = repository.backups()[0].id
     (months.path / "snapshots" / newest / "manifest").unlink()
-    assert listed(repository).backups[0].problem
+    assert any(f"/{newest}" in str(problem) for problem in listed(repository).problems)
     repository.write_record(BEGUN, f"{newest}.00", {"begun_ns": T0, "tables": []})
-    assert [backup.id for backup in listed(repository).backups] == older
+    listing = listed(repository)
+    assert not listing.problems and not listing.backups[0].complete
 
 
 @pytest.mark.parametrize("late", ["manifest", "."])
@@ -140,8 +142,7 @@ def test_a_backup_that_finishes_during_a_listing_is_no_problem(months, monkeypat
         return backups
 
     monkeypatch.setattr(repository, "backups", list_and_finish)
-    listing = listed(repository)
-    assert not listing.problems and not any(backup.problem for backup in listing.backups)
+    assert not listed(repository).problems
 
 
 def test_copy_skips_a_backup_in_progress_and_reports_an_incomplete_one(months, tmp_path):

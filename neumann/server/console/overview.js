@@ -177,6 +177,9 @@ async function refreshListing() {
   let missing = "";
   try {
     listing = await request("/admin/backups");
+    // An incomplete backup that no problem names is still being written or deleted.
+    const isReported = (id) => listing.wrong.some((problem) => problem.includes(`/${id}`));
+    listing.backups = listing.backups.filter(({ id, complete }) => complete || isReported(id));
     if (listing.repo) listEvents();
     else [listing, missing] = [null, status.archive?.on ? NO_REPOSITORY : ""];
   } catch (error) {
