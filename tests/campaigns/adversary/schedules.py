@@ -11,6 +11,7 @@ from random import Random
 from typing import NamedTuple
 
 from tests.campaigns.adversary.moves import Adversary
+from tests.support.environment import isolate
 
 MOVE_COUNT = 60
 COMMON_MOVES = (
@@ -119,4 +120,5 @@ def main(arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
+    isolate()
     main(sys.argv[1:])
