@@ -112,7 +112,7 @@ class Checker:
     def _get(self, path: str) -> None:
         response = self._member.request("GET", path, timeout_s=2 * HANG_S)
         assert response.status != 500, response.body
-        print(response.status, response.body)
+        print(response.status, response.body if isinstance(response.body, str) else json.dumps(response.body))
 
     def _run(self, tasks: Mapping[str, Task]) -> dict[str, Result]:
         """Report the tasks that crash or hang, and return the results of the others."""
@@ -140,7 +140,7 @@ class Checker:
     def _check_lag(self, line: str, result: Result) -> None:
         zero = re.search(r'(neumann_archive_lag_\w+|"rpo_s":|"lag_seconds":) 0(\.0)?[,}\s]', result.out)
         # A listing shows the RPO that earlier drills have measured.
-        if zero and self._state.has_unarchived_write and line != "backup-list":
+        if zero and self._state.has_unarchived_write and line not in ("backup-list", "GET /admin/backups"):
             self._report(line, Fault.FALSE_ZERO, zero[0])
         if line.startswith("wal-receive") and result.code == 0:
             received = b"".join(path.read_bytes() for path in self._site.scratch.glob("*/*.wal*"))
