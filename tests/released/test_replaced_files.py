@@ -200,7 +200,16 @@ _LATE_IN_LEGACY = """
     env.io_thread env.jobs env.local env.lock env.net env.threads env.tls errors node.startup past repository
     restore.execute restore.plan server.admin sync
 """
-_FOR_THE_BACKENDS = {"env", "env.disk", "env.files", "env.interfaces", "env.owner", "errors", "format"}
+_FOR_THE_BACKENDS = {
+    "format.system_files",
+    "env",
+    "env.disk",
+    "env.files",
+    "env.interfaces",
+    "env.owner",
+    "errors",
+    "format",
+}
 """The backends may load these, so they can't have the guard."""
 
 
