@@ -64,6 +64,9 @@ def ssh_host(root: Path) -> Iterator[SshHost]:
         f"AuthorizedKeysFile {root}/authorized_keys\n"
         "StrictModes no\nUsePAM no\nPidFile none\nPermitRootLogin prohibit-password\nLogLevel ERROR\n"
         "PasswordAuthentication no\nMaxStartups 100\nSubsystem sftp internal-sftp\n"
+        # Tests open thousands of connections. The user's ~/.bashrc and the default key exchange would cost
+        # most of their CPU time.
+        f"SetEnv HOME={root}\nKexAlgorithms curve25519-sha256\n"
     )
     (root / "ssh_config").write_text(
         f"Host {ALIAS}\n  HostName 127.0.0.1\n  Port {port}\n  User {getpass.getuser()}\n"
