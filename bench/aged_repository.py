@@ -11,7 +11,7 @@ from pathlib import Path
 from bench.harness.baseline import install, run_module
 from bench.harness.measured import Measured, Round, growth, progress, tell
 from bench.harness.stage import OURS, THEIRS, Stage
-from neumann.backup.archive.catalog import NO_END
+from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.files.access import opened
 from neumann.format import history as history_format
 from neumann.format import names

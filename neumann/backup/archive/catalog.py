@@ -19,6 +19,7 @@ from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import find_cold, is_cold, parallel_reads, require_warm
 from neumann.backup.archive import backups_only
 from neumann.backup.archive.compressed import refuse_compressed_content
+from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.parts import part_key
 from neumann.backup.archive.reader import KnownSegment, LogReader, SegmentFile, SegmentKey
 from neumann.backup.archive.repairable import mark_repairable
@@ -44,9 +45,6 @@ from neumann.storage.wal.segment_file import (
     Seal,
     SegmentScan,
 )
-
-NO_END = 1 << 64
-"""An index above all others."""
 
 
 class LogPart(NamedTuple):

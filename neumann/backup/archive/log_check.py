@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from neumann.backup.archive.catalog import NO_END, Catalog, gap
+from neumann.backup.archive.catalog import Catalog, gap
+from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.archive.repairable import mark_repairable
 from neumann.errors import (

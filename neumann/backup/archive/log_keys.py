@@ -5,6 +5,9 @@ from __future__ import annotations
 from neumann.format import names
 from neumann.format.ids import Timeline
 
+NO_END = 1 << 64
+"""An index above all others."""
+
 
 def key_of(name: str) -> str:
     """The key of a log file in the repository."""

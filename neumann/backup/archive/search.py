@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from neumann.backup.archive.catalog import NO_END, Catalog, gap
+from neumann.backup.archive.catalog import Catalog, gap
 from neumann.backup.archive.compressed import compressed_error
+from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.reader import SegmentFile
 from neumann.errors import ColdObject, Corrupt, NeumannError
 from neumann.format.command import BATCH, DELETE, PUT, Command, decode_body, is_expiry

@@ -22,7 +22,7 @@ from itertools import islice
 from neumann.backends import bad_sectors
 from neumann.backends.base import Backend, Stored
 from neumann.backup.archive import backups_only, claim, ownership
-from neumann.backup.archive.log_keys import after_index, key_of, parse_name
+from neumann.backup.archive.log_keys import NO_END, after_index, key_of, parse_name
 from neumann.errors import Corrupt, FormatTooNew, Unavailable, WrongHistory
 from neumann.format import history as history_format
 from neumann.format import names
@@ -36,7 +36,6 @@ from neumann.storage.wal.segment_file import (
 OWN_REPOSITORY = "point [backup] protect at a new repository and run neumann-admin reload"
 _OWNER_CANDIDATES = 10
 _SHORT_PAGE = 100
-_INDEX_MAX = 1 << 64
 
 
 class OtherBytes(Exception):
@@ -235,7 +234,7 @@ def _list_starts(backend: Backend, first: Timeline) -> set[str]:
             return listed
         after = max(page)
         if (last := parse_name(after)) is not None:
-            after = max(after, after_index(last.timeline, _INDEX_MAX))
+            after = max(after, after_index(last.timeline, NO_END))
 
 
 def _create_history(backend: Backend, history: History) -> None:

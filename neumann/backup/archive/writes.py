@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from enum import Enum, auto
 from typing import NamedTuple
 
-from neumann.backup.archive.catalog import NO_END, Catalog
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.archive.search import client_writes
 from neumann.errors import ColdObject, Corrupt

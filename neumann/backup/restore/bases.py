@@ -9,7 +9,8 @@ from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
-from neumann.backup.archive.catalog import NO_END, Catalog
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.restore.path import RecoveryPath
 from neumann.format import names

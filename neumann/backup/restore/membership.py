@@ -11,7 +11,8 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from neumann.backup.archive import timelines
-from neumann.backup.archive.catalog import NO_END, Catalog
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.log_keys import NO_END
 from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, NeumannError
 from neumann.format.ids import Configuration, Timeline

@@ -12,8 +12,9 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from neumann.backup.archive import timelines
-from neumann.backup.archive.catalog import NO_END, Catalog
+from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import contradiction
+from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.targets import LATEST, parse_time
 from neumann.backup.archive.writes import last_time_ns

@@ -21,8 +21,7 @@ from neumann.backends import bad_sectors
 from neumann.backends.base import Entry
 from neumann.backends.prefetch import Prefetcher
 from neumann.backup.archive import claim, writer
-from neumann.backup.archive.catalog import NO_END
-from neumann.backup.archive.log_keys import first_index_of
+from neumann.backup.archive.log_keys import NO_END, first_index_of
 from neumann.backup.files.check_records import Check, check_names, read_check
 from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.files.repository import RepositoryFiles, deleted_backups

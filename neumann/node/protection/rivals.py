@@ -23,8 +23,7 @@ from typing import NamedTuple
 
 from neumann.backends.base import Backend, Entry
 from neumann.backup.archive import writer
-from neumann.backup.archive.catalog import NO_END
-from neumann.backup.archive.log_keys import after_index, first_index_of, parse_name
+from neumann.backup.archive.log_keys import NO_END, after_index, first_index_of, parse_name
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.standing import Standing, standing_of
 from neumann.errors import NeumannError, Unavailable

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from typing import Any
 
-from neumann.backup.archive.catalog import NO_END, Catalog, LogPart
+from neumann.backup.archive.catalog import Catalog, LogPart
+from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.restore.log_frames import frames_in
 from neumann.errors import ColdObject, Corrupt

@@ -2,7 +2,7 @@
 
 import pytest
 
-from neumann.backup.archive.catalog import NO_END
+from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.writer import ensure_history
 from neumann.backup.files.access import opened
 from neumann.format import history as history_format
