@@ -26,7 +26,7 @@ HEARTBEAT_TICKS, ELECTION_TICKS = 2, 8
 
 
 class Packet(NamedTuple):
-    """A message on its way. `incarnation` is the start of the sender that sent it. `sent_at` is
+    """A message in flight. `incarnation` is the start of the sender that sent it. `sent_at` is
     `World.serial` at that time; the token of a read comes from the same counter."""
 
     sender: str
