@@ -6,6 +6,7 @@ fixtures, so an expensive fixture requests the fixture `integration`, which mark
 
 from __future__ import annotations
 
+import functools
 import gc
 import itertools
 import random
@@ -15,6 +16,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from botocore.loaders import JSONFileLoader
 from hypothesis import HealthCheck, settings
 
 from tests.support import ports, programs, remotes
@@ -93,6 +95,14 @@ def pytest_collection() -> Iterator[None]:
         gc.freeze()
         gc.set_threshold(20_000, 10, 10)
         gc.enable()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def cached_s3_model() -> Iterator[None]:
+    """botocore parses megabytes of JSON for each new client. In this process, once is enough."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(JSONFileLoader, "load_file", staticmethod(functools.cache(JSONFileLoader().load_file)))
+        yield
 
 
 @pytest.fixture(scope="session")
