@@ -27,9 +27,10 @@ def _tokens() -> re.Pattern[str]:
     """Compiled at the first query: it takes longer than any module takes to load.
 
     An unclosed quote or comment extends to the end. Otherwise each one would be searched to the end again.
+    SQLite skips a byte order mark before any token, so that counts as a comment.
     """
     return re.compile(
-        r"""'(?P<text>[^']*(?:''[^']*)*)'?|(?P<comment>--[^\n]*|/\*.*?(?:\*/|\Z))|[:@$]\w+"""
+        r"""'(?P<text>[^']*(?:''[^']*)*)'?|(?P<comment>--[^\n]*|/\*.*?(?:\*/|\Z)|\ufeff)|[:@$]\w+"""
         r"""|"(?P<double>[^"]*(?:""[^"]*)*)"?|`(?P<back>[^`]*)`?|\[(?P<square>[^\]]*)\]?"""
         r"""|(?P<bare>[A-Za-z_\x80-\U0010ffff][\w$\x80-\U0010ffff]*)(?P<call>\s*\()?""",
         re.DOTALL,

@@ -50,9 +50,10 @@ def test_a_table_is_found_wherever_it_can_be_named(tmp_path: Path, source: str) 
     assert rows_of(state.view(tmp_path), f"SELECT key FROM {source}") == [("upper",)]
 
 
-def test_a_conditional_drop_of_an_existing_table_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize("start", ["", "\N{BYTE ORDER MARK}"])
+def test_a_conditional_drop_of_an_existing_table_is_refused(tmp_path: Path, start: str) -> None:
     """Bug: SQLite was not given the table, so the statement reported success and left every row."""
     state = State()
     state.put("orders", "1", 1)
     with pytest.raises(BadInput):
-        rows_of(state.view(tmp_path), "DROP TABLE IF EXISTS orders")
+        rows_of(state.view(tmp_path), f"{start}DROP TABLE IF EXISTS orders")
