@@ -64,7 +64,7 @@ def ssh_host(root: Path) -> Iterator[SshHost]:
         f"AuthorizedKeysFile {root}/authorized_keys\n"
         "StrictModes no\nUsePAM no\nPidFile none\nPermitRootLogin prohibit-password\nLogLevel ERROR\n"
         "PasswordAuthentication no\nMaxStartups 100\nSubsystem sftp internal-sftp\n"
-        # Tests open thousands of connections. The user's ~/.bashrc and the default key exchange would cost
+        # Tests open hundreds of connections. The user's ~/.bashrc and the default key exchange would cost
         # most of their CPU time.
         f"SetEnv HOME={root}\nKexAlgorithms curve25519-sha256\n"
     )
