@@ -29,6 +29,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from neumann.backup.archive.conflict import Conflict
+from neumann.backup.archive.log_keys import NO_END
 from neumann.config.keys import BackupConfig
 from neumann.format.ids import Timeline
 from neumann.format.times import NS_PER_S, time_text
@@ -38,7 +39,6 @@ DAY_NS = 86_400 * NS_PER_S
 GAP_MAX_NS = 8 * DAY_NS
 """A week between two backups counts in full, even if the second one is late."""
 
-_NO_END = 1 << 64
 _MONDAY_NS = 4 * DAY_NS
 """The first Monday after the beginning of 1970."""
 
@@ -107,7 +107,7 @@ class SegmentItem(NamedTuple):
     timeline: Timeline
     first_index: int
     last_index: int
-    intact_index: int = _NO_END
+    intact_index: int = NO_END
 
 
 class Contents(NamedTuple):
@@ -374,7 +374,7 @@ def _complete_backups(contents: Contents) -> defaultdict[Timeline, list[BackupIt
 
 def _ancestry(contents: Contents, timeline: Timeline) -> Iterator[tuple[Timeline, int]]:
     """This timeline and its ancestors, each with the last index that this lineage has of it."""
-    last_index = _NO_END
+    last_index = NO_END
     item: TimelineItem | None = contents.timelines[timeline]
     while item is not None:
         yield item.timeline, last_index
