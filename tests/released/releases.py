@@ -26,6 +26,7 @@ RELEASED = {
     "0.8.0": ("4162ec1", 4),
     "0.9.0": ("6a6f8df", 4),
     "0.10.0": ("221b15a", 4),
+    "0.11.0": ("5c25db4", 4),
 }
 """Version -> its commit and its feature level, oldest first."""
 VERSION_PATTERN = r'(?m)^__version__ = ".*"$'
