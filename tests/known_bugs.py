@@ -75,7 +75,7 @@ BUGS = {
         "A segment is renamed or created, and its directory is not synced.",
         "etcd #6368",
         (
-            "campaigns/sim/test_disk_conformance.py::test_a_name_is_lost_or_kept_without_sync_dir",
+            "sim/test_disk_conformance.py::test_a_name_is_lost_or_kept_without_sync_dir",
             "storage/wal/test_crash.py::test_a_crash_at_every_change_of_the_disk",
         ),
     ),

@@ -1,6 +1,6 @@
 """The I/O layer: disk, network, helper processes, commands, clock, randomness.
 
-A node reaches the operating system only through one `Env`. So tests/campaigns/sim can run a complete node on
+A node reaches the operating system only through one `Env`. So tests/sim can run a complete node on
 a second implementation of each interface: a virtual clock, a simulated network, a disk that loses unsynced
 writes. Timers and tasks are asyncio's; in the simulation the event loop itself is virtual.
 

@@ -15,7 +15,7 @@ from neumann.backup.archive.writer import ensure_history
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable, WrongKey
 from neumann.format.status import StatusView
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.support.cli import run_admin
 from tests.support.histories import Cluster
 from tests.support.polling import wait_until

@@ -10,8 +10,8 @@ from neumann.errors import Unavailable
 from neumann.format import command
 from neumann.node.forwarding import REQUEST_TIMEOUT_S
 from neumann.node.lifecycle import readiness
-from tests.campaigns.sim.interfaces import Pace
 from tests.node.protection.simulated import simulated
+from tests.sim.interfaces import Pace
 
 pytestmark = pytest.mark.integration
 

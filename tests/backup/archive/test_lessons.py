@@ -19,7 +19,7 @@ from neumann.storage.wal.retention import retain
 from neumann.storage.wal.segment import SegmentInfo
 from tests.backup.archive.archiving import World
 from tests.backup.archive.refusals import raises_with
-from tests.campaigns.sim.disk import SimDisk, SimFile
+from tests.sim.disk import SimDisk, SimFile
 from tests.support.histories import SECOND, T0, Cluster
 from tests.support.polling import until
 from tests.support.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history

@@ -5,7 +5,7 @@ from neumann.backends.router import Backends
 from neumann.backup.archive.parts import list_with_parts
 from neumann.format import names
 from neumann.format.ids import Timeline
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.support.memory_backend import MemoryBackend, Storage
 
 

@@ -17,7 +17,7 @@ from neumann.env.files import read_file, write_new
 from neumann.errors import BadInput, Corrupt, DiskFull, NotFound, RefusedByState, Unavailable, WrongHistory
 from neumann.format import names
 from tests.backup.archive.refusals import raises_with
-from tests.campaigns.sim.disk import SimCrash, SimDisk
+from tests.sim.disk import SimCrash, SimDisk
 from tests.support.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history
 
 ADMIN = Path(sys.executable).parent / "neumann-admin"

@@ -36,7 +36,7 @@ from neumann.format.special import Marker
 from neumann.node.node import Node
 from tests.backup.archive.archiving import HISTORY
 from tests.backup.archive.receiving import DISK, Receiving
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.support import remotes
 from tests.support.nodes import config_of, one_node, put, start, write_rows
 from tests.support.polling import until

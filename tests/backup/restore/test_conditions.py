@@ -13,7 +13,7 @@ from neumann.backup.restore.execute import execute_plan
 from neumann.format import command
 from neumann.format.frame import Kind
 from tests.backup.restore.restoring import DISK
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in
 from tests.support.restores import RestoreOptions, plan_restore
 

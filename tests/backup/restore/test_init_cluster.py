@@ -33,8 +33,8 @@ from neumann.node.discovery.decision import Action, decide, look
 from neumann.storage.snapshot.publish import open_published
 from neumann.storage.store.manifests import load_newest, write_manifest
 from neumann.storage.wal.slots import TwoSlotFile
-from tests.campaigns.sim.disk import SimCrash, SimDisk
-from tests.campaigns.sim.record import ContentSync, NamesSync
+from tests.sim.disk import SimCrash, SimDisk
+from tests.sim.record import ContentSync, NamesSync
 from tests.support.cli import run_admin
 from tests.support.histories import SEGMENT_BYTES, T0, Cluster, Peers, copy_tree, make_env, rows_in
 

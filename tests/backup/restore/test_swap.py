@@ -22,7 +22,7 @@ from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import Disk
 from neumann.errors import BadInput, InUse, NotFound, RefusedByState
 from neumann.format.names import Paths
-from tests.campaigns.sim.disk import SimCrash, SimDisk
+from tests.sim.disk import SimCrash, SimDisk
 
 ROOT = "/data"
 NOW = 1_700_000_000_000_000_000

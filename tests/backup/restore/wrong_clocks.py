@@ -20,9 +20,9 @@ from neumann.errors import BeyondArchive, NeumannError
 from neumann.format.command import encode_put, pack_value
 from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.format.times import time_text
-from tests.campaigns.sim.loop import ProcessDied
-from tests.campaigns.sim.settings import ARCHIVE, make_config
-from tests.campaigns.sim.world import World
+from tests.sim.loop import ProcessDied
+from tests.sim.settings import ARCHIVE, make_config
+from tests.sim.world import World
 from tests.support.histories import make_env, rows_in
 from tests.support.restores import RestoreOptions, plan_restore, restore
 

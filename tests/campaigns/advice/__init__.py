@@ -1,7 +1,7 @@
 """Follows the advice: from each dead end, somebody types what the nodes say, word for word.
 
     steps.py        what a person does with a line of advice
-    simulated.py    thousands of dead ends, on whole nodes in the simulation (tests/campaigns/sim)
+    simulated.py    thousands of dead ends, on whole nodes in the simulation (tests/sim)
     real.py         some on real servers and the real neumann-admin
 
 `scripts/campaign advice` runs them.

@@ -1,4 +1,4 @@
-"""Dead ends of three whole nodes in the simulation (tests/campaigns/sim), and the person who follows the
+"""Dead ends of three whole nodes in the simulation (tests/sim), and the person who follows the
 advice.
 
 The nodes take writes. Then disks are lost, damaged or swapped, machines stay away or get other addresses, and
@@ -31,12 +31,12 @@ from neumann.node.discovery.formation import remedy_elsewhere
 from neumann.node.lifecycle import rejoin
 from neumann.storage.store.manifests import load_newest
 from tests.campaigns.advice.steps import Step, steps
-from tests.campaigns.sim.disk import SimCrash
-from tests.campaigns.sim.loop import ProcessDied
-from tests.campaigns.sim.machine import SHARED_ROOT, Machine
-from tests.campaigns.sim.rot import log_spots
-from tests.campaigns.sim.settings import ARCHIVE, make_config
-from tests.campaigns.sim.world import World
+from tests.sim.disk import SimCrash
+from tests.sim.loop import ProcessDied
+from tests.sim.machine import SHARED_ROOT, Machine
+from tests.sim.rot import log_spots
+from tests.sim.settings import ARCHIVE, make_config
+from tests.sim.world import World
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
 FATES = {

@@ -17,8 +17,8 @@ from neumann.format import names
 from neumann.format import restored as restored_format
 from neumann.format.command import encode_batch, encode_delete, pack_value
 from neumann.format.names import Paths
-from tests.campaigns.sim.disk import SimDisk
 from tests.format.examples import RESTORED
+from tests.sim.disk import SimDisk
 from tests.support.nodes import config_of, one_node, put
 
 ROOT, ARCHIVE = "/data", "/archive"

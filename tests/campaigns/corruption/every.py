@@ -9,7 +9,7 @@ from neumann.env.files import read_file
 from tests.campaigns.corruption import judge
 from tests.campaigns.corruption.directory import ARCHIVE, kinds
 from tests.campaigns.corruption.judge import Tally, Truth
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 
 KINDS = (
     "sealed segment",

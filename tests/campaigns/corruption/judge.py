@@ -21,7 +21,7 @@ from neumann.offline.tools.verify_directory import verify_directory
 from neumann.storage.store.view import View
 from neumann.storage.wal.segment_file import End
 from tests.campaigns.corruption.directory import ARCHIVE, ROOT
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 
 Rows = list[tuple[str, bytes | None, int, int]]
 

@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 from tests.campaigns.crash.restart import Restart
 from tests.campaigns.crash.witness import Promise, Witness
-from tests.campaigns.sim.disk import SimDisk
-from tests.campaigns.sim.record import Change
-from tests.campaigns.sim.replay import Replay, digest_of
+from tests.sim.disk import SimDisk
+from tests.sim.record import Change
+from tests.sim.replay import Replay, digest_of
 
 
 class Bounds(NamedTuple):

@@ -18,11 +18,11 @@ from typing import Any, NamedTuple
 from neumann.errors import DiskFull, NeumannError, OutcomeUnknown, StorageFailed, Unavailable
 from tests.campaigns.crash.runs import live, make, witness
 from tests.campaigns.crash.witness import LIMIT_S, Witness
-from tests.campaigns.sim.checkers.violation import Violation, require
-from tests.campaigns.sim.inode import Write
-from tests.campaigns.sim.loop import ProcessDied
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.record import Change, ContentChange
+from tests.sim.checkers.violation import Violation, require
+from tests.sim.inode import Write
+from tests.sim.loop import ProcessDied
+from tests.sim.machine import Machine
+from tests.sim.record import Change, ContentChange
 
 LASTS_S = 1.5
 _AGAIN_S = 0.1

@@ -22,17 +22,17 @@ from neumann.node.replica.replica import Replica
 from neumann.raft.log import FrameLog
 from neumann.storage.snapshot import publish
 from tests.campaigns.crash.witness import Promise, Witness
-from tests.campaigns.sim.checkers.layout import Layout
-from tests.campaigns.sim.checkers.replicas import compare_rows
-from tests.campaigns.sim.checkers.segments import SealedSegments
-from tests.campaigns.sim.checkers.violation import Violation, require
-from tests.campaigns.sim.disk import SimCrash, SimDisk
-from tests.campaigns.sim.loop import ProcessDied, SimLoop
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.net import Network
-from tests.campaigns.sim.record import Change
-from tests.campaigns.sim.settings import ARCHIVE
-from tests.campaigns.sim.trace import Trace
+from tests.sim.checkers.layout import Layout
+from tests.sim.checkers.replicas import compare_rows
+from tests.sim.checkers.segments import SealedSegments
+from tests.sim.checkers.violation import Violation, require
+from tests.sim.disk import SimCrash, SimDisk
+from tests.sim.loop import ProcessDied, SimLoop
+from tests.sim.machine import Machine
+from tests.sim.net import Network
+from tests.sim.record import Change
+from tests.sim.settings import ARCHIVE
+from tests.sim.trace import Trace
 
 LIMIT_S = 20.0
 

@@ -11,7 +11,7 @@ from neumann.backup.restore.adopt import Fork, SoleVoter, adopt
 from neumann.env.files import read_file
 from neumann.format import names
 from tests.campaigns.crash.witness import LIMIT_S, Witness
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 
 
 async def alone(world: Witness) -> None:

@@ -17,7 +17,7 @@ from neumann.format import names
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from tests.campaigns.crash.runs import make
 from tests.campaigns.crash.witness import LIMIT_S, Witness
-from tests.campaigns.sim.machine import Machine, Rotten
+from tests.sim.machine import Machine, Rotten
 
 pytestmark = pytest.mark.integration
 

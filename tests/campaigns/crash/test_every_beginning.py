@@ -12,8 +12,8 @@ from tests.campaigns.crash.enumerate import Bounds, Tally, go_through
 from tests.campaigns.crash.restart import Restart
 from tests.campaigns.crash.runs import RUNS, RUNS_ON_COPIES, witness
 from tests.campaigns.crash.witness import Promise, Witness
-from tests.campaigns.sim.checkers.violation import Violation
-from tests.campaigns.sim.replay import Replay
+from tests.sim.checkers.violation import Violation
+from tests.sim.replay import Replay
 
 pytestmark = pytest.mark.integration
 

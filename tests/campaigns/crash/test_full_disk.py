@@ -12,7 +12,7 @@ import pytest
 
 from tests.campaigns.crash.full import Point, points, run_into
 from tests.campaigns.crash.runs import RUNS
-from tests.campaigns.sim.checkers.violation import Violation
+from tests.sim.checkers.violation import Violation
 
 pytestmark = pytest.mark.integration
 

@@ -29,13 +29,13 @@ from neumann.format.command import encode_put, pack_value
 from neumann.format.ids import LogPoint
 from neumann.format.message import AppendReply, VoteReply
 from neumann.node.replica.replica import Replica
-from tests.campaigns.sim.checkers.clients import Operation
-from tests.campaigns.sim.checkers.committed import BEGINNING
-from tests.campaigns.sim.checkers.violation import require
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.record import Change
-from tests.campaigns.sim.settings import ARCHIVE
-from tests.campaigns.sim.world import World
+from tests.sim.checkers.clients import Operation
+from tests.sim.checkers.committed import BEGINNING
+from tests.sim.checkers.violation import require
+from tests.sim.machine import Machine
+from tests.sim.record import Change
+from tests.sim.settings import ARCHIVE
+from tests.sim.world import World
 
 LIMIT_S = 20.0
 

@@ -10,8 +10,8 @@ from collections import deque
 
 from greenlet import getcurrent, greenlet
 
-from tests.campaigns.sim.disk import SimCrash
-from tests.campaigns.sim.interfaces import SimIoThread
+from tests.sim.disk import SimCrash
+from tests.sim.interfaces import SimIoThread
 
 
 class Work(greenlet):

@@ -23,8 +23,8 @@ from neumann.runtime import file_env
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.store.table_reader import Table
 from tests.campaigns.instances.blocking import pause
-from tests.campaigns.sim.disk import SimCrash, SimDisk
-from tests.campaigns.sim.interfaces import SimEntropy
+from tests.sim.disk import SimCrash, SimDisk
+from tests.sim.interfaces import SimEntropy
 from tests.support.memory_backend import MemoryBackend, Storage
 
 DATA_DIR = "/data"

@@ -14,7 +14,7 @@ from tests.campaigns.instances.blocking import pause
 from tests.campaigns.instances.bucket import Bucket
 from tests.campaigns.instances.checker import require
 from tests.campaigns.instances.world import DAY_S, World
-from tests.campaigns.sim.loop import SimLoop
+from tests.sim.loop import SimLoop
 from tests.support.memory_backend import OBJECT_STORE
 
 EPISODES = 7

@@ -7,7 +7,7 @@ import pytest
 from neumann.backup.archive.targets import Target, TargetKind
 from tests.campaigns.instances.bucket import ROWS
 from tests.campaigns.instances.world import World
-from tests.campaigns.sim.loop import SimLoop
+from tests.sim.loop import SimLoop
 
 pytestmark = pytest.mark.integration
 

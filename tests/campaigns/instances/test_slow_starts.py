@@ -11,7 +11,7 @@ from neumann.node.replica.archiving import SHUTDOWN_S
 from tests.campaigns.instances.blocking import pause
 from tests.campaigns.instances.bucket import ROWS
 from tests.campaigns.instances.world import World
-from tests.campaigns.sim.loop import SimLoop
+from tests.sim.loop import SimLoop
 
 
 def after_runs_on_two_machines(script):

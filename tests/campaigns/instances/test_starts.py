@@ -8,7 +8,7 @@ from neumann.embedded import lifecycle
 from tests.campaigns.instances.bucket import ROWS
 from tests.campaigns.instances.instance import Instance
 from tests.campaigns.instances.world import World
-from tests.campaigns.sim.loop import SimLoop
+from tests.sim.loop import SimLoop
 
 pytestmark = pytest.mark.integration
 

@@ -7,7 +7,7 @@ in which the application has run one instance at a time, with right clocks, and 
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.format.times import time_text
 from tests.campaigns.instances.checker import require
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 
 _TIMES_PER_WINDOW = 2
 

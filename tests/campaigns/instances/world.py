@@ -13,11 +13,11 @@ from tests.campaigns.instances.bucket import DATA_DIR, ROWS, TOKENS, Bucket, pri
 from tests.campaigns.instances.checker import Checker, require
 from tests.campaigns.instances.instance import Instance
 from tests.campaigns.instances.times import Times
-from tests.campaigns.sim.disk import SimDisk
-from tests.campaigns.sim.interfaces import SimClock
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.net import Network
-from tests.campaigns.sim.trace import Trace
+from tests.sim.disk import SimDisk
+from tests.sim.interfaces import SimClock
+from tests.sim.machine import Machine
+from tests.sim.net import Network
+from tests.sim.trace import Trace
 from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE
 
 log = logging.getLogger(__name__)

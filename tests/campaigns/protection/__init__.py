@@ -1,4 +1,4 @@
-"""Protection in a seeded simulation: whole nodes in virtual time (tests/campaigns/sim), and a repository in
+"""Protection in a seeded simulation: whole nodes in virtual time (tests/sim), and a repository in
 memory.
 
 Honest: SAFE always comes with a window that includes every write acknowledged 5 s earlier, and a restore from

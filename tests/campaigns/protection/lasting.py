@@ -27,7 +27,7 @@ from tests.campaigns.protection.partial_copies import PartialCopies
 from tests.campaigns.protection.properties import Damage, Properties
 from tests.campaigns.protection.scenario import Scenario
 from tests.campaigns.protection.world import DAY_S, Unversioned
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 
 FAULTS = (
     "flipped_bit",

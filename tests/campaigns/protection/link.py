@@ -9,7 +9,7 @@ from collections import Counter
 from contextvars import copy_context
 
 from neumann.backends.activity import note_received
-from tests.campaigns.sim.interfaces import SimIoThread
+from tests.sim.interfaces import SimIoThread
 
 HANG_S = 25.0
 _PIECE_BYTES = 8192

@@ -24,7 +24,7 @@ from neumann.format.ids import Timeline
 from neumann.node.discovery.decision import Action, Decision
 from neumann.node.lifecycle.restoring import check_repository
 from neumann.storage.store.manifests import load_newest
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.support.memory_backend import Storage
 from tests.support.restores import RestoreOptions
 

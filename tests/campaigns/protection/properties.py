@@ -14,7 +14,7 @@ from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.times import time_text
 from tests.campaigns.protection.world import restore_target
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.support.memory_backend import Storage
 
 _SAMPLES = 2

@@ -19,11 +19,11 @@ from neumann.node.protection.report import LAG_S_MAX
 from tests.campaigns.protection import mounts
 from tests.campaigns.protection.link import HANG_S
 from tests.campaigns.protection.world import DAY_S, Host, World
-from tests.campaigns.sim import merges
-from tests.campaigns.sim.disk import SimDisk
-from tests.campaigns.sim.loop import ProcessDied, SimLoop, current_process
-from tests.campaigns.sim.net import Network
-from tests.campaigns.sim.trace import Trace
+from tests.sim import merges
+from tests.sim.disk import SimDisk
+from tests.sim.loop import ProcessDied, SimLoop, current_process
+from tests.sim.net import Network
+from tests.sim.trace import Trace
 from tests.support.relay import MBIT
 
 FAULTS = (

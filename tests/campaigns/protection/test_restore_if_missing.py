@@ -10,7 +10,7 @@ from neumann.format import names
 from neumann.node.discovery.decision import Action, DiskState, PeerReport, decide
 from tests.campaigns.protection.booting import PEERS, boot, is_ready, until
 from tests.campaigns.protection.world import TABLE, Host, World
-from tests.campaigns.sim.loop import SimLoop
+from tests.sim.loop import SimLoop
 
 pytestmark = pytest.mark.integration
 

@@ -1,1 +1,1 @@
-"""The simulated world: a second full implementation of each door of env/, and the rules that check a run."""
+"""The search over the seeds of the simulator in tests/sim, and the planted bugs that it must find."""

@@ -25,9 +25,9 @@ from multiprocessing import connection
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from tests.campaigns.sim import liveness, scenario
-from tests.campaigns.sim.faults import KINDS
-from tests.campaigns.sim.scenario import Report
+from tests.sim import liveness, scenario
+from tests.sim.faults import KINDS
+from tests.sim.scenario import Report
 from tests.support.environment import isolate
 
 WRITE_EVERY = 20

@@ -5,8 +5,8 @@ import gc
 
 import pytest
 
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.world import World
+from tests.sim.keeping import form
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

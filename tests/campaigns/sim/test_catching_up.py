@@ -14,11 +14,11 @@ from neumann.config import Config
 from neumann.errors import OutcomeUnknown
 from neumann.node.node import Node
 from neumann.node.replica.responses import FutureSink
-from tests.campaigns.sim.formed import LIMIT_S, formed, put_command, write
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.settings import make_config
-from tests.campaigns.sim.world import World
+from tests.sim.formed import LIMIT_S, formed, put_command, write
+from tests.sim.keeping import form
+from tests.sim.machine import Machine
+from tests.sim.settings import make_config
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

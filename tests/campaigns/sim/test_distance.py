@@ -13,11 +13,11 @@ from neumann.config import SnapshotConfig
 from neumann.errors import OutcomeUnknown, Paused
 from neumann.format.command import encode_open, encode_put, pack_value, with_session
 from neumann.node.replica import flush_limits
-from tests.campaigns.sim import liveness
-from tests.campaigns.sim.coordinating import SimStore
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.net import Weather
-from tests.campaigns.sim.world import World
+from tests.sim import liveness
+from tests.sim.coordinating import SimStore
+from tests.sim.keeping import form
+from tests.sim.net import Weather
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

@@ -6,8 +6,8 @@ import pytest
 
 from neumann.errors import OutcomeUnknown
 from neumann.storage.machine.outcome import Outcome
-from tests.campaigns.sim.formed import LIMIT_S, freeze_leader, put_command, write
-from tests.campaigns.sim.world import World
+from tests.sim.formed import LIMIT_S, freeze_leader, put_command, write
+from tests.sim.world import World
 
 
 def test_the_wait_ends_a_second_after_another_leader_is_known():

@@ -12,10 +12,10 @@ from neumann.format.command import encode_delete
 from neumann.node.replica import full_merge
 from neumann.storage.snapshot.publish import list_published
 from neumann.storage.store import compaction
-from tests.campaigns.sim import merges
-from tests.campaigns.sim.disk import UNLIMITED_BYTES
-from tests.campaigns.sim.faults import set_reserve
-from tests.campaigns.sim.small_store import (
+from tests.sim import merges
+from tests.sim.disk import UNLIMITED_BYTES
+from tests.sim.faults import set_reserve
+from tests.sim.small_store import (
     HARD_RESERVE,
     LIVE_BYTES,
     ROWS,
@@ -29,7 +29,7 @@ from tests.campaigns.sim.small_store import (
     status,
     write,
 )
-from tests.campaigns.sim.world import World
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

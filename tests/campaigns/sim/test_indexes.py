@@ -14,9 +14,9 @@ from neumann.format.command import DELETE, PUT, encode_batch, pack_value
 from neumann.format.find import make_query
 from neumann.node.reads.finding import Freshness, NotReady
 from neumann.node.replica import cold_lookups, index, indexes
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.settings import make_config
-from tests.campaigns.sim.world import World
+from tests.sim.keeping import form
+from tests.sim.settings import make_config
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

@@ -12,11 +12,11 @@ from neumann.backup.restore import adopt
 from neumann.errors import DiskFull, OutcomeUnknown, Unavailable
 from neumann.format.message import Append
 from neumann.node.leader_operations import _wait_for_holders
-from tests.campaigns.sim.formed import LIMIT_S, write
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.small_store import leave_free
-from tests.campaigns.sim.world import World
+from tests.sim.formed import LIMIT_S, write
+from tests.sim.keeping import form
+from tests.sim.machine import Machine
+from tests.sim.small_store import leave_free
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

@@ -9,8 +9,8 @@ from neumann.format.job_rows import DUE, timer_key
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key
 from neumann.node.reads.job_counter import EXPORTED_QUEUES_MAX
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.world import World
+from tests.sim.keeping import form
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

@@ -13,9 +13,9 @@ from neumann.errors import NeumannError, RefusedByState
 from neumann.format.command import encode_put, pack_value
 from neumann.node.lifecycle import rejoin
 from neumann.node.node import Node
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.world import World
+from tests.sim.keeping import form
+from tests.sim.machine import Machine
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

@@ -7,11 +7,11 @@ import pytest
 
 from neumann.errors import BackPressure, DiskFull
 from neumann.format.names import parse_snapshot
-from tests.campaigns.sim import liveness
-from tests.campaigns.sim.formed import write
-from tests.campaigns.sim.keeping import form, watch
-from tests.campaigns.sim.service import Service
-from tests.campaigns.sim.world import World
+from tests.sim import liveness
+from tests.sim.formed import write
+from tests.sim.keeping import form, watch
+from tests.sim.service import Service
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

@@ -13,9 +13,9 @@ from neumann.backup.restore.clock_errors import TimeMark, find_stretches
 from neumann.errors import NotLeader, OutcomeUnknown
 from neumann.format.command import encode_put, pack_value
 from neumann.format.special import Marker, decode
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.world import World
+from tests.sim.keeping import form
+from tests.sim.machine import Machine
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

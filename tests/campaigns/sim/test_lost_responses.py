@@ -11,8 +11,8 @@ from neumann.errors import NeumannError, OutcomeUnknown
 from neumann.format import command
 from neumann.format.command import row_key
 from neumann.storage.machine.sessions import Sessions
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.world import World
+from tests.sim.keeping import form
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

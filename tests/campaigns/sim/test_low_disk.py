@@ -11,9 +11,9 @@ from neumann.errors import BackPressure, DiskFull
 from neumann.format import command
 from neumann.node.replica import full_merge
 from neumann.storage.store import compaction, helper_jobs
-from tests.campaigns.sim import merges
-from tests.campaigns.sim.disk import UNLIMITED_BYTES
-from tests.campaigns.sim.small_store import (
+from tests.sim import merges
+from tests.sim.disk import UNLIMITED_BYTES
+from tests.sim.small_store import (
     HARD_RESERVE,
     LIVE_BYTES,
     RESERVE,
@@ -28,7 +28,7 @@ from tests.campaigns.sim.small_store import (
     status,
     write,
 )
-from tests.campaigns.sim.world import World
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 FULL_TIER = "abcdefgh"

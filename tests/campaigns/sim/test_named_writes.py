@@ -17,10 +17,10 @@ from neumann.node import named_writes
 from neumann.node.forwarding import LEADER_WAIT_S
 from neumann.node.named_writes import NAMES_MAX, OPENINGS_MAX
 from neumann.storage.machine.outcome import Outcome, index_of
-from tests.campaigns.sim.formed import LIMIT_S, formed
-from tests.campaigns.sim.loop import ProcessDied
-from tests.campaigns.sim.settings import make_config
-from tests.campaigns.sim.world import World
+from tests.sim.formed import LIMIT_S, formed
+from tests.sim.loop import ProcessDied
+from tests.sim.settings import make_config
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

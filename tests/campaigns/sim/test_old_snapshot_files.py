@@ -6,8 +6,8 @@ import pytest
 
 from neumann.node.replica.scrub import FIRST_PASS_S
 from neumann.storage.snapshot.aging import old_files
-from tests.campaigns.sim.formed import LIMIT_S, formed, write
-from tests.campaigns.sim.world import World
+from tests.sim.formed import LIMIT_S, formed, write
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 NINE_DAYS_NS = 9 * 86_400 * 10**9

@@ -11,8 +11,8 @@ from neumann.format import names
 from neumann.format.command import encode_put, pack_value
 from neumann.format.times import time_text
 from neumann.storage.snapshot.publish import open_published
-from tests.campaigns.sim.keeping import form, keep_all_up, watch
-from tests.campaigns.sim.world import World
+from tests.sim.keeping import form, keep_all_up, watch
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

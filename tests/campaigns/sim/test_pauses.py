@@ -7,8 +7,8 @@ import pytest
 from neumann.errors import NeumannError, Paused
 from neumann.format.command import encode_open, with_session
 from neumann.storage.machine.outcome import Outcome
-from tests.campaigns.sim.formed import LIMIT_S, formed, put_command
-from tests.campaigns.sim.world import World
+from tests.sim.formed import LIMIT_S, formed, put_command
+from tests.sim.world import World
 
 
 @pytest.mark.parametrize("event", ["none", "the operator disconnects", "the leader is isolated"])

@@ -10,11 +10,11 @@ import pytest
 from neumann.storage.snapshot import prune
 from neumann.storage.snapshot.publish import list_published
 from neumann.storage.store.checkpoint import Checkpointer
-from tests.campaigns.sim import small_store
-from tests.campaigns.sim.formed import LIMIT_S
-from tests.campaigns.sim.formed import write as write_keys
-from tests.campaigns.sim.small_store import RESERVE, ROWS, ask, leave_free, simulated, write
-from tests.campaigns.sim.world import World
+from tests.sim import small_store
+from tests.sim.formed import LIMIT_S
+from tests.sim.formed import write as write_keys
+from tests.sim.small_store import RESERVE, ROWS, ask, leave_free, simulated, write
+from tests.sim.world import World
 
 INTERVAL_S = 4.0
 

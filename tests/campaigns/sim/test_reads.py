@@ -10,8 +10,8 @@ from collections.abc import Sequence
 import pytest
 
 from neumann.node.replica.reader import Reader
-from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.planted import found
+from tests.sim.checkers.violation import Violation
 
 pytestmark = pytest.mark.integration
 

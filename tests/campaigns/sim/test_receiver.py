@@ -8,9 +8,9 @@ from neumann.backends.directory import DirectoryBackend
 from neumann.backup.archive.receive import ReceiverLag, UnknownLag, receive
 from neumann.backup.archive.receive_source import Source
 from neumann.errors import Unavailable
-from tests.campaigns.sim.disk import SimDisk
-from tests.campaigns.sim.formed import LIMIT_S, formed, write
-from tests.campaigns.sim.world import World
+from tests.sim.disk import SimDisk
+from tests.sim.formed import LIMIT_S, formed, write
+from tests.sim.world import World
 
 
 class Outage:

@@ -11,12 +11,12 @@ import pytest
 from neumann.backup.restore import adopt
 from neumann.node.discovery.diagnosis import COPY_PEERS
 from neumann.node.lifecycle import peer_watch
-from tests.campaigns.sim import replacing
-from tests.campaigns.sim.checkers.violation import Violation
-from tests.campaigns.sim.formed import LIMIT_S, write
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.world import World
+from tests.sim import replacing
+from tests.sim.checkers.violation import Violation
+from tests.sim.formed import LIMIT_S, write
+from tests.sim.keeping import form
+from tests.sim.machine import Machine
+from tests.sim.world import World
 
 
 def simulate(script: Callable[[World], Coroutine[Any, Any, None]], *, has_tls: bool = True) -> None:

@@ -9,10 +9,10 @@ import pytest
 from neumann.storage.machine.sessions import Sessions
 from neumann.storage.store import checkpoint
 from neumann.storage.store.compaction import next_manifest
-from tests.campaigns.sim.checkers.sessions import Sessions as Checker
-from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.planted import found
-from tests.campaigns.sim.scenario import run
+from tests.sim.checkers.sessions import Sessions as Checker
+from tests.sim.checkers.violation import Violation
+from tests.sim.scenario import run
 
 pytestmark = pytest.mark.integration
 

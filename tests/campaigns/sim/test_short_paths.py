@@ -9,13 +9,13 @@ from neumann.format.change_page import ChangePage
 from neumann.node.replica.context import Context
 from neumann.node.replica.expiry import Expiry
 from neumann.node.replica.replica import Replica
-from tests.campaigns.sim import scenario
-from tests.campaigns.sim.callers import SHORT_PATHS
-from tests.campaigns.sim.checkers.violation import Violation
-from tests.campaigns.sim.disk import SimFile
-from tests.campaigns.sim.formed import LIMIT_S
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.world import World
+from tests.sim import scenario
+from tests.sim.callers import SHORT_PATHS
+from tests.sim.checkers.violation import Violation
+from tests.sim.disk import SimFile
+from tests.sim.formed import LIMIT_S
+from tests.sim.keeping import form
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

@@ -18,9 +18,10 @@ from random import Random
 
 import pytest
 
-from tests.campaigns.sim import campaign, scenario
-from tests.campaigns.sim.faults import KINDS, draw
-from tests.campaigns.sim.scenario import Report
+from tests.campaigns.sim import campaign
+from tests.sim import scenario
+from tests.sim.faults import KINDS, draw
+from tests.sim.scenario import Report
 
 
 def check(report: Report) -> None:

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from neumann.node.replica import flush_limits
-from tests.campaigns.sim.small_store import (
+from tests.sim.small_store import (
     LIVE_BYTES,
     SETTLE_S,
     VALUE_BYTES,
@@ -16,7 +16,7 @@ from tests.campaigns.sim.small_store import (
     simulated,
     write,
 )
-from tests.campaigns.sim.world import World
+from tests.sim.world import World
 
 LIMIT_BYTES = 3 * LIVE_BYTES
 FRAME_BYTES = 2 * VALUE_BYTES

@@ -6,8 +6,8 @@ import pytest
 
 from neumann.errors import OutcomeUnknown
 from neumann.node import leader_operations
-from tests.campaigns.sim.formed import LIMIT_S, formed, freeze_leader, write
-from tests.campaigns.sim.world import World
+from tests.sim.formed import LIMIT_S, formed, freeze_leader, write
+from tests.sim.world import World
 
 
 @pytest.fixture

@@ -12,10 +12,10 @@ from neumann.env.files import read_file, write_durable
 from neumann.format.ids import Timeline
 from neumann.format.node_files import decode_committed, encode_committed
 from neumann.node.node import Node
-from tests.campaigns.sim.formed import write
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.world import World
+from tests.sim.formed import write
+from tests.sim.keeping import form
+from tests.sim.machine import Machine
+from tests.sim.world import World
 
 ROWS = 10
 EVERYTHING, NOTHING = (True, ROWS, ["t"]), (False, 0, [])

@@ -22,10 +22,10 @@ from neumann.raft.follower import Follower
 from neumann.raft.state import State
 from neumann.storage.store import helper_jobs
 from neumann.storage.wal import recover
-from tests.campaigns.sim import faults, scenario
-from tests.campaigns.sim.checkers.violation import Violation
-from tests.campaigns.sim.disk import SimFile
 from tests.campaigns.sim.planted import found
+from tests.sim import faults, scenario
+from tests.sim.checkers.violation import Violation
+from tests.sim.disk import SimFile
 
 pytestmark = pytest.mark.integration
 

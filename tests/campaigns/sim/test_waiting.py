@@ -8,8 +8,8 @@ import pytest
 
 from neumann.errors import NeumannError, Unavailable
 from neumann.format.command import encode_put, pack_value
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.world import World
+from tests.sim.keeping import form
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

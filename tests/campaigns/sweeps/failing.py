@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import neumann
 from neumann.errors import Unavailable
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.support.memory_backend import Storage
 
 

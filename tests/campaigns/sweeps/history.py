@@ -7,8 +7,8 @@ from neumann.backup.files.repository import BACKUP
 from neumann.backup.retention.policy import DAY_NS
 from neumann.env.files import read_file, write_new
 from neumann.storage.wal.segment_file import intact_frames
-from tests.campaigns.sim.disk import SimDisk
 from tests.campaigns.sweeps.site import Site, restore
+from tests.sim.disk import SimDisk
 from tests.support.histories import T0, Cluster
 
 DATA = "/old/n1"

@@ -16,9 +16,9 @@ from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.retention.policy import DAY_NS
 from tests.campaigns.protection.scenario import new_key_file
-from tests.campaigns.sim.disk import SimDisk
-from tests.campaigns.sim.interfaces import SimEntropy
 from tests.campaigns.sweeps.failing import FailingDisk, FailingStorage, Fault, files_of
+from tests.sim.disk import SimDisk
+from tests.sim.interfaces import SimEntropy
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, make_env
 from tests.support.memory_backend import MemoryBackend
 from tests.support.restores import RestoreOptions

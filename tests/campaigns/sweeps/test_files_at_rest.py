@@ -19,12 +19,12 @@ from neumann.env.files import read_file, write_new
 from neumann.errors import NeumannError
 from neumann.format.names import Paths
 from neumann.offline.tools.verify_directory import verify_directory
-from tests.campaigns.sim.disk import SimDisk
-from tests.campaigns.sim.loop import SimLoop
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.net import Network
-from tests.campaigns.sim.settings import make_config
-from tests.campaigns.sim.trace import Trace
+from tests.sim.disk import SimDisk
+from tests.sim.loop import SimLoop
+from tests.sim.machine import Machine
+from tests.sim.net import Network
+from tests.sim.settings import make_config
+from tests.sim.trace import Trace
 from tests.support.nodes import keys_of, put
 
 pytestmark = pytest.mark.integration

@@ -14,9 +14,9 @@ from neumann.errors import OutcomeUnknown, Unavailable
 from neumann.format.command import unpack_value
 from neumann.format.job_rows import DUE, FAILED, TAKEN
 from neumann.format.tuple_keys import key
-from tests.campaigns.sim.checkers.violation import require
-from tests.campaigns.sim.world import World
 from tests.campaigns.transactions.client import SimClient
+from tests.sim.checkers.violation import require
+from tests.sim.world import World
 
 _QUEUE = "bad"
 _CONCURRENCY = 5

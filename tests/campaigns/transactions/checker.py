@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from neumann.format.command import unpack_value
-from tests.campaigns.sim.checkers.violation import require
-from tests.campaigns.sim.model import Model
+from tests.sim.checkers.violation import require
+from tests.sim.model import Model
 
 ROWS, COMMITS, COUNTERS = "rows", "commits", "counters"
 Step = tuple[Any, ...]

@@ -13,9 +13,9 @@ from neumann.client.rpc.contact import Contact, Hello
 from neumann.client.rpc.urgent import UrgentContact
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format.extensions import ONE_OF
-from tests.campaigns.sim.interfaces import SimEntropy
-from tests.campaigns.sim.keeping import watch
-from tests.campaigns.sim.world import World
+from tests.sim.interfaces import SimEntropy
+from tests.sim.keeping import watch
+from tests.sim.world import World
 
 _CALL_S = 60.0
 """Longer than any timeout of the client."""

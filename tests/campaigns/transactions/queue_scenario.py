@@ -16,16 +16,16 @@ from contextlib import suppress
 from neumann.errors import OutcomeUnknown, Unavailable
 from neumann.format.job_rows import DueKey
 from neumann.format.times import NS_PER_S
-from tests.campaigns.sim.cancelling import cancel_at
-from tests.campaigns.sim.checkers.violation import require
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.scenario import Report
-from tests.campaigns.sim.world import World
 from tests.campaigns.transactions.bad_jobs import BadJobs
 from tests.campaigns.transactions.client import SimClient
 from tests.campaigns.transactions.scenario import FAULT_COUNT, LIMIT_S, change_leader, run_script
 from tests.campaigns.transactions.working import Working
 from tests.campaigns.transactions.workload import Work
+from tests.sim.cancelling import cancel_at
+from tests.sim.checkers.violation import require
+from tests.sim.keeping import form
+from tests.sim.scenario import Report
+from tests.sim.world import World
 
 EVENTS = (
     *("handled jobs", "interrupted handlers", "abandoned jobs", "duplicates", "removed jobs"),

@@ -11,10 +11,10 @@ from neumann import Transaction
 from neumann.errors import LockLost, QueueTimeout
 from neumann.format.command import unpack_value
 from neumann.format.job_rows import DUE, FAILED, LEASES, TAKEN
-from tests.campaigns.sim.checkers.violation import require
-from tests.campaigns.sim.world import World
 from tests.campaigns.transactions.checker import COMMITS
 from tests.campaigns.transactions.client import SimClient
+from tests.sim.checkers.violation import require
+from tests.sim.world import World
 
 QUEUE, _EFFECTS = "work", "effects"
 _LEASE_S = 1.0

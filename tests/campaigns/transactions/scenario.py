@@ -18,16 +18,16 @@ from random import Random
 from neumann.config import Config
 from neumann.errors import NeumannError
 from neumann.format import command
-from tests.campaigns.sim import distance
-from tests.campaigns.sim.checkers.replicas import compare_rows
-from tests.campaigns.sim.checkers.violation import require
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.scenario import Report, _innermost
-from tests.campaigns.sim.settings import make_config
-from tests.campaigns.sim.world import World
 from tests.campaigns.transactions.client import SimClient
 from tests.campaigns.transactions.workload import Workload
+from tests.sim import distance
+from tests.sim.checkers.replicas import compare_rows
+from tests.sim.checkers.violation import require
+from tests.sim.keeping import form
+from tests.sim.machine import Machine
+from tests.sim.scenario import Report, _innermost
+from tests.sim.settings import make_config
+from tests.sim.world import World
 
 FAULT_COUNT = 3
 LIMIT_S = 20.0

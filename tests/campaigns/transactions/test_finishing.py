@@ -12,10 +12,10 @@ import pytest
 from neumann import Delete, Put, one_of
 from neumann.errors import BadInput, LockLost, Unavailable
 from neumann.node.reads.views import IDLE_S, RECONNECT_S, VIEWS_MAX, WAITERS_MAX
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.world import World
 from tests.campaigns.transactions import scenario
 from tests.campaigns.transactions.client import SimClient
+from tests.sim.keeping import form
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

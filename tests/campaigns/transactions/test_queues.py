@@ -8,8 +8,8 @@ from neumann.client.queues.delivery import Delivery
 from neumann.client.queues.handler import TimeLimit
 from neumann.client.queues.offers import DueRows
 from neumann.client.rows import Put
-from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.transactions import queue_scenario
+from tests.sim.checkers.violation import Violation
 
 pytestmark = pytest.mark.integration
 

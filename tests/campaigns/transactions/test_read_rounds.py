@@ -7,10 +7,10 @@ from contextlib import suppress
 import pytest
 
 from neumann import Put
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.world import World
 from tests.campaigns.transactions import scenario
 from tests.campaigns.transactions.client import SimClient
+from tests.sim.keeping import form
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

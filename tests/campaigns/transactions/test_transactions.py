@@ -15,12 +15,12 @@ from neumann.format.one_of import NO_PREFIXES
 from neumann.node.replica.ranges import Ranges
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.written import AppliedWrites, ProposedWrites
-from tests.campaigns.sim.checkers.violation import Violation
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.world import World
 from tests.campaigns.transactions import scenario
 from tests.campaigns.transactions.client import SimClient
 from tests.campaigns.transactions.workload import Workload
+from tests.sim.checkers.violation import Violation
+from tests.sim.keeping import form
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

@@ -15,9 +15,9 @@ from neumann.errors import LockLost, QueueTimeout
 from neumann.format.command import unpack_value
 from neumann.format.job_rows import DUE, FAILED, LEASES, TAKEN, UNIQUE, DueKey, is_timer
 from neumann.format.tuple_keys import split_key
-from tests.campaigns.sim.checkers.violation import require
-from tests.campaigns.sim.world import World
 from tests.campaigns.transactions.client import SimClient
+from tests.sim.checkers.violation import require
+from tests.sim.world import World
 
 _QUEUE = "work"
 _PREFIX = neumann.key(_QUEUE)

@@ -9,9 +9,6 @@ from random import Random
 
 from neumann import Row, Transaction, one_of
 from neumann.errors import OutcomeUnknown, Unavailable
-from tests.campaigns.sim.cancelling import cancel_at
-from tests.campaigns.sim.checkers.violation import require
-from tests.campaigns.sim.world import World
 from tests.campaigns.transactions.checker import (
     COMMITS,
     COUNTERS,
@@ -23,6 +20,9 @@ from tests.campaigns.transactions.checker import (
 )
 from tests.campaigns.transactions.client import SimClient
 from tests.campaigns.transactions.queueing import QUEUE, Queueing
+from tests.sim.cancelling import cancel_at
+from tests.sim.checkers.violation import require
+from tests.sim.world import World
 
 _GROUPS, _KEYS_PER_GROUP = "abc", 3
 _CANCELLED_SHARE, _ENQUEUING_SHARE = 0.1, 0.15

@@ -13,11 +13,11 @@ from neumann.client import Store
 from neumann.errors import LockLost, LockTimeout, OutcomeUnknown, Paused
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE, LOCK_QUEUE_TABLE, LOCK_TABLE
-from tests.campaigns.sim.cancelling import cancel_at
-from tests.campaigns.sim.coordinating import SimStore
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.world import World
 from tests.client.intercepting import intercept
+from tests.sim.cancelling import cancel_at
+from tests.sim.coordinating import SimStore
+from tests.sim.keeping import form
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

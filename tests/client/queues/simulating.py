@@ -1,10 +1,10 @@
 """Runs a test of a queue on a simulated cluster, with a virtual clock."""
 
 from neumann.errors import OutcomeUnknown
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.world import World
 from tests.campaigns.transactions.client import SimClient
 from tests.campaigns.transactions.scenario import configure
+from tests.sim.keeping import form
+from tests.sim.world import World
 
 
 class Faulty(SimClient):

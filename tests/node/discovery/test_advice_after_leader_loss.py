@@ -8,7 +8,7 @@ import pytest
 from neumann.node.discovery import quorum_loss
 from tests.campaigns.protection.booting import PEERS, boot, is_ready, until
 from tests.campaigns.protection.world import Host, World
-from tests.campaigns.sim.loop import SimLoop
+from tests.sim.loop import SimLoop
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,6 @@ from neumann.format.ids import Configuration, Timeline
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, Data, DiskState, PeerReport, look
 from neumann.node.lifecycle.rejoin import refusal
-from tests.campaigns.sim.disk import SimDisk
 from tests.node.discovery.reports import (
     ALL,
     AUNT,
@@ -26,6 +25,7 @@ from tests.node.discovery.reports import (
     empty,
     leader,
 )
+from tests.sim.disk import SimDisk
 from tests.support.histories import Cluster, segment_files
 
 DATA = Data(Timeline(1, 11), 40, b"d" * 32, 4)

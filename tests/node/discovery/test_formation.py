@@ -16,7 +16,7 @@ from neumann.format.names import Paths
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.storage.snapshot.publish import list_published
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.support.histories import Cluster, copy_tree
 from tests.support.nodes import config_of, configs_of, one_node, start
 from tests.support.polling import until

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from neumann.node.discovery.fencing import was_inactive
-from tests.campaigns.sim.settings import make_config
-from tests.campaigns.sim.world import World
+from tests.sim.settings import make_config
+from tests.sim.world import World
 
 LIMIT_S = 30.0
 IDLE_S = 3.0

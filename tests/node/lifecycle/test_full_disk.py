@@ -20,8 +20,8 @@ from neumann.node.replica.opening import open_replica
 from neumann.runtime import real_env
 from tests.campaigns.crash.runs import make
 from tests.campaigns.crash.witness import LIMIT_S, Witness
-from tests.campaigns.sim.machine import Machine
-from tests.campaigns.sim.record import Change
+from tests.sim.machine import Machine
+from tests.sim.record import Change
 from tests.support.nodes import config_of, configs_of, is_formed, leads, one_node, start, write_rows
 from tests.support.polling import until
 

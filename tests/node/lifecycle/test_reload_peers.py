@@ -9,7 +9,7 @@ from neumann.config import changes
 from neumann.node.lifecycle import readiness
 from tests.campaigns.protection.booting import boot, is_ready, until
 from tests.campaigns.protection.world import Host, World
-from tests.campaigns.sim.loop import SimLoop
+from tests.sim.loop import SimLoop
 
 pytestmark = pytest.mark.integration
 

@@ -13,10 +13,10 @@ from neumann.backup.restore.adopt import empty_base
 from neumann.format.status import Status
 from tests.campaigns.protection.scenario import Scenario
 from tests.campaigns.protection.world import DAY_S, Host
-from tests.campaigns.sim.disk import SimDisk
-from tests.campaigns.sim.loop import SimLoop
-from tests.campaigns.sim.net import Network
-from tests.campaigns.sim.trace import Trace
+from tests.sim.disk import SimDisk
+from tests.sim.loop import SimLoop
+from tests.sim.net import Network
+from tests.sim.trace import Trace
 from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE, MemoryBackend
 
 BOTH = pytest.mark.parametrize("kind", [OBJECT_STORE, FILE_SYSTEM], ids=["bucket", "directory"])

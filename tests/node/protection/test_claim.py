@@ -10,8 +10,8 @@ from neumann.backup.archive import claim
 from neumann.backup.archive.writer import ensure_history
 from neumann.backup.restore.adopt import INDEX_JUMP, Fork, empty_base, rebase
 from neumann.errors import Corrupt, WrongHistory
-from tests.campaigns.sim.disk import SimDisk
 from tests.node.protection.simulated import BOTH, new_history, simulated
+from tests.sim.disk import SimDisk
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 
 OWNER = "records/claim/owner"

@@ -11,8 +11,8 @@ from neumann.errors import ColdObject
 from neumann.format.names import Paths
 from neumann.storage.store.manifests import load_newest
 from tests.campaigns.protection.scenario import new_key_file
-from tests.campaigns.sim.disk import SimDisk
 from tests.node.protection.simulated import new_history, simulated
+from tests.sim.disk import SimDisk
 
 pytestmark = pytest.mark.integration
 

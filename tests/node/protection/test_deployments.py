@@ -11,8 +11,8 @@ from neumann.embedded import lifecycle
 from neumann.errors import AccessDenied, WrongHistory
 from neumann.storage.store import compaction
 from neumann.storage.store.checkpoint import Checkpointer
-from tests.campaigns.sim.disk import SimDisk
 from tests.node.protection.simulated import is_protected, simulated, start_other, step
+from tests.sim.disk import SimDisk
 from tests.support.memory_backend import OBJECT_STORE
 
 pytestmark = pytest.mark.integration

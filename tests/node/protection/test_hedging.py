@@ -18,8 +18,8 @@ from neumann.env.io_thread import RealIoThread
 from neumann.errors import NeumannError, Unavailable
 from neumann.node.protection.hedging import Calls
 from neumann.runtime import file_env
-from tests.campaigns.sim.interfaces import SimClock, SimIoThread
-from tests.campaigns.sim.loop import Process, SimLoop
+from tests.sim.interfaces import SimClock, SimIoThread
+from tests.sim.loop import Process, SimLoop
 from tests.support import bucket as buckets
 from tests.support.relay import Relay
 from tests.support.remotes import Store

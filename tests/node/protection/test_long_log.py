@@ -15,7 +15,7 @@ from tests.node.protection.simulated import simulated
 pytestmark = pytest.mark.integration
 
 SEGMENTS = 200
-COUNTED = ("neumann.storage.wal.", "neumann.format.names", "tests.campaigns.sim.disk:SimDisk.stat")
+COUNTED = ("neumann.storage.wal.", "neumann.format.names", "tests.sim.disk:SimDisk.stat")
 
 
 @contextmanager

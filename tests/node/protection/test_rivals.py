@@ -9,8 +9,8 @@ from neumann.errors import AccessDenied
 from neumann.format import names
 from neumann.format.status import Status
 from neumann.node.protection import seen_rivals
-from tests.campaigns.sim.disk import SimDisk
 from tests.node.protection.simulated import BOTH, is_protected, simulated, start_other, step, steps
+from tests.sim.disk import SimDisk
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend
 
 

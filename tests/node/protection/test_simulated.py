@@ -12,8 +12,8 @@ from neumann.node.protection.listings import Listings
 from neumann.node.protection.service import Protection
 from tests.campaigns.protection.scenario import new_key_file, simulate
 from tests.campaigns.protection.world import DAY_S, Unversioned, World
-from tests.campaigns.sim.disk import SimDisk
 from tests.node.protection.simulated import BOTH, restore_in_place, simulated
+from tests.sim.disk import SimDisk
 from tests.support.memory_backend import FILE_SYSTEM
 
 pytestmark = pytest.mark.integration

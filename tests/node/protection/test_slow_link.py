@@ -7,9 +7,9 @@ import pytest
 
 from neumann.node.replica.log_time import LogTime
 from tests.campaigns.protection.scenario import simulate
-from tests.campaigns.sim.interfaces import SimClock
-from tests.campaigns.sim.net import Weather
 from tests.node.protection.simulated import BOTH, simulated, step
+from tests.sim.interfaces import SimClock
+from tests.sim.net import Weather
 from tests.support.memory_backend import OBJECT_STORE
 from tests.support.polling import until
 from tests.support.relay import MBIT

@@ -10,8 +10,8 @@ from neumann.errors import NotFound, Unavailable
 from neumann.node.protection import log_files
 from neumann.remedy import free_repository
 from tests.campaigns.protection.scenario import new_key_file
-from tests.campaigns.sim.disk import SimDisk
 from tests.node.protection.simulated import BOTH, simulated
+from tests.sim.disk import SimDisk
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
 
 

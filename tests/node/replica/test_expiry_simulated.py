@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from neumann import Put
-from tests.campaigns.sim.coordinating import SimStore
-from tests.campaigns.sim.keeping import form
-from tests.campaigns.sim.world import World
+from tests.sim.coordinating import SimStore
+from tests.sim.keeping import form
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 

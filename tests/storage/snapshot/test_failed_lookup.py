@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from neumann.storage.snapshot.publish import latest, list_published
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.support.histories import Cluster
 
 

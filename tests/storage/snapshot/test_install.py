@@ -26,10 +26,10 @@ from neumann.storage.snapshot.publish import list_published, open_published, pub
 from neumann.storage.snapshot.verify import open_view, verify_tables
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.wal import Expected, Log, LogFiles
-from tests.campaigns.sim.disk import SimCrash, SimDisk
-from tests.campaigns.sim.inode import FileNode
-from tests.campaigns.sim.interfaces import Pace, SimIoThread
-from tests.campaigns.sim.loop import SimLoop
+from tests.sim.disk import SimCrash, SimDisk
+from tests.sim.inode import FileNode
+from tests.sim.interfaces import Pace, SimIoThread
+from tests.sim.loop import SimLoop
 from tests.support.histories import SEGMENT_BYTES, Cluster
 
 JOINER = Paths("/joiner")

@@ -10,7 +10,7 @@ from neumann.format.names import Paths, parse_table, table_name
 from neumann.format.special import Pause
 from neumann.storage.snapshot.prune import Ages, Policy, TableSizes, choose, prune, spare
 from neumann.storage.snapshot.publish import Published, list_published, publish
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.storage.snapshot.published import snapshot
 
 SECOND = 1_000_000_000

@@ -19,7 +19,7 @@ from neumann.format.names import Paths
 from neumann.storage.snapshot import publish as publishing
 from neumann.storage.snapshot.publish import audit, list_published, newest_complete, open_published, publish
 from neumann.storage.snapshot.verify import open_view, verify_snapshot
-from tests.campaigns.sim.disk import SimCrash, SimDisk
+from tests.sim.disk import SimCrash, SimDisk
 from tests.storage.snapshot.published import snapshot
 
 DISK = RealDisk()

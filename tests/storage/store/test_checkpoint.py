@@ -30,9 +30,9 @@ from neumann.storage.machine.state import MachineState, apply_special
 from neumann.storage.store.checkpoint import Checkpointer
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.store.store import LsmTree
-from tests.campaigns.sim.disk import SimCrash, SimDisk
-from tests.campaigns.sim.interfaces import Pace, SimIoThread, SimJobs
-from tests.campaigns.sim.loop import Process, ProcessDied, SimLoop
+from tests.sim.disk import SimCrash, SimDisk
+from tests.sim.interfaces import Pace, SimIoThread, SimJobs
+from tests.sim.loop import Process, ProcessDied, SimLoop
 from tests.storage.store.log import Log, some_command
 from tests.support.rows import HISTORY, Rows, live, manifest_of
 

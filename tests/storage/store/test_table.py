@@ -29,7 +29,7 @@ from neumann.format.table import (
 from neumann.storage.store.cache import BlockCache
 from neumann.storage.store.table_reader import COLD, PeekResult, Reading, Table
 from neumann.storage.store.table_writer import write_runs
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.support.rows import Rows, in_order, pairs, some_rows, sorted_columns
 from tests.support.tables import write_table
 

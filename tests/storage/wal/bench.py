@@ -21,7 +21,7 @@ from neumann.format.node_files import SyncMark
 from neumann.format.special import Marker
 from neumann.storage.wal import Expected, Log, LogFiles, Loss, Recovery, Synced, TwoSlotFile, WriteBatch
 from neumann.storage.wal.recover import refuse
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 
 CLUSTER = b"c" * 16
 TIMELINE = Timeline(1, 0xABCDEF)

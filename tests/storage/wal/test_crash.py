@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from neumann.format.frame import Frame
-from tests.campaigns.sim.disk import SimCrash, SimDisk
+from tests.sim.disk import SimCrash, SimDisk
 from tests.storage.wal.bench import Bench
 
 Step = Callable[[Bench], None]

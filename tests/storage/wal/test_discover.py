@@ -11,7 +11,7 @@ from neumann.format import names
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.storage.wal import Synced
 from neumann.storage.wal.front import read_front
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.storage.wal.bench import TIMELINE, Bench, overwrite, paths, refused, three_segments
 
 

@@ -18,7 +18,7 @@ from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.segment import decode_header as decode_segment_header
 from neumann.storage.wal.front import end_before, read_front
 from neumann.storage.wal.segment import SegmentInfo
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.storage.wal.bench import BASE, CLUSTER, ROOT, TIMELINE, Bench, data_frame
 
 

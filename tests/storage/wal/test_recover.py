@@ -16,7 +16,7 @@ from neumann.format.frame import Frame
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 from neumann.storage.wal import Expected, Log, Synced
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.storage.wal.bench import (
     BASE,
     CLUSTER,

@@ -11,7 +11,7 @@ from neumann.errors import Corrupt, StorageFailed
 from neumann.format.node_files import Vote, decode_vote, encode_vote_slot
 from neumann.format.record import SLOT_BYTES
 from neumann.storage.wal import TwoSlotFile
-from tests.campaigns.sim.disk import SimCrash, SimDisk
+from tests.sim.disk import SimCrash, SimDisk
 
 PATH = "/raft/vote"
 

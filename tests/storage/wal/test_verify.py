@@ -6,7 +6,7 @@ import pytest
 
 from neumann.errors import Corrupt
 from neumann.storage.wal.verify import verify_segment
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.storage.wal.bench import Bench
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from neumann.errors import DiskFull, StorageFailed
 from neumann.storage.wal import Log, LogFiles
-from tests.campaigns.sim.disk import SimDisk
+from tests.sim.disk import SimDisk
 from tests.storage.wal.bench import BASE, CLUSTER, SEGMENT_BYTES, TIMELINE, Bench
 
 

@@ -1,0 +1,56 @@
+"""The fault that cancels a caller at one of its awaits."""
+
+from __future__ import annotations
+
+import asyncio
+import types
+from collections.abc import Coroutine, Generator
+from typing import Any
+
+from tests.sim.checkers.violation import require
+
+
+async def cancel_at(work: Coroutine[Any, Any, object], await_number: int, *, is_late: bool) -> bool:
+    """Run `work` in a task, and cancel it at its nth suspension, counted from 0. False if it ended earlier.
+
+    The cancellation comes at once, or `is_late`: when the awaited result is there but the task has not seen
+    it.
+    """
+    was_cancelled = False
+
+    def cancel(_: object = None) -> None:
+        nonlocal was_cancelled
+        was_cancelled = task.cancel()
+
+    @types.coroutine
+    def stepping() -> Generator[Any, None, None]:
+        count, error = 0, None
+        while True:
+            try:
+                awaited = work.send(None) if error is None else work.throw(error)
+            except StopIteration:
+                return
+            if count == await_number and is_late and awaited is not None:
+                awaited.add_done_callback(cancel)  # runs before the callback that resumes the task
+            elif count == await_number:
+                cancel()
+            count, error = count + 1, None
+            try:
+                yield awaited
+            except BaseException as thrown:
+                error = thrown
+
+    async def run() -> None:
+        await stepping()
+
+    task = asyncio.create_task(run())
+    try:
+        await asyncio.wait([task])
+    finally:
+        task.cancel()
+    if was_cancelled:
+        ended = task.cancelled() or task.exception()
+        require(ended is True, f"a cancellation at await {await_number} ended as {ended!r}")
+    else:
+        task.result()
+    return was_cancelled

@@ -1,0 +1,28 @@
+"""A watcher gets each change of its table once, in the order of the log."""
+
+from __future__ import annotations
+
+from tests.sim.checkers.committed import Committed
+from tests.sim.checkers.violation import require
+
+Seen = tuple[int, str, bytes | None]
+"""(revision, key, value or None for a delete)."""
+
+
+def check_watched(committed: Committed, text: str, table: str, after: int, seen: list[Seen]) -> None:
+    """Compare what a watcher saw, which began behind `after`, with all that the log has up to its last
+    revision. It may lack a part of the last batch."""
+    revisions = [revision for revision, *_ in seen]
+    require(revisions == sorted(revisions), f"{text}: not in order")
+    require(len(seen) == len({one[:2] for one in seen}), f"{text}: a change came twice")
+    last = revisions[-1] if seen else after
+    expected = {
+        (version.revision, key, version.value)
+        for (row_table, key), versions in committed.model.versions.items()
+        if row_table == table
+        for version in versions
+        if after < version.revision <= last
+    }
+    require(expected >= set(seen), f"{text}: saw what the log does not have: {set(seen) - expected}")
+    missing = {one for one in expected - set(seen) if one[0] < last}
+    require(not missing, f"{text}: from {after} to {last} it missed {missing}")

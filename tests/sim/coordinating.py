@@ -1,0 +1,192 @@
+"""Clients that coordinate: they follow changes, let rows expire, and take turns by a lock.
+
+They use the product's own code for that (neumann/client), on a store that sends its requests through the
+simulated network. What they hear goes to checkers/watching.py and checkers/expiry.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, suppress
+from typing import Any
+
+from neumann.client import Extend, Held, Put, Store
+from neumann.client.context import Context
+from neumann.client.lifetime import Lifetime
+from neumann.client.transport import Scanned, Transport
+from neumann.errors import Compacted, ConditionFailed, LockLost
+from neumann.format import command
+from neumann.storage.machine.outcome import index_of
+from tests.sim.cancelling import cancel_at
+from tests.sim.checkers.committed import Committed
+from tests.sim.checkers.expiry import GUARDED
+from tests.sim.checkers.watching import Seen, check_watched
+from tests.sim.clients import AFTER_FAILURE_S, JOURNAL, NOT_READ, TABLE, Client, Setting
+from tests.sim.interfaces import SimEntropy
+
+EXPIRING = "expiring"
+WATCHED = (TABLE, EXPIRING)
+_KEY_COUNT = 6
+_EXPIRES_S_MAX = 3.0
+_INCREMENTS = 5
+_TURN_S = 4.0
+"""How long a worker waits for the lock and works under it."""
+_WAIT_S = 1.0
+_REWIND_MAX = 500
+"""How far back a watcher may start, to reach history from before a node's restart."""
+_AWAITS_MAX = 12
+_LATE_SHARE = 0.5
+
+
+class SimStore(Store):
+    """A Store through any node of the simulation."""
+
+    def __init__(self, setting: Setting) -> None:
+        super().__init__(SimTransport(setting))
+
+
+class SimTransport(Transport):
+    """Each write also puts a row into the journal, which makes it unique."""
+
+    def __init__(self, setting: Setting) -> None:
+        self.context = Context(_TURN_S)
+        self.context.poll_s = _WAIT_S
+        self.context.entropy = SimEntropy(setting.random)
+        self.context.monotonic_s = lambda: asyncio.get_running_loop().time()
+        self._client = Client(setting)
+        self._lifetime = Lifetime()
+
+    def lifetime(self) -> Lifetime:
+        return self._lifetime
+
+    async def commit(self, plain: command.Command, scanned: Scanned | None = None) -> int:
+        assert scanned is None, "tests/campaigns/transactions simulates those"
+        await self.context.await_watches()
+        op, table, key, condition, _, _, value = plain
+        operations = value if op == command.BATCH else [(op, table, key, condition, value)]
+        name, packed = self._client.next_name(), command.pack_value(None)
+        journal: command.Operation = (command.PUT, JOURNAL, name, None, packed)
+        return index_of(*await self._client.commit(name, command.encode_batch([journal, *operations])))
+
+    async def commit_urgently(self, plain: command.Command) -> int:
+        return await self.commit(plain)
+
+    async def read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
+        found: Sequence[Any] | None = await self._client.ask("get", [table, key, stale])
+        return found
+
+    async def request(self, method: str, params: Sequence[Any], wait_s: float = 0.0) -> Any:
+        return await self._client.ask(method, [*params, ""] if method == "watch" else list(params))
+
+    async def feature_level(self) -> int:
+        return command.EXPIRY_LEVEL
+
+    async def close(self) -> None:
+        await self._lifetime.end(self.context.background)
+
+
+class Worker:
+    """Writes rows that expire, and takes turns with the other workers. Sometimes it goes on with a lock that
+    it does not have any more."""
+
+    def __init__(self, setting: Setting, counts: Counter[str]) -> None:
+        self._store = SimStore(setting)
+        self._counts = counts
+        self._random = setting.random
+        self._name = setting.name
+        self._old: Held | None = None
+
+    async def run(self, is_over: Callable[[], bool], think_s: Callable[[], float]) -> None:
+        """Do one thing after the other until then."""
+        while not is_over():
+            (work,) = self._random.choices(
+                (self._take_a_turn, self._be_cancelled, self._let_expire), (2, 1, 7)
+            )
+            try:
+                async with asyncio.timeout(_TURN_S):
+                    await work()
+            except (*NOT_READ, ConditionFailed, LockLost, TimeoutError):
+                await asyncio.sleep(AFTER_FAILURE_S)
+            await asyncio.sleep(self._random.expovariate(1 / think_s()))
+        await self._store.close()
+
+    async def _let_expire(self) -> None:
+        random, key = self._random, f"k{self._random.randrange(_KEY_COUNT)}"
+        seconds = random.uniform(0.01, _EXPIRES_S_MAX)
+        revision = await self._store.put(EXPIRING, key, self._name, expires_in=seconds)
+        match random.randrange(4):
+            case 0:
+                await self._store.put(EXPIRING, key, "stays")
+            case 1:
+                await self._store.batch([Extend(EXPIRING, key, revision, random.uniform(0.01, seconds))])
+            case 2:
+                for _ in range(_INCREMENTS):
+                    await self._store.increment(EXPIRING, "counter", expires_in=seconds)
+
+    async def _be_cancelled(self) -> None:
+        await_number, is_late = self._random.randrange(_AWAITS_MAX), self._random.random() < 0.5
+        self._counts["cancelled turns"] += await cancel_at(self._take_a_turn(), await_number, is_late=is_late)
+
+    async def _take_a_turn(self) -> None:
+        if self._old is not None and self._random.random() < _LATE_SHARE:
+            try:
+                await self._write(self._old)
+            except ConditionFailed:
+                self._counts["late writes"] += 1
+        async with self._store.lock("turn", ttl=1.0) as held:
+            self._old = held
+            self._counts["turns"] += 1
+            await self._write(held)
+            await asyncio.sleep(self._random.uniform(0.0, 1.0))
+            await self._write(held)
+
+    async def _write(self, held: Held) -> None:
+        await self._store.batch([held.check, Put(GUARDED, "row", [held.number, self._name])])
+
+
+class Watcher:
+    """Follows a table through any node, and resumes after each failure."""
+
+    def __init__(self, setting: Setting, counts: Counter[str], committed: Committed) -> None:
+        self._store = SimStore(setting)
+        self._counts = counts
+        self._committed = committed
+        self._random = setting.random
+        self._table = setting.random.choice(WATCHED)
+        self._text = f"{setting.name} watches {self._table}"
+        self._begun = self._since = 0
+        self._seen: list[Seen] = []
+
+    async def run(self, is_over: Callable[[], bool], think_s: Callable[[], float]) -> None:
+        """Watch until then."""
+        watching = asyncio.create_task(self._watch())
+        while not is_over() and not watching.done():
+            await asyncio.sleep(think_s())
+        watching.cancel()
+        with suppress(asyncio.CancelledError):
+            await watching
+        self._check()
+
+    async def _watch(self) -> None:
+        while True:
+            try:
+                if not self._since:
+                    rewind = self._random.choice((0, self._random.randrange(_REWIND_MAX)))
+                    self._begun = self._since = max(1, await self._store.index() - rewind)
+                self._seen = [one for one in self._seen if one[0] <= self._since]  # the rest comes again
+                async with aclosing(self._store.watch(self._table, since=self._since)) as changes:
+                    async for change in changes:
+                        packed = None if change.is_delete else command.pack_value(change.value)
+                        self._seen.append((change.revision, change.key, packed))
+                        self._since = change.since
+            except Compacted:
+                self._check()
+            except NOT_READ:
+                await asyncio.sleep(AFTER_FAILURE_S)
+
+    def _check(self) -> None:
+        check_watched(self._committed, self._text, self._table, self._begun, self._seen)
+        self._counts["watched"] += len(self._seen)
+        self._since, self._seen = 0, []

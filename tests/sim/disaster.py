@@ -1,0 +1,205 @@
+"""A disaster and the way back: all nodes stop, and one is restored from the archive as a new timeline.
+
+The others come back with data of the old timeline, in any order. If they are a majority, they elect a
+leader, which hears that the timeline was left, and ends it. They take no writes (checkers/timelines.py). One
+after the other is made to join again. A node that gave up its state just before has nothing of the old
+timeline, and joins by itself. scenario.py calls this with a whole network; other faults continue until the
+last node has joined again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+from neumann.backup.archive.targets import Target, parse_target
+from neumann.backup.restore import swap
+from neumann.backup.restore.execute import RestoreReport
+from neumann.env.interfaces import Env
+from neumann.errors import NotFound, Unavailable
+from neumann.storage.store.manifests import load_newest
+from tests.sim.checkers.violation import require
+from tests.sim.disk import SimCrash
+from tests.sim.machine import Machine
+from tests.sim.settings import ARCHIVE
+from tests.sim.world import World
+from tests.support.restores import RestoreOptions, plan_restore, restore
+
+STARTED_LIMIT_S = 20.0
+WATCHED_S = 2.0
+APART_S = 1.5
+"""At most so long after the other one a node comes back."""
+_WRONG_TIME_LIMIT_S = 600.0
+_ENDED_SHARE = 0.7
+AGAIN = "run it again"
+"""The remedy that a person follows without thinking."""
+_LATEST_SHARE = 0.6
+_CRASH_SHARE = 0.5
+_OPERATIONS_AHEAD_MAX = 120
+_TYPED_AGAIN_S = 0.05
+
+
+async def strike(world: World, random: Random) -> Machine:
+    """Stop all nodes, restore one, and bring the others back. Returns the one that is still as it was."""
+    for machine in world.machines:
+        machine.is_held = True
+        if machine.is_up:
+            world.crash(machine, random.random() < 0.5)
+    world.check_files()
+    order = random.sample(world.machines, len(world.machines))
+    first, *others = order
+    report = await _restore(world, random, first)
+    base = load_newest(first.disk, first.paths.store)
+    assert base is not None
+    world.restored(report.restored.reached_index, base.history.base)
+    world.note("restored", first.name, report.restored.timeline, report.restored.reached_index)
+    stale = [machine for machine in others if _has_vote(machine)]
+    require(bool(stale), "a majority gave its state up")
+    for machine in stale:
+        machine.is_stale = True
+    await world.start(first)
+    first.is_held = False
+    await world.until(lambda: world.leader() is not None, STARTED_LIMIT_S, "the restored node leads")
+    for machine in others:
+        await asyncio.sleep(random.uniform(0.0, APART_S))
+        machine.is_held = False
+    if len(stale) == len(others) and random.random() < _ENDED_SHARE:
+        await world.until(lambda: all(map(_has_ended, stale)), STARTED_LIMIT_S, "the old timeline ends")
+        world.note("ended")
+    await asyncio.sleep(random.uniform(0.0, WATCHED_S))
+    for machine in stale[:-1]:
+        await rejoin(world, machine)
+    return stale[-1]
+
+
+def _has_true_time(world: World) -> bool:
+    leader = world.leader()
+    return leader is not None and leader.log_time.last_ns <= leader.env.clock.wall_ns()
+
+
+async def restore_apart(world: World, random: Random) -> None:
+    """Restore one node that the others can't reach, while they run on. When they meet, its timeline ends, and
+    it joins again. No client talks to it meanwhile."""
+    apart = random.choice(world.machines)
+    ways = world.network.isolate(apart.name, [machine.name for machine in world.machines])
+    apart.is_held = apart.is_stale = apart.is_apart = True
+    world.crash(apart, random.random() < 0.5)
+    await world.until(lambda: world.leader() is not None, STARTED_LIMIT_S, "the others go on")
+    # While log time waits for the true time, and at an election, the others seem to stand still.
+    await world.until(lambda: _has_true_time(world), _WRONG_TIME_LIMIT_S, "the clocks have reached log time")
+    await asyncio.sleep(APART_S + WATCHED_S)
+    await _restore(world, random, apart)
+    await world.start(apart)
+    apart.is_held = False
+    process, node = world.leading().running
+    await process.call(node.snapshot(STARTED_LIMIT_S))
+    await asyncio.sleep(random.uniform(0.0, WATCHED_S))
+    for way in ways:
+        world.network.mend(*way)
+    await world.until(lambda: _has_ended(apart), 2 * STARTED_LIMIT_S, "the restored timeline ends")
+    apart.is_apart = False
+    world.note("restored apart", apart.name)
+    await rejoin(world, apart)
+
+
+def _has_ended(machine: Machine) -> bool:
+    """Whether the timeline of the node there has ended, and it knows."""
+    replica = machine.node.replica if machine.node is not None else None
+    return replica is not None and replica.state.ended is not None
+
+
+def _has_vote(machine: Machine) -> bool:
+    """Whether its next start finds a vote. By then, a rejoin that has begun is finished, answered or not."""
+    disk = machine.disk.fork()
+    swap.finish_or_undo(disk, machine.paths.root)
+    return disk.exists(machine.paths.vote)
+
+
+async def rejoin(world: World, machine: Machine) -> None:
+    """Run `neumann-admin rejoin` on a stopped node, and start it: it joins without state."""
+    machine.is_held = True
+    if machine.is_up:
+        world.crash(machine, loses_power=False)
+    if machine.is_stale:
+        machine.set_peers(world.machines)
+    while not world.set_aside(machine):
+        await asyncio.sleep(_TYPED_AGAIN_S)
+    machine.is_held = False
+
+
+async def _restore(world: World, random: Random, machine: Machine) -> RestoreReport:
+    """Run wal-replay on this machine. Repeat it after each crash, and when it asks for that: it may first
+    have finished a swap that a crash interrupted, which was not the requested restore."""
+    target = _target(world, random)
+    world.note("restore", machine.name, target.text)
+    machine.set_peers(world.machines)  # the line that a restore prints if members were replaced
+    config = machine.config
+    options = RestoreOptions(
+        target,
+        config.node.data_dir,
+        config.node.id,
+        machine.address,
+        peers={peer: at for peer, at in config.node.peers.items() if peer != machine.name},
+        wal_dir=ARCHIVE,
+        block_bytes=config.store.block_bytes,
+        segment_bytes=config.wal.segment_bytes_max,
+    )
+    archived_at_first = world.archive.last.index
+    while True:
+        process = machine.power_on()
+        env = machine.env(process)
+        if random.random() < _CRASH_SHARE:
+            world.fault("crash ahead", machine.name)
+            machine.crash_at_operation(random.randrange(_OPERATIONS_AHEAD_MAX))
+
+        archived = world.archive.last.index  # a running cluster archives more meanwhile
+        try:
+            report = await process.call(_replay(env, options))
+        except SimCrash:
+            process.kill()
+            continue
+        except Unavailable as error:
+            if error.remedy != AGAIN:
+                raise
+            world.note("restore again", machine.name, error)
+            machine.exit()
+            continue
+        except NotFound as error:  # of `latest`, if nothing was archived yet
+            require(not world.archive.last.index, f"the archive has a log, and the restore says {error}")
+            world.note("restore the snapshot alone", machine.name, error)
+            options = options.replace(target=parse_target(until_index=_snapshot_index(error)))
+            machine.exit()
+            continue
+        machine.exit()
+        machine.disk.heal()
+        # `already`: an attempt that crashed made the result. The plan's notes name what was archived since.
+        _check(options.request.target, report, archived_at_first if report.already else archived)
+        return report
+
+
+def _snapshot_index(error: NotFound) -> int:
+    """The index of the state that the remedy names."""
+    index = error.detail["snapshot_index"]
+    assert isinstance(index, int)
+    return index
+
+
+async def _replay(env: Env, options: RestoreOptions) -> RestoreReport:
+    return await restore(env, plan_restore(env, options))
+
+
+def _target(world: World, random: Random) -> Target:
+    """The end of the archive, or some entry in it."""
+    last = world.archive.last.index
+    if random.random() < _LATEST_SHARE or not last:
+        return parse_target(until="latest")
+    return parse_target(until_index=random.randrange(last // 2, last + 1))
+
+
+def _check(target: Target, report: RestoreReport, archived: int) -> None:
+    """Latest must have everything that was archived before; a target index must be reached exactly."""
+    index = report.restored.reached_index
+    if target.index:
+        require(index == target.index, f"asked for {target.text}, restored to {index}")
+    else:
+        require(index >= archived, f"restored to {index}, and the archive ended at {archived}")

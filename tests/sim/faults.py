@@ -1,0 +1,362 @@
+"""The faults of a run. Each kind is a coroutine that breaks something until the world is calm, and repairs
+it.
+
+A kind leaves nothing broken: networks are whole, disks fast and not full. The kinds know nothing of each
+other, and `trouble` runs a mix of them at once. The world starts machines that are down (keeping.py), as a
+service manager and an operator do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from itertools import permutations
+from random import Random
+from typing import Any
+
+from tests.sim.machine import Machine
+from tests.sim.net import Weather
+from tests.sim.rot import rot as flip_a_bit
+from tests.sim.world import World
+
+CLOCK_STEP, CLOCK_DRIFT = "clock step", "clock drift"
+CLOCK_FAULTS = (CLOCK_STEP, CLOCK_DRIFT)
+
+Fault = Callable[[World, Random], Coroutine[Any, Any, None]]
+
+_RESERVE_BYTES = 512 * 1024
+_ALL_AT_ONCE_SHARE = 0.25
+_POWER_LOSS_SHARE = 0.8
+_IN_THE_MIDDLE_SHARE = 0.5
+_OPERATIONS_AHEAD_MAX = 40
+_REST_FACTORS = {1: 0.4, 2: 0.6, 3: 0.8}
+"""The more kinds run at once, the slower each of them is: a cluster that never has a leader proves little."""
+_RARE_SHARE = 0.2
+_RESET_SHARE, _KILL_SHARE = 0.4, 0.15
+_FILES_TO_FAIL = ("", "/raft/wal", "/raft/vote", "/raft/sync", "/store", "/snapshots")
+
+
+async def crash(world: World, random: Random) -> None:
+    """Machines lose power, alone or all at once, at any change of their disks; or their process is killed."""
+    while not world.is_calm:
+        await world.rest(random.uniform(0.05, 0.8))
+        everybody = random.random() < _ALL_AT_ONCE_SHARE
+        loses_power = everybody or random.random() < _POWER_LOSS_SHARE
+        in_the_middle = loses_power and random.random() < _IN_THE_MIDDLE_SHARE
+        for machine in list(world.machines) if everybody else [random.choice(world.machines)]:
+            if not machine.is_up:
+                continue
+            if in_the_middle:
+                world.fault("crash ahead", machine.name)
+                machine.crash_at_operation(random.randrange(_OPERATIONS_AHEAD_MAX))
+            else:
+                world.crash(machine, loses_power)
+
+
+async def partition(world: World, random: Random) -> None:
+    """Groups of machines can't reach each other."""
+
+    def ways() -> list[tuple[str, str]]:
+        side = {machine.name: random.randrange(3) for machine in world.machines}
+        return [(a, b) for a, b in permutations(sorted(side), 2) if side[a] != side[b]]
+
+    await _cut_again_and_again(world, random, "partition", ways)
+
+
+async def one_way(world: World, random: Random) -> None:
+    """Connections carry in one direction only."""
+    all_ways = list(permutations(_names(world), 2))
+    await _cut_again_and_again(
+        world, random, "one-way", lambda: random.sample(all_ways, random.randrange(1, len(all_ways)))
+    )
+
+
+async def partial(world: World, random: Random) -> None:
+    """Any graph: two machines don't reach each other, while a third reaches both."""
+    pairs = [(a, b) for a, b in permutations(_names(world), 2) if a < b]
+
+    def ways() -> list[tuple[str, str]]:
+        return [
+            way for a, b in random.sample(pairs, random.randrange(1, len(pairs))) for way in ((a, b), (b, a))
+        ]
+
+    await _cut_again_and_again(world, random, "partial", ways)
+
+
+async def _cut_again_and_again(
+    world: World, random: Random, kind: str, ways: Callable[[], list[tuple[str, str]]]
+) -> None:
+    while not world.is_calm:
+        await world.rest(random.uniform(0.1, 1.5))
+        cuts = ways()
+        if not cuts:
+            continue
+        world.fault(kind, *cuts)
+        for way in cuts:
+            world.network.cut(*way)
+        await world.rest(random.uniform(0.1, 2.5))
+        for way in cuts:
+            world.network.mend(*way)
+        world.note("mended", kind)
+
+
+async def firewall(world: World, random: Random) -> None:
+    """Some machines cannot dial others, which can still dial them."""
+    all_ways = list(permutations(_names(world), 2))
+    while not world.is_calm:
+        await world.rest(random.uniform(0.1, 1.0))
+        ways = random.sample(all_ways, random.randrange(1, len(all_ways)))
+        world.fault("firewall", *ways)
+        world.network.firewalls.update(ways)
+        await world.rest(random.uniform(0.1, 2.5))
+        world.network.firewalls.clear()
+
+
+async def stale_names(world: World, random: Random) -> None:
+    """All connections are opened again while names lead to other nodes, as when containers swap addresses."""
+    addresses = [machine.address for machine in world.machines]
+    while not world.is_calm:
+        await world.rest(random.uniform(0.5, 3.0))
+        targets = random.sample(addresses, len(addresses))
+        stale = {name: target for name, target in zip(addresses, targets, strict=True) if name != target}
+        world.fault("stale names", *stale.items())
+        world.network.stale_names.update(stale)
+        for address in addresses:
+            world.network.reset(address)
+        await world.rest(random.uniform(0.1, 2.0))
+        world.network.stale_names.clear()
+
+
+async def weather(world: World, random: Random) -> None:
+    """Messages get lost, duplicated, delayed and overtaken."""
+    while not world.is_calm:
+        world.network.weather = Weather(
+            delay_max_s=random.choice((0.001, 0.01, 0.05)),
+            loss=random.choice((0.0, 0.02, 0.1, 0.3)),
+            duplication=random.choice((0.0, 0.02, 0.2)),
+            reorder=True,
+        )
+        world.fault("weather", world.network.weather)
+        await world.rest(random.uniform(0.2, 3.0))
+        if random.random() < 0.3:
+            world.network.weather = Weather()
+            await world.rest(random.uniform(0.1, 0.5))
+    world.network.weather = Weather()
+
+
+async def reset(world: World, random: Random) -> None:
+    """The connections of a live process are closed, most often the leader's. Sometimes it is killed."""
+    while not world.is_calm:
+        await world.rest(random.uniform(0.02, 0.6))
+        victim = _victim(world, random, leader_share=0.7)
+        if victim.is_up and random.random() < _KILL_SHARE:
+            world.crash(victim, loses_power=False)
+        else:
+            world.fault("reset", victim.name)
+            world.network.reset(victim.address)
+
+
+async def slow_disk(world: World, random: Random) -> None:
+    """Disks and helpers are slow, some of them for longer than an election timeout."""
+    while not world.is_calm:
+        for machine in world.machines:
+            slowness = random.choice((1, 1, 10, 50, 300))
+            if slowness > 1:
+                world.fault("slow disk", machine.name, slowness)
+            machine.pace.slowness = slowness
+        await world.rest(random.uniform(0.3, 3.0))
+    for machine in world.machines:
+        machine.pace.slowness = 1
+
+
+async def stall(world: World, random: Random) -> None:
+    """Processes stop for a while, a leader first, and continue as if nothing had happened.
+
+    Half of them reach their clients again before their peers. Then only a confirmed read tells them that
+    somebody else leads.
+    """
+    while not world.is_calm:
+        await world.rest(random.uniform(0.05, 0.8))
+        victim = _victim(world, random, leader_share=0.6)
+        process = victim.process
+        if process is None or not process.is_alive:
+            continue
+        world.fault("stall", victim.name)
+        process.stall()
+        is_cut = random.random() < 0.5
+        ways = [
+            way
+            for name in (_names(world) if is_cut else ())
+            for way in ((victim.name, name), (name, victim.name))
+        ]
+        for way in ways:
+            world.network.cut(*way)
+        await world.rest(random.uniform(0.1, 2.0))
+        process.resume()
+        world.note("resume", victim.name)
+        await world.rest(random.uniform(0.0, 0.5))
+        for way in ways:
+            world.network.mend(*way)
+
+
+async def failed_sync(world: World, random: Random) -> None:
+    """An fsync fails, and loses what it was to write. The node must stop (R9)."""
+    while not world.is_calm:
+        await world.rest(random.uniform(0.2, 1.5))
+        victim = _victim(world, random, leader_share=0.4)
+        if victim.is_up:
+            part = random.choice(_FILES_TO_FAIL)
+            world.fault("failed sync", victim.name, part)
+            victim.disk.fail_sync(part)
+    for machine in world.machines:
+        machine.disk.heal()
+    world.reboot_read_only()
+
+
+async def full_disk(world: World, random: Random) -> None:
+    """The disk of one machine, or of several, has little or no room for a while."""
+    while not world.is_calm:
+        await world.rest(random.uniform(0.2, 1.5))
+        count = len(world.machines)
+        victims = random.sample(world.machines, min(count, random.choice((1, 1, 2, count))))
+        for machine in victims:
+            left = random.choice((0, 100, 4 * 1024, 30 * 1024, 200 * 1024))
+            world.fault("full disk", machine.name, left)
+            machine.is_full = True
+            machine.disk.capacity_bytes = machine.disk.used_bytes() + left
+        await world.rest(random.uniform(0.2, 2.0))
+        for machine in victims:
+            machine.disk.heal()
+            machine.is_full = False
+            world.note("room again", machine.name)
+
+
+async def low_disk(world: World, random: Random) -> None:
+    """Disks fill to about their reserve, so that nodes free space while they refuse writes."""
+    usual_bytes = world.machines[0].config.store.disk_free_bytes_min
+    while not world.is_calm:
+        await world.rest(random.uniform(0.5, 2.0))
+        count = len(world.machines)
+        victims = random.sample(world.machines, min(count, random.choice((1, 2, count, count))))
+        set_reserve(world, _RESERVE_BYTES)
+        for machine in victims:
+            left = int(_RESERVE_BYTES * random.choice((0.4, 0.7, 0.95, 1.05)))
+            world.fault("low disk", machine.name, left)
+            machine.is_full = True
+            machine.disk.capacity_bytes = machine.disk.used_bytes() + left
+        await world.rest(random.uniform(1.5, 5.0))
+        set_reserve(world, usual_bytes)
+        for machine in victims:
+            machine.disk.heal()
+            machine.is_full = False
+
+
+def set_reserve(world: World, free_bytes_min: int) -> None:
+    """Change `disk_free_bytes_min` on every machine, and reload those that are up."""
+    for machine in world.machines:
+        store = replace(machine.config.store, disk_free_bytes_min=free_bytes_min)
+        machine.config = replace(machine.config, store=store)
+        if machine.node is not None:
+            process, node = machine.running
+            process.run(node.take_config, machine.config)
+
+
+async def clock(world: World, random: Random) -> None:
+    """Wall clocks jump, and run too fast or too slow."""
+    while not world.is_calm:
+        await world.rest(random.uniform(0.1, 1.5))
+        machine = random.choice(world.machines)
+        if random.random() < 0.5:
+            step_ns = round(random.choice((-1, 1)) * 10 ** random.uniform(6, 10.5))
+            world.fault(CLOCK_STEP, machine.name, step_ns)
+            machine.clock.skew_ns += step_ns
+        else:
+            rate = random.choice((0.5, 0.9, 1.0, 1.1, 2.0))
+            world.fault(CLOCK_DRIFT, machine.name, rate)
+            machine.clock.drift(rate)
+    for machine in world.machines:
+        machine.clock.set_right()
+
+
+async def wipe(world: World, random: Random) -> None:
+    """An empty disk replaces one. R1: never a second time before the first machine has everything again."""
+    while not world.is_calm:
+        await world.rest(random.uniform(0.5, 1.5))
+        if not world.has_spare():
+            continue
+        victim = _victim(world, random, leader_share=0.4)
+        world.fault("wipe", victim.name)
+        world.wipe(victim)
+
+
+async def rot(world: World, random: Random) -> None:
+    """Bits rot on one machine only, once all others have what is committed (R8)."""
+    victim = random.choice(world.machines)
+    while not world.is_calm:
+        await world.rest(random.uniform(0.2, 1.5))
+        if not (victim.has_rotted or world.has_spare()):
+            continue
+        path = flip_a_bit(victim, random, leads=world.leader() in (None, world.replica(victim)))
+        if path:
+            world.fault("rot", victim.name, path)
+
+
+KINDS: dict[str, Fault] = {
+    "crash": crash,
+    "partition": partition,
+    "one-way": one_way,
+    "partial": partial,
+    "weather": weather,
+    "slow-disk": slow_disk,
+    "stall": stall,
+    "failed-sync": failed_sync,
+    "full-disk": full_disk,
+    "low-disk": low_disk,
+    "clock": clock,
+    "wipe": wipe,
+    "rot": rot,
+    "reset": reset,
+    "firewall": firewall,
+    "stale-names": stale_names,
+}
+"""The kinds by name, as `scripts/campaign sim --kinds` takes them."""
+_DIALLING = ("firewall", "stale-names")
+RARE = ("wipe",)
+"""A cluster needs so long to recover from these kinds that others must fill the time."""
+
+
+def draw(random: Random) -> tuple[str, ...]:
+    """The kinds of one seed: mostly a few, sometimes one alone or all together."""
+    often = [kind for kind in KINDS if kind not in (*RARE, *_DIALLING, "reset", "low-disk")]
+    count = random.choice((1, 2, 2, 3, 3, 4, 5, len(often)))
+    chosen = set(random.sample(often, count))
+    chosen.update(kind for kind in RARE if random.random() < _RARE_SHARE)
+    if random.random() < _RESET_SHARE:
+        chosen.add("reset")
+    chosen.update(kind for kind in _DIALLING if random.random() < _RARE_SHARE or count == len(often))
+    if random.random() < _RARE_SHARE or count == len(often):
+        chosen.add("low-disk")
+    return tuple(kind for kind in KINDS if kind in chosen)
+
+
+async def trouble(world: World, kinds: tuple[str, ...]) -> None:
+    """Run all of these kinds at once, until the world is calm."""
+    world.rest_factor = _REST_FACTORS.get(len(kinds), len(kinds) / 3)
+    async with asyncio.TaskGroup() as group:
+        for kind in kinds:
+            group.create_task(KINDS[kind](world, world.random(f"faults/{kind}")))
+
+
+def _names(world: World) -> list[str]:
+    return sorted(machine.name for machine in world.machines)
+
+
+def _victim(world: World, random: Random, leader_share: float) -> Machine:
+    """Any machine, but most often the leader's."""
+    leader = world.leader()
+    leading = leader.identity.node_id if leader is not None else ""
+    victim = random.choice(world.machines)
+    if random.random() < leader_share:
+        victim = next((m for m in world.machines if m.name == leading), victim)
+    return victim

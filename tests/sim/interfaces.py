@@ -1,0 +1,367 @@
+"""The other simulated doors of one process: clock, randomness, lanes, jobs, commands.
+
+Nothing here blocks, and nothing takes effect early. The work of a lane or a helper runs when its virtual
+delay is over, so a crash before that moment finds an untouched disk. If the power fails during such work, the
+disk itself raises `SimCrash`. It passes through here and kills the process, so nobody ever gets the result of
+that work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import posixpath
+import shlex
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+import msgpack
+
+from neumann.backends.directory import DirectoryBackend
+from neumann.backup.archive.push import push
+from neumann.env.files import read_file, write_new
+from neumann.env.interfaces import CommandEnd, Disk, DoneCallback, FileStat, ReadableFile
+from neumann.env.worker import function_of
+from neumann.errors import NeumannError, StorageFailed
+from neumann.format.rpc import error_from_wire, error_to_wire
+from tests.sim.disk import SimDisk
+from tests.sim.loop import Process, SimLoop
+
+EPOCH_NS = 1_700_000_000_000_000_000
+"""The time on a right wall clock when a run begins."""
+
+_SYNC_STEP_S = 0.5
+_Work = tuple[Callable[[], Any], DoneCallback]
+
+
+@dataclass(slots=True)
+class Pace:
+    """How long a machine's disk and helper take; `slowness` multiplies it. With `has_fast_disk`, short
+    work runs on the event loop and takes no time, unless the disk is slowed. Each sync adds `sync_s`."""
+
+    slowness: int = 1
+    has_fast_disk: bool = False
+    sync_s: float = 0.0
+
+    def lane_s(self, random: Random) -> float:
+        """The time for one piece of lane work."""
+        return self.slowness * random.uniform(0.000_1, 0.002)
+
+    def job_s(self, random: Random) -> float:
+        """The time for one job of the helper process, which syncs a file and its directory."""
+        return self.slowness * random.uniform(0.002, 0.05) + 2 * self.sync_s
+
+
+class SimClock:
+    """See env.interfaces.Clock. `skew_ns` makes its wall clock wrong; `drift` changes its rate."""
+
+    def __init__(self, loop: SimLoop, skew_ns: int = 0) -> None:
+        self.skew_ns = skew_ns
+        self.slept_ns = 0
+        self._rate = 1.0
+        self._loop = loop
+        self._since_s = self._began_s = loop.time()
+        self._offset_max_ns = [0]
+
+    def count_from(self, began_s: float) -> None:
+        """Show the time of a clock that was created at this time of the loop."""
+        self._began_s = began_s
+
+    def true_ns(self) -> int:
+        """What a right clock shows."""
+        return EPOCH_NS + round((self._loop.time() - self._began_s) * 1e9)
+
+    def wall_ns(self) -> int:
+        elapsed_s = self._loop.time() - self._began_s
+        drifted_s = (self._loop.time() - self._since_s) * (self._rate - 1.0)
+        wall_ns = EPOCH_NS + self.skew_ns + round((elapsed_s + drifted_s) * 1e9)
+        self._offset_max_ns[0] = max(self._offset_max_ns[0], wall_ns - self.monotonic_ns())
+        return wall_ns
+
+    def watch_offset(self) -> Callable[[], int]:
+        """The largest difference between a reading of the wall clock and the loop's time, from now until the
+        next call."""
+        largest = self._offset_max_ns = [0]
+        self.wall_ns()
+        return lambda: largest[0]
+
+    def monotonic_ns(self) -> int:
+        return round(self._loop.time() * 1e9)
+
+    def elapsed_ns(self) -> int:
+        return self.monotonic_ns() + self.slept_ns
+
+    def drift(self, rate: float) -> None:
+        """From now on, the wall clock advances by `rate` seconds a second."""
+        now_s = self._loop.time()
+        self.skew_ns += round((now_s - self._since_s) * (self._rate - 1.0) * 1e9)
+        self._since_s, self._rate = now_s, rate
+
+    def set_right(self) -> None:
+        """Show the right time from now on, as a time service ensures in the end."""
+        self.drift(1.0)
+        self.skew_ns = 0
+
+
+class SimEntropy:
+    """See env.interfaces.Entropy. Everything comes from the seed."""
+
+    def __init__(self, random: Random) -> None:
+        self._random = random
+
+    def token(self, length: int) -> bytes:
+        return self._random.randbytes(length)
+
+    def randrange(self, stop: int) -> int:
+        return self._random.randrange(stop)
+
+
+class SimIoThread:
+    """See env.interfaces.IoThread. Each piece of work runs at the end of its delay, one after the other.
+    Its result then waits for the time of its syncs on `disk`."""
+
+    def __init__(self, process: Process, pace: Pace, random: Random, disk: SimDisk | None = None) -> None:
+        self._disk = disk
+        self._outcome: tuple[Any, Exception | None] | None = None
+        self._process = process
+        self._loop = process.loop
+        self._pace = pace
+        self._random = random
+        self._queue: deque[_Work] = deque()
+        self._is_closed = False
+
+    def submit(self, work: Callable[[], Any], done: DoneCallback) -> None:
+        assert not self._is_closed, "work for a closed lane"
+        self._queue.append((work, done))
+        if len(self._queue) == 1:
+            self._begin()
+
+    @property
+    def can_run_inline(self) -> bool:
+        return self._pace.has_fast_disk and self._pace.slowness == 1 and not self._queue
+
+    def run_inline(self, work: Callable[..., Any], *arguments: object) -> Any:
+        assert self.can_run_inline and not self._is_closed
+        return work(*arguments)
+
+    def submit_short(self, work: Callable[[], Any], done: DoneCallback) -> None:
+        if self.can_run_inline:
+            assert not self._is_closed, "work for a closed lane"
+            self._queue.append((work, done))
+            self._finish()
+        else:
+            self.submit(work, done)
+
+    async def run(self, work: Callable[[], Any]) -> Any:
+        future = self._loop.create_future()
+
+        def done(result: Any, error: BaseException | None) -> None:
+            if future.cancelled():
+                return
+            if error is not None:
+                future.set_exception(error)
+            else:
+                future.set_result(result)
+
+        self.submit(work, done)
+        return await future
+
+    def close(self) -> None:
+        self._is_closed = True
+        while self._queue:
+            self._finish()
+
+    def _begin(self) -> None:
+        self._loop.call_later(self._pace.lane_s(self._random), self._end, context=self._process.context())
+
+    def _end(self) -> None:
+        if self._queue and self._disk is not None and self._pace.sync_s and self._outcome is None:
+            before = self._disk.syncs_begun
+            self._outcome = self._work()
+            self._await_syncs(self._disk.syncs_begun - before, 0.0)
+            return
+        if self._queue:
+            self._finish()
+        if self._queue:
+            self._begin()
+
+    def _await_syncs(self, count: int, waited_s: float) -> None:
+        """Wait in steps, so that a long sync ends soon after the disk has become fast again."""
+        left_s, context = count * self._pace.sync_s - waited_s, self._process.context()
+        if left_s > _SYNC_STEP_S:
+            self._loop.call_later(
+                _SYNC_STEP_S, self._await_syncs, count, waited_s + _SYNC_STEP_S, context=context
+            )
+        else:
+            self._loop.call_later(max(0.0, left_s), self._end, context=context)
+
+    def _work(self) -> tuple[Any, Exception | None]:
+        work, _ = self._queue[0]
+        try:
+            return work(), None
+        except Exception as error:
+            return None, error
+
+    def _finish(self) -> None:
+        result, error = self._outcome or self._work()
+        self._outcome = None
+        _, done = self._queue.popleft()
+        self._loop.call_soon(done, result, error, context=self._process.context())
+
+
+class SimJobs:
+    """See env.interfaces.Jobs. The helper's function runs on the node's own disk, one job at a time."""
+
+    def __init__(self, loop: SimLoop, disk: Disk, pace: Pace, random: Random) -> None:
+        self._loop = loop
+        self._disk = disk
+        self._pace = pace
+        self._random = random
+        self._turn = asyncio.Lock()
+
+    async def run(
+        self, function: str, params: Mapping[str, object], *, is_idle: bool = False
+    ) -> dict[str, Any]:
+        request = msgpack.packb(params, use_bin_type=True)
+        async with self._turn:
+            await asyncio.sleep(self._pace.job_s(self._random))
+            answer = msgpack.packb(self._work(function, request), use_bin_type=True)
+        failure, result = msgpack.unpackb(answer, use_list=False, strict_map_key=False)
+        if failure is not None:
+            raise error_from_wire(failure)
+        return dict(result)
+
+    async def close(self) -> None:
+        """Nothing is left to end: the jobs die with the process."""
+
+    def _work(self, function: str, request: bytes) -> tuple[object, object]:
+        """Does what env/worker.py does, except that a bug fails the simulation."""
+        params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
+        try:
+            return None, function_of(function)(self._disk, params)
+        except NeumannError as error:
+            return error_to_wire(error), None
+        except OSError as error:
+            return error_to_wire(StorageFailed(f"{function}: {error}")), None
+
+
+class Mounts:
+    """The node's disk and the shared one as one env.interfaces.Files: `shared_root` is on the latter."""
+
+    def __init__(self, disk: Disk, shared: Disk, shared_root: str) -> None:
+        self._disk = disk
+        self._shared = shared
+        self._shared_root = shared_root
+
+    def of(self, path: str) -> Disk:
+        """The disk on which this path is."""
+        return self._shared if path.startswith(self._shared_root) else self._disk
+
+    def open(self, path: str) -> ReadableFile:
+        return self.of(path).open(path)
+
+    def exists(self, path: str) -> bool:
+        return self.of(path).exists(path)
+
+    def stat(self, path: str) -> FileStat:
+        return self.of(path).stat(path)
+
+    def list(self, path: str) -> list[str]:
+        return self.of(path).list(path)
+
+    def read_link(self, path: str) -> str:
+        return self.of(path).read_link(path)
+
+
+class SimCommands:
+    """`run_command`: a shell that knows cp, cmp, wal-push, test [!] -f, true and false, joined by &&.
+
+    Paths below `shared_root` are on the shared disk, like a mounted archive; all others are on the node's.
+    """
+
+    def __init__(
+        self, loop: SimLoop, disk: Disk, shared: Disk, shared_root: str, pace: Pace, random: Random
+    ) -> None:
+        self._loop = loop
+        self._disk = disk
+        self._shared = shared
+        self._shared_root = shared_root
+        self._pace = pace
+        self._random = random
+        self._under_way = Counter[str]()
+
+    def targets(self, path: str) -> list[str]:
+        """The files that a running `cp` of this file is about to write."""
+        copies = [shlex.split(command) for command in +self._under_way if command.startswith("cp ")]
+        return [target for _, source, target in copies if source == path]
+
+    def replaces(self, path: str) -> bool:
+        """Whether a running `cp` of this file is about to replace an existing one."""
+        return any(map(self._shared.exists, self.targets(path)))
+
+    async def __call__(self, command: str, directory: str, timeout_s: float) -> CommandEnd:
+        self._under_way[command] += 1
+        try:
+            return await self._run(command, directory, timeout_s)
+        finally:
+            self._under_way[command] -= 1
+
+    async def _run(self, command: str, directory: str, timeout_s: float) -> CommandEnd:
+        delay_s = self._pace.job_s(self._random)
+        if delay_s > timeout_s:
+            await asyncio.sleep(timeout_s)
+            return CommandEnd("timeout", -1, f"no end within {timeout_s:g} s; killed")
+        await asyncio.sleep(delay_s)
+        for step in command.split("&&"):
+            status, stderr = self._execute(shlex.split(step), directory)
+            if status:
+                reason = "not_found" if status == 127 else "exit"
+                return CommandEnd(reason, status, stderr)
+        return CommandEnd("ok", 0, "")
+
+    def _execute(self, words: list[str], directory: str) -> tuple[int, str]:
+        def locate(name: str) -> tuple[Disk, str]:
+            path = posixpath.join(directory, name)
+            return (self._shared if path.startswith(self._shared_root) else self._disk), path
+
+        match words:
+            case ["true"]:
+                return 0, ""
+            case ["false"]:
+                return 1, ""
+            case ["test", "-f", name]:
+                disk, path = locate(name)
+                return int(not disk.exists(path)), ""
+            case ["test", "!", "-f", name]:
+                disk, path = locate(name)
+                return int(disk.exists(path)), ""
+            case ["cp", source, target]:
+                return _copy(locate(source), locate(target))
+            case ["cmp", "-s", one, other]:
+                return int(read_file(*locate(one)) != read_file(*locate(other))), ""
+            case ["neumann-admin", "wal-push", path, target]:
+                return self._push(locate(path), locate(target))
+        return 127, f"{words[0]}: not found"
+
+    def _push(self, source: tuple[Disk, str], target: tuple[Disk, str]) -> tuple[int, str]:
+        """Does what cli/push.py does."""
+        try:
+            push(*source, DirectoryBackend(*target, self._random.randbytes(8)))
+        except NeumannError as error:
+            return error.exit_code, str(error)
+        return 0, ""
+
+
+def _copy(source: tuple[Disk, str], target: tuple[Disk, str]) -> tuple[int, str]:
+    """Copies as cp does: it overwrites, and syncs nothing."""
+    disk, path = target
+    try:
+        data = read_file(*source)
+        if disk.exists(path):
+            disk.unlink(path)
+        write_new(disk, path, data)
+    except OSError as error:
+        return 1, f"cp: {error}"
+    return 0, ""

@@ -1,0 +1,67 @@
+"""Full merges in the simulations: a policy scaled to their tiny stores, and the promise of `compact`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from random import Random
+from typing import Any
+from unittest import mock
+
+from neumann.backup.restore import adopt
+from neumann.format.limits import AUTOMATIC_LEVEL_MAX, FULL_MERGE_LEVEL
+from neumann.node.replica import full_merge
+from neumann.storage.store.store import LsmTree
+from tests.sim.checkers.violation import require
+from tests.sim.machine import Machine
+
+EVENTS = ("merges ordered", "upgrades")
+_TIMEOUT_S = 5.0
+
+
+@contextmanager
+def scaled_down(random: Random, counts: Counter[str]) -> Iterator[None]:
+    """Half of the stores begin at level 3, as those of release 0.7.0 do. Any policy must be safe, so some
+    seeds merge far more eagerly than the product."""
+    level = random.choice((AUTOMATIC_LEVEL_MAX, FULL_MERGE_LEVEL))
+    order = full_merge.FullMerges.order
+
+    def counted(merges: full_merge.FullMerges) -> int:
+        counts["merges ordered"] += 1
+        return order(merges)
+
+    with (
+        mock.patch.multiple(full_merge, DEAD_BYTES_MIN=128, DEAD_SHARE_MIN=random.choice((0.1, 0.5))),
+        mock.patch.object(full_merge.FullMerges, "order", counted),
+        mock.patch.object(adopt, "initial_level", lambda peer_levels: level),
+    ):
+        yield
+
+
+async def compact(machine: Machine, *, upgrade: bool) -> dict[str, Any]:
+    """Request a full merge on that machine, and check its files if it leads. The reply gains `upgraded`."""
+    process, node = machine.running
+    replica = node.host.running_replica()
+    index, level, term = replica.state.applied.index, replica.state.feature_level, replica.raft.term
+    reply: dict[str, Any] = await process.call(
+        node.admin.run("compact", upgrade=upgrade, timeout_s=_TIMEOUT_S)
+    )
+    require(reply["feature_level"] == FULL_MERGE_LEVEL, f"compact has succeeded with {reply}")
+    is_readable = machine.is_up and machine.node is node and not machine.has_rotted
+    if is_readable and replica.leads and replica.raft.term == term:
+        check_no_dead_rows(replica.store, index)
+    return reply | {"upgraded": level < FULL_MERGE_LEVEL}
+
+
+def check_no_dead_rows(store: LsmTree, index: int) -> None:
+    """No table file may have a version that was replaced or deleted at or before that index."""
+    require(store.manifest.point.index >= index, f"the entries up to {index} are not flushed")
+    replaced: set[str] = set()
+    for table in store.tables:
+        for rows in table.chunks():
+            dead = replaced.intersection(rows.keys)
+            require(not dead, f"{table.path} has versions of {sorted(dead)} that were dead at index {index}")
+            replaced.update(
+                key for key, revision in zip(rows.keys, rows.revisions, strict=True) if revision <= index
+            )

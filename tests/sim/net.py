@@ -1,0 +1,494 @@
+"""The simulated network: the second implementation of env.interfaces.Net.
+
+One `Network` joins all hosts of a world. Each process has its own door to it, a `SimNet`. A message may be
+late, lost, duplicated or overtaken (`Weather`), and each direction between two hosts can be cut alone. A
+message that meets a cut is lost, or waits in the connection's buffers and arrives when the network heals,
+because late requests happen as well as lost ones.
+
+A call is a request and an answer on one connection, and is never duplicated. If nobody listens, it is refused
+at once (Unavailable). If no answer comes in time, or the connection breaks, its outcome is unknown. Answers
+to messages and calls reach only the process that asked, on the connection that it opened.
+
+Peer messages to one address share a connection. The listener learns that it was closed if the sender's
+process ended or the connection was reset, but not after a loss of power.
+
+A firewall drops what one host sends on the connections that it dials to another, and leaves those that the
+other dials. A stale name leads to another address, and counts only when a connection is made.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable
+from contextvars import copy_context
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Any
+
+import msgpack
+
+from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, PeerHandler
+from neumann.errors import NeumannError, OutcomeUnknown, Unauthorized, Unavailable
+from neumann.format import rpc
+from tests.sim.loop import Process, SimLoop
+from tests.sim.trace import Trace
+
+DIAL_TIMEOUT_S = 2.0
+UNACKNOWLEDGED_S = 5.0
+"""After this long without an acknowledgement, TCP gives a connection up."""
+STALLED_MESSAGES_MAX = 256
+STALLED_SHARE = 0.5
+_PIECE_BYTES = 4096
+_ALWAYS_ADMITTED = ("hello", "leader.write", "leader.write_if")
+"""A forwarded write follows a successful probe on its connection, and a server admits a connection once."""
+
+Serve = Callable[[str, tuple[Any, ...]], Coroutine[Any, Any, Any]]
+"""Answers calls at an address: (method, params) -> result, or raises a NeumannError."""
+Received = Callable[[int, Callable[[bytes], None]], None]
+"""Gets the size of each piece of a peer message, and the `reply` of its connection."""
+Sniffer = Callable[[str, str, bytes], None]
+"""Gets (source host, target host, payload) of every answer to a peer message, even of lost ones."""
+
+
+@dataclass(slots=True)
+class Weather:
+    """How messages travel. Without `reorder`, those from one host to another keep their order."""
+
+    delay_min_s: float = 0.000_05
+    delay_max_s: float = 0.001
+    loss: float = 0.0
+    duplication: float = 0.0
+    reorder: bool = False
+    bytes_per_s: float = 0.0
+    """The bandwidth for peer messages, which then arrive in pieces, or 0 for no limit."""
+
+
+@dataclass(slots=True, eq=False)
+class _Listener:
+    """What answers at an address. `breaking` fails its unanswered calls when it dies."""
+
+    address: str
+    process: Process
+    serve: Serve
+    door: SimNet
+    closed: Callable[[Callable[[bytes], None]], None] | None
+    is_member: Callable[[str], bool] | None
+    received: Received | None
+    breaking: dict[int, Callable[[], None]] = field(default_factory=dict)
+
+
+@dataclass(slots=True, eq=False)
+class _Connection:
+    """Carries the peer messages of one process to one address, which has resolved to `target`. `listener` is
+    the last that got one."""
+
+    network: Network
+    door: SimNet
+    address: str
+    target: str
+    listener: _Listener | None = None
+    is_closed: bool = False
+    busy_until_s: float = 0.0
+
+    def reply(self, answer: bytes) -> None:
+        self.network.reply(self, answer)
+
+
+def host_of(address: str) -> str:
+    """The host in host:port."""
+    return address.partition(":")[0]
+
+
+class Network:
+    """The connections between hosts. Hosts are names; an address is host:port."""
+
+    def __init__(self, loop: SimLoop, random: Random, trace: Trace) -> None:
+        self.loop = loop
+        self.weather = Weather()
+        self.local_weather: dict[tuple[str, str], Weather] = {}
+        """(source, target) -> what replaces `weather` in that direction."""
+        self.firewalls: set[tuple[str, str]] = set()
+        """(the host that dials, the host that it cannot reach)."""
+        self.stale_names: dict[str, str] = {}
+        self.certified: set[str] = set()
+        """The hosts that present a node's certificate. As with TLS, a listener admits only its members."""
+        self.sniffers: list[Sniffer] = []
+        self.delivered = 0
+        self._random = random
+        self._trace = trace
+        self._context = copy_context()  # of no process: messages outlive their sender
+        self._listeners: dict[str, _Listener] = {}
+        self._cuts: Counter[tuple[str, str]] = Counter()
+        self._arrivals: dict[tuple[str, str], float] = {}
+        self._stalled: list[tuple[str, str, Callable[[], None], bool]] = []
+        self._call_count = 0
+
+    def door(self, process: Process | None, host: str) -> SimNet:
+        """The network as a process on that host sees it. None is the world itself, with its clients."""
+        return SimNet(self, process, host)
+
+    def listen(
+        self,
+        address: str,
+        process: Process,
+        serve: Serve,
+        door: SimNet,
+        closed: Callable[[Callable[[bytes], None]], None] | None = None,
+        is_member: Callable[[str], bool] | None = None,
+        received: Received | None = None,
+    ) -> None:
+        """Answer at that address until the process dies. `closed` gets the `reply` of a closed connection."""
+        listener = _Listener(address, process, serve, door, closed, is_member, received)
+        self._listeners[address] = listener
+        process.at_death(lambda: self._hang_up(listener))
+
+    def hang_up(self, address: str) -> None:
+        """Stop listening there, as an orderly stop does. Connections break."""
+        self._hang_up(self._listeners[address])
+
+    def close_connections(self, door: SimNet) -> None:
+        """Close the connections of this process's peer messages, after what is in flight on them."""
+        door.resolved.clear()
+        for address in list(door.connections):
+            self.close_connection(door, address)
+
+    def close_connection(self, door: SimNet, address: str) -> None:
+        """The same for one address."""
+        if (connection := door.connections.pop(address, None)) is not None:
+            self.carry(door.host, host_of(connection.target), partial(self._closed, connection), once=True)
+
+    def reset(self, address: str) -> None:
+        """Break the connections of the live process there, as a proxy or a firewall may."""
+        if (listener := self.listener(address)) is not None:
+            self.close_connections(listener.door)
+            self._break_calls(listener)
+
+    def _closed(self, connection: _Connection) -> None:
+        connection.is_closed, listener = True, connection.listener
+        if listener is not None and listener is self.listener(connection.target) and listener.closed:
+            self._note("closed", connection.door.host, connection.address, b"")
+            self.loop.call_soon(listener.closed, connection.reply, context=listener.process.context())
+
+    def cut(self, source: str, target: str) -> None:
+        """Let nothing pass from `source` to `target`. The other direction stays as it is."""
+        self._cuts[source, target] += 1
+
+    def isolate(self, host: str, others: Iterable[str]) -> list[tuple[str, str]]:
+        """Cut both directions between one host and each of the others. Returns the cuts, for `mend`."""
+        ways = [way for other in others if other != host for way in ((host, other), (other, host))]
+        for way in ways:
+            self.cut(*way)
+        return ways
+
+    def mend(self, source: str, target: str) -> None:
+        """Take back one cut of that direction. With the last one, delayed messages arrive."""
+        self._cuts[source, target] -= 1
+        if self._cuts[source, target] <= 0:
+            del self._cuts[source, target]
+            self._carry_stalled()
+
+    def heal(self) -> None:
+        """Take back all cuts, firewalls and stale names, and end bad weather. Delayed messages arrive."""
+        self.firewalls.clear()
+        self.stale_names.clear()
+        self._cuts.clear()
+        self.weather = Weather()
+        self._carry_stalled()
+
+    def _carry_stalled(self) -> None:
+        stalled, self._stalled = self._stalled, []
+        for waiting in stalled:
+            if waiting[:2] in self._cuts:
+                self._stalled.append(waiting)
+            else:
+                self.carry(*waiting)
+
+    def is_cut(self, source: str, target: str) -> bool:
+        """Whether that direction is cut now."""
+        return (source, target) in self._cuts
+
+    def can_dial(self, source: str, target: str) -> bool:
+        """Whether `source` can open a connection to `target` now."""
+        is_cut = self.is_cut(source, target) or self.is_cut(target, source)
+        return not is_cut and (source, target) not in self.firewalls
+
+    def weather_between(self, source: str, target: str) -> Weather:
+        return self.local_weather.get((source, target), self.weather)
+
+    def listener(self, address: str) -> _Listener | None:
+        """The listener at that address, if any."""
+        found = self._listeners.get(address)
+        return found if found is not None and found.process.is_alive else None
+
+    def _refuses(self, listener: _Listener, source: str) -> bool:
+        return source in self.certified and listener.is_member is not None and not listener.is_member(source)
+
+    # --- transport -------------------------------------------------------------------------------
+
+    def carry(self, source: str, target: str, arrive: Callable[[], None], once: bool = False) -> bool:
+        """Call `arrive` at the other end: later, perhaps twice, perhaps never (then it returns False).
+
+        `once`: the data of a byte stream, which the weather does not duplicate or drop.
+        """
+        random, weather = self._random, self.weather_between(source, target)
+        if (source, target) in self._cuts:
+            if random.random() < STALLED_SHARE and len(self._stalled) < STALLED_MESSAGES_MAX:
+                self._stalled.append((source, target, arrive, once))
+            return True
+        if weather.loss and random.random() < weather.loss:
+            return False
+        self._schedule(source, target, arrive)
+        if not once and weather.duplication and random.random() < weather.duplication:
+            self._schedule(source, target, arrive)
+        return True
+
+    def _schedule(self, source: str, target: str, arrive: Callable[[], None]) -> None:
+        at_s = self.loop.time() + self.delay_s(source, target)
+        if not self.weather_between(source, target).reorder:
+            at_s = max(at_s, self._arrivals.get((source, target), 0.0))
+            self._arrivals[source, target] = at_s
+        self.loop.call_at(at_s, self._arrive, source, target, arrive, context=self._context)
+
+    def delay_s(self, source: str, target: str) -> float:
+        """The time that one message takes."""
+        weather = self.weather_between(source, target)
+        delay = self._random.uniform(weather.delay_min_s, weather.delay_max_s)
+        return delay * self._random.choice((1, 1, 1, 20)) if weather.reorder else delay
+
+    def _arrive(self, source: str, target: str, arrive: Callable[[], None]) -> None:
+        if (source, target) not in self._cuts:
+            self.delivered += 1
+            arrive()
+
+    def later(self, delay_s: float, callback: Callable[[], None]) -> None:
+        """A timer of the network itself."""
+        self.loop.call_later(delay_s, callback, context=self._context)
+
+    # --- peer messages ---------------------------------------------------------------------------
+
+    def send(self, door: SimNet, address: str, payload: bytes) -> None:
+        """Send a peer message, with a way back for the answer."""
+        target = door.resolve(address)
+        if (connection := door.connections.get(address)) is None or connection.target != target:
+            connection = door.connections[address] = _Connection(self, door, address, target)
+        way = door.host, host_of(target)
+        if way in self.firewalls:
+            return
+        if not (bytes_per_s := self.weather_between(*way).bytes_per_s):
+            self.carry(*way, partial(self._deliver, connection, len(payload), payload))
+            return
+        now_s = self.loop.time()
+        for bytes_left in range(len(payload), 0, -_PIECE_BYTES):
+            size = min(bytes_left, _PIECE_BYTES)
+            connection.busy_until_s = max(connection.busy_until_s, now_s) + size / bytes_per_s
+            arrive = partial(self._deliver, connection, size, payload if size == bytes_left else None)
+            self.loop.call_at(connection.busy_until_s, self.carry, *way, arrive, context=self._context)
+
+    def reply(self, connection: _Connection, answer: bytes) -> None:
+        """Send the answer to a peer message."""
+        door, address, host = connection.door, connection.address, host_of(connection.target)
+        for sniffer in self.sniffers:
+            sniffer(host, door.host, answer)
+        if not connection.is_closed:
+            self.carry(host, door.host, lambda: self._deliver_reply(door, address, answer))
+
+    def _deliver(self, connection: _Connection, size: int, payload: bytes | None) -> None:
+        """A piece arrives. The last one of a message brings its `payload`."""
+        listener = self.listener(connection.target)
+        if listener is None or listener.door.handler is None or connection.is_closed:
+            return
+        if listener.received is not None:
+            self.loop.call_soon(listener.received, size, connection.reply, context=listener.process.context())
+        if payload is None:
+            return
+        if self._refuses(listener, connection.door.host):
+            self._note("refused", connection.door.host, connection.address, payload)
+            return
+        connection.listener = listener
+        self._note("message", connection.door.host, connection.address, payload)
+        context = listener.process.context()
+        self.loop.call_soon(listener.door.handler.on_message, payload, connection.reply, context=context)
+
+    def _deliver_reply(self, door: SimNet, address: str, payload: bytes) -> None:
+        if door.handler is None or door.process is None or not door.process.is_alive:
+            return
+        door.mute_since_s.pop(address, None)
+        self._note("reply", address, door.host, payload)
+        context = door.process.context()
+        self.loop.call_soon(door.handler.on_reply, address, payload, context=context)
+
+    def _note(self, kind: str, source: str, target: str, payload: bytes) -> None:
+        self._trace.note(self.loop.time(), kind, source, target, len(payload), zlib.crc32(payload))
+
+    # --- calls -----------------------------------------------------------------------------------
+
+    def begin_call(self, door: SimNet, address: str, request: bytes, answer: asyncio.Future[Any]) -> None:
+        """Send a request on an open connection; `answer` gets the result."""
+        listener = self.listener(address)
+        source, target = door.host, host_of(address)
+        if (source, target) in self.firewalls:
+            return
+        self._call_count += 1
+        call_id = self._call_count
+
+        def broken() -> None:
+            _settle(answer, None, OutcomeUnknown(f"the connection to {address} broke"))
+
+        def arrive() -> None:
+            if listener is None or self.listener(address) is not listener:
+                self.carry(target, source, broken, once=True)
+                return
+            self._note("call", source, address, request)
+            listener.breaking[call_id] = lambda: _discard(self.carry(target, source, broken, once=True))
+            listener.process.spawn(self._answer(listener, call_id, source, request, answer, broken))
+
+        if not self.carry(source, target, arrive, once=True):
+            self.later(self.delay_s(source, target), broken)
+
+    async def _answer(
+        self,
+        listener: _Listener,
+        call_id: int,
+        source: str,
+        request: bytes,
+        answer: asyncio.Future[Any],
+        broken: Callable[[], None],
+    ) -> None:
+        """Runs in the process that answers."""
+        method, params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
+        error, result = None, None
+        try:
+            if method not in _ALWAYS_ADMITTED and self._refuses(listener, source):
+                raise Unauthorized(f"{method} needs the certificate of a node")
+            result = await listener.serve(method, params)
+        except NeumannError as raised:
+            error = rpc.error_to_wire(raised)
+        reply = rpc.pack([error, result])
+        if listener.breaking.pop(call_id, None) is None:
+            return
+
+        def arrive() -> None:
+            self._note("answer", listener.address, source, reply)
+            failed, value = msgpack.unpackb(reply, use_list=False, strict_map_key=False)
+            _settle(answer, value, rpc.error_from_wire(failed) if failed is not None else None)
+
+        if not self.carry(host_of(listener.address), source, arrive, once=True):
+            self.later(self.delay_s(host_of(listener.address), source), broken)
+
+    def _hang_up(self, listener: _Listener) -> None:
+        if self._listeners.get(listener.address) is listener:
+            del self._listeners[listener.address]
+        self._break_calls(listener)
+
+    def _break_calls(self, listener: _Listener) -> None:
+        breaking, listener.breaking = listener.breaking, {}
+        for break_it in breaking.values():
+            break_it()
+
+
+class SimNet:
+    """See env.interfaces.Net. The door of one process to the network."""
+
+    def __init__(self, network: Network, process: Process | None, host: str) -> None:
+        self.process = process
+        self.host = host
+        self.handler: PeerHandler | None = None
+        self.asked_for: set[str] = set()
+        """Every text in the calls of this process, such as names of files."""
+        self.connections: dict[str, _Connection] = {}
+        self.resolved: dict[str, _Listener] = {}
+        self.mute_since_s: dict[str, float] = {}
+        self._paused_until_s: dict[str, float] = {}
+        self._network = network
+        self._connected: dict[str, _Listener] = {}
+
+    def bind(self, handler: PeerHandler) -> None:
+        self.handler = handler
+
+    def send(self, address: str, payload: bytes) -> None:
+        if address in self.resolved or self._network.loop.time() >= self._paused_until_s.get(address, 0.0):
+            self._network.send(self, address, payload)
+
+    def connection(self, address: str) -> object | None:
+        known = self.resolved.get(address)
+        return known if known is not None and self._network.listener(known.address) is known else None
+
+    def drop_wrong_peer(self, address: str) -> None:
+        self.resolved.pop(address, None)
+        self._paused_until_s[address] = self._network.loop.time() + WRONG_PEER_PAUSE_S
+        self._network.close_connection(self, address)
+
+    def resolve(self, address: str) -> str:
+        """Where the open connection for this address leads, or else a new one."""
+        network, known = self._network, self.resolved.get(address)
+        is_alive = known is not None and network.listener(known.address) is known
+        # TCP gives up on a silent peer.
+        if known and is_alive and network.can_dial(self.host, host_of(known.address)):
+            return known.address
+        self.resolved.pop(address, None)
+        target = network.stale_names.get(address, address)
+        if (listener := network.listener(target)) and network.can_dial(self.host, host_of(target)):
+            self.resolved[address] = listener
+            self.mute_since_s[address] = network.loop.time()
+        return target
+
+    async def call(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
+        loop = self._network.loop
+        deadline_s = loop.time() + timeout_s
+        request = rpc.pack([method, params])
+        self.asked_for.update(param for param in params if isinstance(param, str))
+        target = self.resolve(address)
+        await self._connect(target, deadline_s)
+        answer: asyncio.Future[Any] = loop.create_future()
+        self._network.begin_call(self, target, request, answer)
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                return await answer
+        except TimeoutError:
+            if timeout_s >= UNACKNOWLEDGED_S and not self._network.can_dial(self.host, host_of(target)):
+                self._connected.pop(target, None)
+            if loop.time() - self.mute_since_s.get(address, loop.time()) >= MUTE_PEER_S:
+                self.drop_wrong_peer(address)
+            raise OutcomeUnknown(f"{address} did not respond to {method} within {timeout_s:g} s") from None
+        finally:
+            if answer.done() and not answer.cancelled():
+                self.mute_since_s.pop(address, None)
+
+    async def call_separately(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
+        """A refused message never breaks a simulated call, so this needs no second connection."""
+        return await self.call(address, method, params, timeout_s)
+
+    async def close(self) -> None:
+        self._connected.clear()
+        self.handler = None
+
+    async def _connect(self, address: str, deadline_s: float) -> None:
+        """Connect, unless a connection to exactly that listener is open."""
+        network, target = self._network, host_of(address)
+        listener = network.listener(address)
+        if listener is not None and self._connected.get(address) is listener:
+            return
+        if not network.can_dial(self.host, target):
+            await asyncio.sleep(min(DIAL_TIMEOUT_S, max(0.0, deadline_s - network.loop.time())))
+            raise Unavailable(f"{address} can't be reached", remedy="is that node running?")
+        await asyncio.sleep(network.delay_s(self.host, target) + network.delay_s(target, self.host))
+        listener = network.listener(address)
+        if listener is None:
+            raise Unavailable(f"{address} can't be reached", remedy="is that node running?")
+        self._connected[address] = listener
+
+
+def _settle(answer: asyncio.Future[Any], result: object, error: NeumannError | None) -> None:
+    if answer.done():
+        return
+    if error is not None:
+        answer.set_exception(error)
+    else:
+        answer.set_result(result)
+
+
+def _discard(_: object) -> None:
+    """Drop the result of a callback that nobody needs."""

@@ -1,0 +1,188 @@
+"""An operator who works while things go wrong: snapshots, restore points, pauses that end early or expire,
+leadership transfers, scrubs, compactions, members that are removed and added again, nodes that must rejoin.
+
+The answers must be true. For example, an answered snapshot is published, complete, where the answer says.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+from neumann.errors import DiskFull, NeumannError, RefusedByState, StorageFailed
+from neumann.format import names
+from neumann.node.node import Node
+from neumann.storage.snapshot import publish
+from tests.sim import merges
+from tests.sim.checkers.layout import Layout
+from tests.sim.checkers.violation import require
+from tests.sim.loop import Process, ProcessDied
+from tests.sim.machine import Machine
+
+TIMEOUT_S = 5.0
+PAUSE_MAX_S = 0.5
+SETTLE_S = 0.5
+_TWO_SHARE = 0.4
+_UPGRADE_SHARE = 0.8
+
+
+class Operator:
+    """One operator, who gives one command after the other, on any machine that is up.
+
+    `removed` is not a member now, or may not be one. Nobody is removed if `has_spare` says that a disk is
+    missing: two losses at once are too many for a majority.
+    """
+
+    def __init__(
+        self,
+        machines: list[Machine],
+        random: Random,
+        layout: Layout,
+        note: Callable[..., None],
+        has_spare: Callable[[], bool],
+    ) -> None:
+        self._machines = machines
+        self._random = random
+        self._layout = layout
+        self._note = note
+        self._has_spare = has_spare
+        self._points = 0
+        self.removed = ""
+        self._was_refused = False
+
+    async def run(self, is_over: Callable[[], bool]) -> None:
+        """Work until then. A removed member is a member again at the end."""
+        while not is_over():
+            await asyncio.sleep(self._random.uniform(0.1, 0.8))
+            machine = self._random.choice(self._machines)
+            if machine.is_up and machine.node is not None:
+                await self._act(machine)
+        while self.removed:
+            await asyncio.sleep(SETTLE_S)
+            machine = self._random.choice(self._machines)
+            if machine.is_up and machine.node is not None:
+                await self._run("add", machine)
+
+    async def _act(self, machine: Machine) -> None:
+        verbs = ["snapshot", "snapshot", "pause", "restore_point", "transfer", "scrub", "compact", "compact"]
+        if self.removed:
+            verbs.append("add")
+        elif self._has_spare():
+            verbs.append("remove")
+        if not machine.is_stale and all(machine is m or not m.has_rotted for m in self._machines):
+            verbs.append("rejoin")
+        verb = self._random.choice(verbs)
+        if verb == "rejoin" and self._random.random() < _TWO_SHARE:
+            await self._rejoin_two(machine)
+        else:
+            await self._run(verb, machine)
+
+    async def _rejoin_two(self, machine: Machine) -> None:
+        """Give the command on two machines at once. The product must know that it can spare only one."""
+        able = [m for m in self._machines if m.is_up and m.node is not None and not m.is_stale]
+        others = [m for m in able if m is not machine and not machine.has_rotted]
+        two = [machine, self._random.choice(others)] if others else [machine]
+        await asyncio.gather(*(self._run("rejoin", one) for one in two))
+
+    async def _run(self, verb: str, machine: Machine) -> None:
+        process, node = machine.running
+        try:
+            if verb == "rejoin":
+                response = await self._rejoin(machine, process, node)
+            elif verb == "compact":
+                response = await merges.compact(machine, upgrade=self._random.random() < _UPGRADE_SHARE)
+                if response["upgraded"]:
+                    self._note("upgrades")
+            else:
+                response = await self._do(verb, process, node)
+        except (NeumannError, ProcessDied) as error:
+            self._note("operator failed", verb, machine.name, type(error).__name__, error)
+        else:
+            self._note("operated", verb, machine.name, response)
+            self._note(f"operator's {verb}")
+
+    async def _do(self, verb: str, process: Process, node: Node) -> dict[str, Any]:
+        response: dict[str, Any]
+        match verb:
+            case "snapshot":
+                majority = self._majority()
+                disks = {machine.name: machine.disks for machine in self._machines}
+                response = await process.call(node.snapshot(TIMEOUT_S))
+                self._check_snapshot(response, majority, disks)
+            case "restore_point":
+                self._points += 1
+                response = await process.call(node.restore_point(f"point-{self._points}", TIMEOUT_S))
+            case "pause":
+                response = await process.call(node.pause_writes(PAUSE_MAX_S, "sim", timeout_s=TIMEOUT_S))
+                await asyncio.sleep(self._random.uniform(0.0, 2 * PAUSE_MAX_S))
+                response = await process.call(node.resume_writes(TIMEOUT_S))
+            case "scrub":
+                response = process.run(lambda: node.scrub(begin=True))
+            case "transfer":
+                to = self._random.choice(self._machines).name
+                response = await process.call(node.leader_transfer(to, TIMEOUT_S))
+            case "remove":
+                # It may have been done, even if no answer came.
+                self.removed = self._random.choice(self._machines).name
+                response = await process.call(node.member_remove(self.removed))
+            case "add":
+                response = await self._take_in(process, node)
+        return response
+
+    async def _rejoin(self, machine: Machine, process: Process, node: Node) -> dict[str, Any]:
+        """Ask a node to give up its state. The product has to know whether it can spare that state, so this
+        may ask at any time, except when another machine has damage that perhaps nobody has seen yet. If the
+        disk fails during it, the rejoin may be done, or will be."""
+        asked_before, machine.asked_to_rejoin = machine.asked_to_rejoin, process
+        try:
+            response: dict[str, Any] = await process.call(node.rejoin())
+        except NeumannError as error:
+            if isinstance(error, DiskFull | StorageFailed):
+                machine.asked_to_rejoin = process
+            elif machine.may_be_new:
+                machine.asked_to_rejoin = asked_before
+            raise
+        except ProcessDied:
+            machine.asked_to_rejoin = process
+            raise
+        machine.asked_to_rejoin = (
+            process  # it may have become a member since it was asked, and not know it yet
+        )
+        return response
+
+    async def _take_in(self, process: Process, node: Node) -> dict[str, Any]:
+        """Add it again. A removal may still be on its way, so it must be a member twice in a row."""
+        again = next(machine for machine in self._machines if machine.name == self.removed)
+        try:
+            response = await process.call(node.member_add(again.name, again.address))
+        except RefusedByState as error:
+            response = {"refused": str(error)}
+            if self._was_refused:
+                self.removed = ""
+            self._was_refused = not self._was_refused
+        return response
+
+    def _majority(self) -> int:
+        """A majority of the voters that surely existed before the request; one in a new cluster."""
+        members = [machine.node.replica for machine in self._machines if machine.node is not None]
+        voters = [len(m.raft.configuration.voters) for m in members if m is not None]
+        return min(voters, default=1) // 2 + 1
+
+    def _check_snapshot(self, response: dict[str, Any], majority: int, disks: dict[str, int]) -> None:
+        snapshot_id, holders = response["id"], response["durable_on"]
+        require(len(holders) >= majority, f"snapshot {snapshot_id} is only on {holders}")
+        for machine in self._machines:
+            is_intact = machine.is_up and not (machine.has_rotted or machine.may_be_new)
+            if machine.name in holders and is_intact and machine.disks == disks[machine.name]:
+                published = publish.list_published(machine.disk, machine.paths.snapshots)
+                found = next((p for p in published if p.id == snapshot_id), None)
+                require(
+                    found is not None and found.complete,
+                    f"snapshot {snapshot_id} was answered, and {machine.name} has {found}",
+                )
+        name = f"{names.manifest_name(*map(int, snapshot_id.split('-')))}"
+        for key, (digest, where) in self._layout.digests.items():
+            if key.endswith(f"/{name}"):
+                require(digest.hex() == response["digest"], f"snapshot {snapshot_id} is another on {where}")

@@ -1,0 +1,384 @@
+"""One run: start a cluster, cause faults under load for a while, repair them, and demand that it recovers.
+
+Safety is checked all the time. Liveness is checked at the end: once everything is repaired, clients are
+served again, and all replicas become equal within a bounded time. Each run has at least OPERATIONS_MIN client
+operations and FAULTS_MIN faults. tests/campaigns/sim calls it.
+
+faults.py describes each fault: power loss at any disk operation; slow, full, failing, corrupt and replaced
+disks; suspended processes; wrong clocks; partitions, firewalls and stale names; and lost, duplicated and
+reordered messages. operator.py works concurrently.
+
+Clients built on neumann/client read, write, watch, let rows expire and take locks. Some lock calls are
+cancelled at a random await; tests/client tries every await. Requests reach a node by RPC, through
+node/direct.py or through a row cache, and the report counts those that took a fast path for single-node
+clusters.
+
+Each seed draws how soon frames overlap, and how many bytes count as a heartbeat. Some seeds have more:
+
+- Half of them start at feature level 3, as in `sim-protection`, and the operator raises it.
+- A quarter begin as one embedded store without a port, which grows into the cluster under faults.
+- Another quarter of those with drawn faults first replace machines (replacing.py).
+- About one in seven has a disaster: one machine is restored from the archive, and the others return with
+  their old state.
+- In one in ten, a partitioned node is restored while the others keep running.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from neumann.config import NodeConfig
+from neumann.errors import OutcomeUnknown, RefusedByState, Unavailable
+from neumann.node.node import Node
+from tests.sim import distance, memtables, merges, replacing
+from tests.sim.callers import SHORT_PATHS
+from tests.sim.clients import THINK_S, Client
+from tests.sim.disaster import rejoin, restore_apart, strike
+from tests.sim.faults import CLOCK_FAULTS, RARE, draw, trouble
+from tests.sim.keeping import keep_all_up, watch
+from tests.sim.loop import ProcessDied
+from tests.sim.operator import PAUSE_MAX_S
+from tests.sim.repairing import REMEDY_S, move_corrupt_away, repair_file
+from tests.sim.world import World
+
+CLIENT_COUNT = 7
+READER_COUNT = 3
+OPERATIONS_MIN = 2000
+OPERATIONS_IN_TROUBLE = 1200
+FAULTS_MIN = 20
+THINK_AHEAD_S = 20 * THINK_S
+"""The pause of clients that are ahead of the faults, so that a seed has enough of both, and little more."""
+CALM_S = 0.5
+EARLY_SHARE = 0.25
+"""The share of seeds in which faults begin before the cluster exists."""
+DISASTER_SHARE = 0.3
+"""The share of the seeds with an archive that end in a restore from it."""
+APART_SHARE = 0.3
+"""The share of the others in which a node that is cut off is restored, and the cluster runs on."""
+ALONE_S = 3.0
+ALONE_KINDS = ("crash", "weather", "slow-disk", "stall", "failed-sync", "full-disk", "clock", "reset")
+"""The faults that a single node must survive."""
+UNARCHIVED_S = 0.4
+TROUBLE_MIN_S, TROUBLE_MAX_S = 3.0, 30.0
+"""The run ends after the maximum, even if clients got little done."""
+RECOVERY_LIMIT_S = 20.0
+AGAIN_S = 0.1
+RUN_LIMIT_S = 300.0
+
+EVENTS = (
+    "leader changes",
+    "truncated",
+    "installed",
+    "repaired",
+    "let go",
+    "floors",
+    "crash",
+    "power losses",
+    "stopped by itself",
+    "snapshots",
+    "segments",
+    "archived",
+    "operated",
+    "operator's remove",
+    "operator's add",
+    "operator's transfer",
+    "operator's pause",
+    "operator's rejoin",
+    "operator's compact",
+    *merges.EVENTS,
+    *memtables.EVENTS,
+    "grows",
+    *replacing.EVENTS,
+    "restores",
+    "ended",
+    "restored apart",
+    "watched",
+    "turns",
+    "cancelled turns",
+    "late writes",
+)
+"""What a report counts besides the clients' operations and each kind of fault."""
+EXCUSED = ("refused for rot", "stopped for rot")
+"""Events that a node may cause, but need not; they are counted where they happen."""
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """What a run was; the same seed gives the same report everywhere. `digest` covers the whole trace.
+
+    `steps` are callbacks of the event loop, the simulated events. `counts` says how often each thing
+    happened.
+    """
+
+    seed: int
+    kinds: tuple[str, ...]
+    digest: str
+    steps: int
+    virtual_s: float
+    operations: int
+    counts: Mapping[str, int]
+
+    def __str__(self) -> str:
+        counts = ", ".join(f"{count} {name}" for name, count in self.counts.items() if count)
+        return (
+            f"seed {self.seed} {'+'.join(self.kinds)}: {self.operations} operations"
+            f" in {self.virtual_s:.3f} s, {self.steps} steps, {counts}, {self.digest}"
+        )
+
+
+def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> Report:
+    """Run one seed, with the kinds of faults that it draws, or with these.
+
+    Raises the error that broke the run, with the command that repeats it as a note.
+    """
+    world = World(f"{seed}/{'+'.join(kinds)}", keep_trace=keep_trace)
+    drawn = kinds or draw(world.random("kinds"))
+    options = f" --kinds {','.join(kinds)}" if kinds else ""
+    with (
+        merges.scaled_down(world.random("merges"), world.counts),
+        memtables.scaled_down(world.random("memtables"), world.counts),
+    ):
+        script = _script(world, drawn, begins_alone(seed), replaces_members(seed) and not kinds)
+        return simulate(world, script, seed, drawn, options, RUN_LIMIT_S)
+
+
+def simulate(
+    world: World,
+    script: Coroutine[Any, Any, None],
+    seed: int,
+    drawn: tuple[str, ...],
+    options: str,
+    limit_s: float,
+) -> Report:
+    """Run the script of a seed. `options` are those of the command that repeats it."""
+    began_s = world.loop.time()
+    with world, distance.scaled_down(world.random("distance")):
+        try:
+            world.loop.run(script, limit_s)
+        except BaseException as caught:
+            error = _innermost(caught)
+            error.add_note(f"repeat it with: scripts/campaign sim --seeds {seed}{options}")
+            error.add_note(f"at {world.loop.time() - began_s:.6f} s, {'+'.join(drawn)}; {world.describe()}")
+            raise error from None
+        finally:
+            if world.keeps_trace:
+                print("\n".join(world.trace.lines))
+    return Report(
+        seed,
+        drawn,
+        world.trace.digest(),
+        world.loop.steps,
+        round(world.loop.time() - began_s, 6),
+        world.clients.operations,
+        _counts(world),
+    )
+
+
+def begins_alone(seed: int) -> bool:
+    return seed % 4 == 3
+
+
+def replaces_members(seed: int) -> bool:
+    return seed % 4 == 1
+
+
+def _counts(world: World) -> dict[str, int]:
+    clients, counted = world.clients, world.counts
+    known = {
+        "acknowledged": clients.acknowledged,
+        "unknown": clients.unknown,
+        "refused": clients.refused,
+        "reads": clients.reads,
+        **{name: counted[name] for name in EVENTS},
+        "repeats": counted["repeats"] + world.sessions.repeats,
+        "leader changes": counted["leader changes"] + max(0, len(world.election.leaders) - 1),
+        "expired": world.expiry.deletes,
+        "snapshots": len(world.layout.digests),
+        "segments": len(world.segments.digests),
+        "archived": sum(archive.segments for archive in world.archives),
+        "faults": counted["faults"],
+        **{name: sum(machine.short_paths[name] for machine in world.machines) for name in SHORT_PATHS},
+    }
+    excused = {name: counted[name] for name in EXCUSED if counted[name]}
+    return known | excused | {name: counted[name] for name in sorted(world.fault_kinds)}
+
+
+def _innermost(error: BaseException) -> BaseException:
+    """The error itself, out of its exception groups."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error
+
+
+async def live_alone(world: World, kinds: tuple[str, ...]) -> None:
+    """Run the first machine without a port and peers, and stop it, so that it can start with them."""
+    first, *others = world.machines
+    in_cluster = first.config
+    first.config = replace(
+        in_cluster, node=NodeConfig(id=first.name, data_dir=first.paths.root, listen="", admin_listen="")
+    )
+    first.pace.has_fast_disk = world.expiry.is_portless = True
+    del world.machines[1:]
+    await world.start(first)
+    watching = keep_all_up(world) + watch(world.watch_files())
+    await world.until(world.is_formed, RECOVERY_LIMIT_S, "it leads")
+    survivable = tuple(kind for kind in kinds if kind in ALONE_KINDS)
+    await _live_through(world, survivable or ("crash",), lambda world: asyncio.sleep(ALONE_S))
+    await recover(world, 0)
+    for task in watching:
+        task.cancel()
+    await world.stop(first)
+    first.config, world.is_calm, world.expiry.is_portless = in_cluster, False, False
+    world.machines += others
+    world.note("grows")
+
+
+async def _replace_members(world: World) -> None:
+    """A client writes meanwhile, so that a node that misses a replacement may need a snapshot."""
+    await world.until(world.is_formed, RECOVERY_LIMIT_S, "three voters and a leader")
+    async with asyncio.TaskGroup() as group:
+        replaced = group.create_task(replacing.replace_some(world, world.random("replace")))
+        group.create_task(world.client(1, is_reader=False).run(replaced.done, lambda: THINK_AHEAD_S))
+
+
+async def _script(world: World, kinds: tuple[str, ...], is_alone: bool, replaces: bool = False) -> None:
+    if is_alone:
+        await live_alone(world, kinds)
+    for machine in world.machines:
+        await world.start(machine)
+    if replaces:
+        await _replace_members(world)
+    watching = keep_all_up(world) + (watch(replacing.copy_peers_when_told(world)) if replaces else [])
+    if world.random("early").random() >= EARLY_SHARE and not is_alone:
+        await world.until(world.is_formed, RECOVERY_LIMIT_S, "three voters and a leader")
+        world.note("formed")
+    watching += watch(world.watch_files())
+    await _live_through(world, kinds, _enough_trouble)
+    await recover(world, OPERATIONS_MIN)
+    if world.is_archived and world.random("disaster").random() < DISASTER_SHARE:
+        await _live_through(world, (), lambda world: asyncio.sleep(UNARCHIVED_S))
+        stale = await strike(world, world.random("disaster/what"))
+        lasting = tuple(kind for kind in kinds if kind not in RARE)
+        await _live_through(world, lasting, lambda world: asyncio.sleep(TROUBLE_MIN_S))
+        await rejoin(world, stale)
+        await recover(world, OPERATIONS_MIN)
+    elif world.is_archived and world.random("apart").random() < APART_SHARE:
+        await restore_apart(world, world.random("apart/what"))
+        await recover(world, OPERATIONS_MIN)
+    for task in watching:
+        task.cancel()
+    for machine in world.machines:
+        await world.stop(machine)
+    for machine in world.machines:
+        await world.start(machine)
+    await world.until(world.is_converged, RECOVERY_LIMIT_S, "all replicas equal after an orderly stop")
+    world.finish_checks()
+
+
+def _clients(world: World) -> list[Client]:
+    return [world.client(number, number <= READER_COUNT) for number in range(1, CLIENT_COUNT + 1)]
+
+
+async def _live_through(
+    world: World, kinds: tuple[str, ...], enough: Callable[[World], Awaitable[None]]
+) -> None:
+    """Run clients and an operator with these kinds of faults, until there was enough of everything."""
+    world.is_calm = False
+    async with asyncio.TaskGroup() as group:
+        for client in (*_clients(world), *world.coordinating()):
+            group.create_task(client.run(lambda: world.is_calm, lambda: _think_s(world)))
+        group.create_task(world.operator().run(lambda: world.is_calm))
+        await asyncio.sleep(CALM_S if world.is_formed() else 0.0)
+        group.create_task(trouble(world, kinds))
+        await enough(world)
+        world.calm()
+    await world.until(lambda: all(m.is_up for m in world.machines), RECOVERY_LIMIT_S, "all machines up")
+
+
+def _think_s(world: World) -> float:
+    worked = world.clients.operations / OPERATIONS_IN_TROUBLE
+    return THINK_AHEAD_S if worked > world.counts["faults"] / FAULTS_MIN else THINK_S
+
+
+async def recover(world: World, operations: int) -> None:
+    """Clients are served, all nodes take part, and what is committed is archived and equal everywhere."""
+    before = world.clients.acknowledged
+    async with asyncio.TaskGroup() as group:
+        served = group.create_task(
+            world.until(
+                lambda: world.clients.acknowledged > before + 50 and world.clients.operations >= operations,
+                RECOVERY_LIMIT_S,
+                "clients are served again",
+            )
+        )
+        for client in _clients(world):
+            group.create_task(client.run(served.done))
+        group.create_task(_end_pause(world))
+    await _follow_remedies(world)
+    await world.until(world.is_formed, RECOVERY_LIMIT_S, "three voters and a leader")
+    await repair_file(world)
+    if world.is_archived:
+        await _flush_archive(world)
+    await world.until(world.is_converged, RECOVERY_LIMIT_S, "all replicas equal")
+    world.finish_checks()
+
+
+async def _end_pause(world: World) -> None:
+    """A pause ends at a time on the leader's clock. If that was wrong, the end may be far away. A client
+    whose write is refused is told to resume."""
+    if not world.fault_kinds.isdisjoint(CLOCK_FAULTS):
+        await asyncio.sleep(PAUSE_MAX_S)
+        with contextlib.suppress(RefusedByState):  # there is no pause
+            await _ask(world, lambda node: node.resume_writes(RECOVERY_LIMIT_S))
+
+
+async def _flush_archive(world: World) -> None:
+    try:
+        await _ask(world, lambda node: node.archive_flush(RECOVERY_LIMIT_S))
+    except OutcomeUnknown as error:
+        if not move_corrupt_away(world, error.message):
+            raise
+        await _ask(world, lambda node: node.archive_flush(RECOVERY_LIMIT_S))
+
+
+async def _ask(world: World, ask: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
+    """Ask any node as an operator. A node that installs a snapshot, joins again, or has damage that no peer
+    can repair does not answer; then this asks the next one, and so on."""
+    deadline_s = world.loop.time() + RECOVERY_LIMIT_S
+    while True:
+        for machine in world.machines:
+            if machine.process is not None and machine.node is not None:
+                try:
+                    await machine.process.call(ask(machine.node))
+                    return
+                except (Unavailable, ProcessDied) as error:
+                    if world.loop.time() >= deadline_s:
+                        raise
+                    world.note("asks again", machine.name, type(error).__name__)
+        await asyncio.sleep(AGAIN_S)
+
+
+async def _follow_remedies(world: World) -> None:
+    """A damaged table that no peer has any more can't be repaired. Such a node asks for a rejoin."""
+    for machine in world.machines:
+        if machine.has_rotted and not world.is_formed():
+            await asyncio.sleep(REMEDY_S)
+            if machine.is_up and world.replica(machine) is None:
+                await rejoin(world, machine)
+
+
+async def _enough_trouble(world: World) -> None:
+    """Wait until there was enough of everything."""
+    began_s = world.loop.time()
+
+    def is_enough() -> bool:
+        elapsed_s = world.loop.time() - began_s
+        worked = world.clients.operations >= OPERATIONS_IN_TROUBLE or elapsed_s > TROUBLE_MAX_S
+        return elapsed_s > TROUBLE_MIN_S and worked and world.counts["faults"] >= FAULTS_MIN
+
+    while not is_enough():
+        await asyncio.sleep(0.05)

@@ -1,0 +1,91 @@
+"""A simulated cluster with table files of a known size, for the tests of merges and disk space."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
+from operator import methodcaller
+from random import Random
+from typing import Any
+
+from neumann.config import Config
+from neumann.format.command import encode_put, pack_value
+from neumann.format.status import Status
+from neumann.node.node import Node
+from tests.sim.keeping import form
+from tests.sim.machine import Machine
+from tests.sim.settings import make_config
+from tests.sim.world import World
+
+ROWS, VALUE_BYTES = 20, 2000
+LIVE_BYTES = ROWS * VALUE_BYTES
+RESERVE = 10_000_000
+HARD_RESERVE = RESERVE // 2
+SETTLE_S = 10.0
+
+
+def configure(name: str, peers: dict[str, str], random: Random, is_archived: bool) -> Config:
+    config = make_config(name, peers, random, False)
+    return replace(
+        config,
+        snapshot=replace(config.snapshot, interval_entries=ROWS, publish_interval_s=60.0),
+        store=replace(config.store, disk_free_bytes_min=RESERVE),
+    )
+
+
+def simulated(script: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Run the test on the loop of its world, once the cluster has formed."""
+
+    @functools.wraps(script)
+    def test(world: World, **fixtures: object) -> None:
+        async def run() -> None:
+            await form(world)
+            await script(world, **fixtures)
+            world.check_files(full=True)
+
+        world.loop.run(run(), 1000.0)
+
+    return test
+
+
+async def ask(world: World, call: Callable[[Node], Coroutine[Any, Any, Any]]) -> Any:
+    leader = world.leading()
+    assert leader is not None and leader.running is not None
+    process, node = leader.running
+    return await process.call(call(node))
+
+
+async def write(world: World, tables: str = "ttt") -> None:
+    """Write all rows of each table in turn, which makes one table file."""
+    random = world.random(f"values/{world.loop.time()}")
+    for table in tables:
+        for key in range(ROWS):
+            command = encode_put(table, str(key), pack_value(random.randbytes(VALUE_BYTES)))
+            await ask(world, methodcaller("write", command))
+
+
+async def status(world: World) -> Status:
+    return Status(await ask(world, lambda node: node.status()))
+
+
+def follower(world: World) -> Machine:
+    return next(machine for machine in world.machines if machine is not world.leading())
+
+
+def copies(world: World) -> set[int]:
+    """How many times the live rows fit into the table files in store/, for the machines that are up."""
+    found = set()
+    for machine in filter(lambda machine: machine.is_up, world.machines):
+        disk, store = machine.disk, machine.paths.store
+        sizes = [
+            disk.stat(f"{store}/{name}").size_bytes for name in disk.list(store) if name.endswith(".table")
+        ]
+        found.add(sum(sizes) // LIVE_BYTES)
+    return found
+
+
+async def leave_free(machine: Machine, free_bytes: int) -> None:
+    machine.disk.free_bytes = lambda path: free_bytes  # type: ignore[method-assign]
+    await asyncio.sleep(2)

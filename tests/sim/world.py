@@ -1,0 +1,540 @@
+"""The simulated world: machines that run whole nodes, a network between them, clients, and the rules.
+
+One seed decides everything: delays, faults, what clients do, and which unsynced bytes a crash leaves. After
+every step of a node, its core is checked and compared with all others (checkers/). Files are compared from
+time to time, and at the end. A broken rule, an error that nobody handled, or a node that refuses to start
+fails the run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import Random
+from typing import NamedTuple, Self
+
+from neumann.backup.restore import swap
+from neumann.config import Config
+from neumann.errors import Corrupt, NeumannError, NotFound
+from neumann.format import message
+from neumann.format.frame import Frame
+from neumann.format.ids import LogPoint
+from neumann.node.replica.replica import Replica
+from tests.sim.checkers.archive import Archive
+from tests.sim.checkers.clients import Clients
+from tests.sim.checkers.committed import Committed
+from tests.sim.checkers.election import ElectionSafety
+from tests.sim.checkers.expiry import Expiry
+from tests.sim.checkers.layout import Layout
+from tests.sim.checkers.log_matching import LogMatching
+from tests.sim.checkers.matches import Matches
+from tests.sim.checkers.promises import Promises
+from tests.sim.checkers.replicas import compare_rows
+from tests.sim.checkers.segments import SealedSegments
+from tests.sim.checkers.sessions import Sessions
+from tests.sim.checkers.timelines import check_stale
+from tests.sim.checkers.violation import Violation, require
+from tests.sim.clients import Client, Setting
+from tests.sim.coordinating import Watcher, Worker
+from tests.sim.disk import SimDisk
+from tests.sim.excuses import MAY_LOSE, may_refuse, may_stop
+from tests.sim.loop import START_S, ProcessDied, SimLoop, current_process
+from tests.sim.machine import Machine
+from tests.sim.net import Network
+from tests.sim.operator import Operator
+from tests.sim.retrying import RetryingClient
+from tests.sim.settings import ARCHIVE, make_config
+from tests.sim.trace import Trace
+
+FILES_CHECK_S = 0.5
+"""The share of ended processes whose machine is rebooted before the next start."""
+SKEW_NS = 400_000_000
+ARCHIVED_SHARE = 0.5
+WORKER_COUNT = 2
+_REPAIRS = {
+    "repaired %s": "repaired",
+    "rewritten": "repaired",
+    "it is not needed": "let go",
+    "does not campaign until": "floors",
+}
+"""The event that a log line with these words counts as."""
+
+
+class _TraceHandler(logging.Handler):
+    """Puts what the nodes log into the trace."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(logging.INFO)
+        self._world = world
+
+    def emit(self, record: logging.LogRecord) -> None:
+        process = current_process()
+        where = process.name if process is not None else "-"
+        for text, event in _REPAIRS.items():
+            self._world.counts[event] += text in str(record.msg)
+        self._world.note("log", where, record.levelname, record.getMessage())
+
+
+class _Seen(NamedTuple):
+    """The last known state of a node. It is examined only when something changed."""
+
+    role: str
+    term: int
+    leader: str
+    commit_index: int
+    last: LogPoint
+    replica: Replica
+
+
+class World:
+    """Machines n1..nN. Use it as a context manager, and call `loop.run` inside."""
+
+    def __init__(
+        self,
+        seed: str,
+        node_count: int = 3,
+        keep_trace: bool = False,
+        configure: Callable[[str, dict[str, str], Random, bool], Config] = make_config,
+    ) -> None:
+        self.seed = seed
+        self.loop = SimLoop()
+        self.keeps_trace = keep_trace
+        self.trace = Trace(keep_trace)
+        self.network = Network(self.loop, self.random("network"), self.trace)
+        self.shared = SimDisk()
+        self.shared.make_dirs(ARCHIVE)
+        self.is_archived = self.random("archive").random() < ARCHIVED_SHARE
+        peers = {f"n{i}": f"n{i}:7878" for i in range(1, node_count + 1)}
+        self._configure = configure
+        self.machines = [self.new_machine(name, peers) for name in peers]
+        self.segments = SealedSegments()
+        self.layout = Layout()
+        self.archives: list[Archive] = []
+        self.committed = Committed()
+        self.clients = Clients(self.committed)
+        self.network.sniffers.append(self._hear)
+        self.expiry = Expiry(self.committed)
+        self._begin_timeline()
+        self.counts: Counter[str] = Counter()
+        self.fault_kinds: set[str] = set()
+        self._client_count = 0
+        self._operators: list[Operator] = []
+        self.is_calm = False
+        self.rest_factor = 1.0
+        self._seen: dict[str, _Seen] = {}
+        self._rolled_back: set[str] = set()
+        self._storages: dict[str, bytes] = {}
+        self._logger = logging.getLogger("neumann")
+        self._handler = _TraceHandler(self)
+
+    def __enter__(self) -> Self:
+        self._logger.addHandler(self._handler)
+        self._logger.setLevel(logging.INFO)
+        self._logger.propagate = False
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.loop.close()
+        self._logger.removeHandler(self._handler)
+        self._logger.setLevel(logging.NOTSET)
+        self._logger.propagate = True
+
+    def _begin_timeline(self) -> None:
+        """Each timeline has its own terms, votes and sessions. `committed` and `clients` belong to it."""
+        self.election = ElectionSafety()
+        self.promises = Promises()
+        self.log_matching = LogMatching()
+        self.matches = Matches()
+        self.sessions = Sessions(self.committed)
+        self.archives.append(Archive(self.committed, len(self.archives) + 1))
+
+    @property
+    def archive(self) -> Archive:
+        """The archive of the current timeline."""
+        return self.archives[-1]
+
+    def restored(self, cut_index: int, base: LogPoint) -> None:
+        """The cluster continues after `base`, with what was committed up to `cut_index`."""
+        self.counts["restores"] += 1
+        self.counts["leader changes"] += max(0, len(self.election.leaders) - 1)
+        self.counts["repeats"] += self.sessions.repeats
+        self.archive.is_closed = True
+        self.committed = self.committed.restored(cut_index, base)
+        self.clients = self.clients.restored(self.committed, cut_index)
+        self.expiry.restored(self.committed)
+        self._seen.clear()
+        self._storages.clear()
+        self._begin_timeline()
+
+    def random(self, purpose: str) -> Random:
+        """A separate stream of numbers for each purpose, so that one more draw here changes nothing there."""
+        return Random(f"{self.seed}/{purpose}")
+
+    def note(self, kind: str, *fields: object) -> None:
+        """Add an event of the world itself to the trace."""
+        self.counts[kind] += 1
+        self.trace.note(self.loop.time(), kind, *fields)
+
+    def fault(self, kind: str, *fields: object) -> None:
+        """Count a fault that is caused on purpose."""
+        self.counts["faults"] += 1
+        self.fault_kinds.add(kind)
+        self.note(kind, *fields)
+
+    async def rest(self, seconds: float) -> None:
+        """Wait for the time between two faults, or between a fault and its repair."""
+        await asyncio.sleep(seconds * self.rest_factor)
+
+    # --- machines --------------------------------------------------------------------------------
+
+    def new_machine(self, name: str, peers: dict[str, str]) -> Machine:
+        """A machine with an empty disk. The caller adds it to `machines`."""
+        config = self._configure(name, peers, self.random(f"{name}/config"), self.is_archived)
+        machine = Machine(self.loop, self.network, self.random(name), config, self.shared)
+        machine.clock.count_from(START_S)
+        machine.clock.skew_ns = self.random(f"{name}/clock").randrange(-SKEW_NS, SKEW_NS)
+        return machine
+
+    async def start(self, machine: Machine, crash_at: int | None = None) -> bool:
+        """Start a node there. False if it crashed on the way, at the latest at that change of its disk.
+
+        A refusal to start fails the run, unless the disk is the reason. If bits rotted, only damage for which
+        the runbook lets a node refuse counts as one.
+        """
+        self.note("start", machine.name)
+        self.counts["power losses"] += machine.disk.is_dead
+        process = machine.power_on()
+        if crash_at is not None:
+            machine.crash_at_operation(crash_at)
+        self._seen.pop(machine.name, None)
+        process.observer = partial(self._observe, machine)
+        try:
+            await machine.start()
+        except ProcessDied:
+            return False
+        except (NeumannError, OSError) as error:
+            machine.was_refused = may_refuse(machine, error)
+            self.counts["refused for rot"] += machine.was_refused
+            if not (machine.is_excused or machine.is_stale or machine.was_refused):
+                raise
+            self.note("refused to start", machine.name, type(error).__name__, error)
+            machine.exit()
+            return False
+        self.note("started", machine.name)
+        return True
+
+    def calm(self) -> None:
+        """The faults end: each kind repairs what it broke, and what starts now stays up."""
+        self.is_calm = True
+        self.note("calm")
+        self.reboot_read_only()
+
+    def reboot_read_only(self) -> None:
+        """Only a reboot makes such a file system writable again; a node that waits for a leader keeps
+        waiting."""
+        for machine in self.machines:
+            if machine.is_up and machine.disk.is_read_only:
+                self.crash(machine)
+
+    def crash(self, machine: Machine, loses_power: bool = True) -> None:
+        """Kill a machine, or only its process, now."""
+        self.fault("crash", machine.name, loses_power)
+        machine.crash(loses_power)
+
+    def wipe(self, machine: Machine) -> None:
+        """Its disk is lost, and an empty one takes its place. Nobody remembers what it promised."""
+        if machine.is_up:
+            machine.crash(loses_power=True)
+        machine.replace_disk()
+        self.promises.forgot(machine.name)
+        self._storages.pop(machine.name, None)
+
+    def roll_back(self, machine: Machine, image: SimDisk) -> None:
+        """A stopped machine is reverted to an image of its disk, and forgets what it has promised since."""
+        assert not machine.is_up
+        self.fault("rollback", machine.name)
+        machine.disk = image
+        self._rolled_back.add(machine.name)
+        self.promises.forgot(machine.name)
+
+    def set_aside(self, machine: Machine) -> bool:
+        """Run `neumann-admin rejoin` on a stopped node: it joins without state at its next start. False if
+        its disk fails during this; then the command is given again."""
+        assert not machine.is_up
+        process = machine.power_on()
+        try:
+            process.run(swap.rejoin, machine.disk, machine.paths.root, machine.clock.wall_ns())
+        except NotFound:
+            self.note("is aside already", machine.name)
+        except (NeumannError, OSError) as error:
+            if not machine.is_excused:
+                raise
+            self.note("not set aside", machine.name, type(error).__name__, error)
+            return False
+        finally:
+            machine.exit()
+        self.promises.forgot(machine.name)
+        self.note("rejoined", machine.name)
+        self._storages.pop(machine.name, None)
+        machine.is_stale = False
+        machine.made_whole()
+        return True
+
+    def has_spare(self) -> bool:
+        """Whether one disk may be lost: every node votes, its data are whole, and all of it is committed."""
+        leader = self.leader()
+        settled = not any(operator.removed for operator in self._operators)
+        settled &= not any(machine.has_rotted or machine.may_be_new for machine in self.machines)
+        settled &= leader is not None and leader.raft.configuration_index <= leader.raft.commit_index
+        return settled and self.is_formed()
+
+    async def stop(self, machine: Machine) -> None:
+        """Stop a node in order."""
+        self.note("stop", machine.name)
+        await machine.stop()
+
+    # --- watching --------------------------------------------------------------------------------
+
+    def _observe(self, machine: Machine) -> None:
+        """Runs after each callback of that machine's process."""
+        if machine.disk.is_dead:
+            assert machine.process is not None
+            machine.process.kill()
+            return
+        node = machine.node
+        if node is None:
+            return
+        if node.failed.done():
+            self._stopped_by_itself(machine, node.failed.result())
+            return
+        member = node.replica
+        if member is None:
+            return
+        raft = member.raft
+        if machine.is_apart:
+            return
+        if machine.is_stale:
+            check_stale(machine.name, node)
+            return
+        now = (raft.role, raft.term, raft.leader, raft.commit_index, raft.last, member)
+        before = self._seen.get(machine.name)
+        if now != before:
+            self._seen[machine.name] = _Seen(*now)
+            if before is None or before.replica is not member:
+                before = self._identify(machine, member, before)
+            self._check(machine.name, member, before)
+
+    def _stopped_by_itself(self, machine: Machine, error: BaseException) -> None:
+        """A node reports that it can't continue. That is right if its disk failed (R9), or has damage that no
+        peer could repair in time. Otherwise it is an error."""
+        for_rot = may_stop(machine, error)
+        if not machine.is_excused and not for_rot:
+            raise error
+        self.counts["stopped for rot"] += for_rot
+        machine.stops_for_rot += for_rot
+        self.note("stopped by itself", machine.name, type(error).__name__, error)
+        machine.exit()
+
+    def _identify(self, machine: Machine, member: Replica, before: _Seen | None) -> _Seen | None:
+        """What the checkers know about the node that starts there; nothing if it gave up its state, as
+        asked."""
+        name, storage_id = machine.name, member.identity.storage_id
+        known = self._storages.setdefault(name, storage_id)
+        if known == storage_id:
+            if machine.asked_to_rejoin is not machine.process:
+                machine.asked_to_rejoin = None
+            return before
+        if not machine.may_be_new:  # its promises count all the same
+            self._storages[name] = storage_id
+            return before
+        self.note("rejoined", name)
+        self.promises.forgot(name)
+        self._storages[name] = storage_id
+        machine.disks += 1
+        machine.asked_to_rejoin = None
+        machine.began_again()
+        return None
+
+    def _check(self, name: str, member: Replica, before: _Seen | None) -> None:
+        raft = member.raft
+        if before is None or before.replica is not member:
+            self.committed.started(name)
+            self.election.started(name)
+            if before is not None:
+                self.note("installed", name, raft.log.base.index, raft.last.index)
+                self.promises.installed(name, before.replica.raft.log, raft.log)
+            machine = next(machine for machine in self.machines if machine.name == name)
+            may_lose = not MAY_LOSE.isdisjoint(machine.rotten_kinds)
+            self.promises.started(name, raft.term, raft.log, raft.floor, may_lose=may_lose)
+            self.expiry.started(raft.last.index, machine.clock.watch_offset())
+        elif raft.log.base.index < before.last.index and raft.log.end_at(before.last.index) != before.last:
+            self.promises.truncated(name, raft.log)
+            self.note("truncated", name, before.last.index, raft.last.index)
+        self.election.saw(name, raft.term, raft.leader)
+        self.log_matching.saw(name, raft.log)
+        self.committed.saw(name, raft.term, raft.commit_index, raft.log, partial(self._frames, name, member))
+        if raft.role == "leader":
+            self.expiry.leads(raft.term)
+        self.expiry.look(self.loop.time())
+        if raft.role == "leader":
+            accused = member.peers.rolled_back.keys() - self._rolled_back
+            require(not accused, f"{name} reports a rollback of {accused} that did not happen")
+            self.matches.saw(name, raft.term, raft.last.index, raft.progress)
+            if before is None or (before.role, before.term) != (raft.role, raft.term):
+                self.committed.leads(name, raft.term, raft.log)
+        self.note("raft", name, raft.role, raft.term, raft.leader, raft.commit_index, *raft.last)
+
+    def _frames(self, name: str, member: Replica, after: int, last: int) -> Sequence[Frame]:
+        """Frames that a member has just committed. If bits rotted in its copy before that, they come from
+        another member with the same log."""
+        try:
+            return _read(member, after, last)
+        except Corrupt as error:
+            machine = next(machine for machine in self.machines if machine.name == name)
+            if not machine.kinds_at(str(error.detail.get("path"))):
+                raise
+            end = member.raft.log.end_at(last)
+            for other in filter(None, map(self.replica, self.machines)):
+                if other is not member and other.raft.log.end_at(last) == end:
+                    return _read(other, after, last)
+            raise
+
+    def _hear(self, source: str, target: str, answer: bytes) -> None:
+        decoded = message.decode(answer).message
+        if not any(machine.is_stale and machine.name == source for machine in self.machines):
+            self.promises.answered(source, target, decoded)
+
+    def check_files(self, full: bool = False) -> None:
+        """Check R4 and R5 on every machine that serves, and R6. `full` also reads what was read before."""
+        for archive in self.archives:
+            archive.look(self.shared, ARCHIVE)
+        for machine in self.machines:
+            member = self.replica(machine)
+            if member is not None and not machine.is_stale and not machine.has_rotted:
+                # Committed frames may be on other disks only, while this one still has what they replace.
+                index = min(member.raft.commit_index, member.raft.durable_index)
+                self.segments.look(machine.name, machine.disk, machine.paths.wal, index, full)
+                self.layout.look(machine.name, machine.disk, machine.paths.store, full)
+
+    async def watch_files(self) -> None:
+        """Check the files again and again."""
+        while True:
+            await asyncio.sleep(FILES_CHECK_S)
+            self.check_files()
+
+    def replica(self, machine: Machine) -> Replica | None:
+        """The running member on that machine."""
+        return machine.node.replica if machine.node is not None else None
+
+    def leader(self) -> Replica | None:
+        """The member that leads the highest term, if it can take writes."""
+        members = [self.replica(machine) for machine in self.machines if not machine.is_stale]
+        leading = [member for member in members if member is not None and member.leads]
+        return max(leading, key=lambda m: m.raft.term, default=None)
+
+    def leading(self) -> Machine:
+        """The machine of the leader. There must be one."""
+        leader = self.leader()
+        return next(machine for machine in self.machines if self.replica(machine) is leader)
+
+    # --- waiting ---------------------------------------------------------------------------------
+
+    async def until(self, holds: Callable[[], bool], limit_s: float, what: str) -> None:
+        """Wait for something; Violation if it does not happen in time."""
+        deadline_s = self.loop.time() + limit_s
+        while not holds():
+            if self.loop.time() >= deadline_s:
+                raise Violation(f"not within {limit_s:g} s: {what}; {self.describe()}")
+            await asyncio.sleep(0.01)
+
+    def is_formed(self) -> bool:
+        """Whether every machine is a voter with its present storage, and one leads."""
+        leader = self.leader()
+        if leader is None:
+            return False
+        configuration = leader.raft.configuration
+        storages = {name: configuration.member(name) for name in configuration.voters}
+        return len(storages) == len(self.machines) and all(
+            (known := storages.get(machine.name)) is not None
+            and (member := self.replica(machine)) is not None
+            and known.storage_id == member.identity.storage_id
+            for machine in self.machines
+        )
+
+    def is_converged(self) -> bool:
+        """Whether every machine has applied everything that is committed, and one leads."""
+        last = self.committed.last.index
+        members = [self.replica(machine) for machine in self.machines]
+        return self.leader() is not None and all(
+            m is not None and m.raft.commit_index == last == m.applier.applied_index for m in members
+        )
+
+    def describe(self) -> str:
+        """The state of all machines, for people."""
+        descriptions = []
+        for machine in self.machines:
+            member, node = self.replica(machine), machine.node
+            if member is not None:
+                raft = member.raft
+                descriptions.append(
+                    f"{machine.name} {raft.role} term {raft.term} leader {raft.leader or '-'} last"
+                    f" {raft.last.index} commit {raft.commit_index} applied {member.applier.applied_index}"
+                )
+            else:
+                descriptions.append(f"{machine.name} {node.serving()[1] if node is not None else 'down'}")
+        return "; ".join(descriptions)
+
+    # --- clients ---------------------------------------------------------------------------------
+
+    def client(self, number: int, is_reader: bool) -> Client:
+        """A client outside all machines."""
+        setting = self._setting(is_reader)
+        if number % 2 or is_reader:
+            return Client(setting)
+        return RetryingClient(setting, self.sessions)
+
+    def coordinating(self) -> list[Worker | Watcher]:
+        """Clients that follow changes, let rows expire and take turns."""
+        workers = [Worker(self._setting(), self.counts) for _ in range(WORKER_COUNT)]
+        return [*workers, Watcher(self._setting(), self.counts, self.committed)]
+
+    def _setting(self, is_reader: bool = False) -> Setting:
+        self._client_count += 1
+        name = f"c{self._client_count}"
+        addresses = [machine.address for machine in self.machines]
+        net = self.network.door(None, name)
+        return Setting(
+            self.loop, name, net, addresses, self.random(name), self.clients, self.trace, is_reader
+        )
+
+    def operator(self) -> Operator:
+        """The operator of the cluster."""
+        number = f"operator/{len(self._operators)}"
+        operator = Operator(self.machines, self.random(number), self.layout, self.note, self.has_spare)
+        self._operators.append(operator)
+        return operator
+
+    def finish_checks(self) -> None:
+        """When all have converged: replicas equal the model, files are equal, nothing was lost."""
+        require(self.is_converged(), f"not converged; {self.describe()}")
+        for machine in self.machines:
+            member = self.replica(machine)
+            assert member is not None
+            view = member.store.view()
+            compare_rows(machine.name, view, self.committed.model)
+            revisions = {row: version[1] for row, version in view.scan()}
+            self.sessions.finish(machine.name, revisions, member.state.sessions)
+        self.check_files(full=True)
+        self.clients.finish()
+        self.expiry.finish()
+
+
+def _read(member: Replica, after: int, last: int) -> Sequence[Frame]:
+    frames: list[Frame] = []
+    while after < last:
+        frames += member.wal.read_frames(after, last)
+        after = frames[-1].header.last_index
+    return frames
