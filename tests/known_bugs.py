@@ -193,7 +193,7 @@ BUGS = {
         "hashicorp/raft #503, #612, #683; consul #3552",
         (
             ELECTION + "test_step_down_lets_the_follower_with_the_longest_log_lead",
-            "campaigns/sim/test_operations.py::test_a_leader_whose_disk_stalls_lets_another_lead",
+            "node/admin/test_operations.py::test_a_leader_whose_disk_stalls_lets_another_lead",
         ),
     ),
     28: Bug(

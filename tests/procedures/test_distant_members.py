@@ -1,4 +1,4 @@
-"""Server processes on slow links. tests/campaigns/sim/test_distance.py checks the delays, in virtual time."""
+"""Server processes on slow links. tests/node/replica/test_distance.py checks the delays, in virtual time."""
 
 from __future__ import annotations
 
