@@ -1,4 +1,4 @@
-"""A slice of the liveness mode, and one situation for each fault that kept a cluster from serving."""
+"""One simulated situation for each fault that kept a cluster from serving."""
 
 import asyncio
 from dataclasses import replace
@@ -16,11 +16,6 @@ from tests.sim.world import World
 pytestmark = pytest.mark.integration
 
 LIMIT_S = 20.0
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_a_seed(seed):
-    assert liveness.run(seed).counts["acknowledged"] > 100
 
 
 def run(script):

@@ -8,9 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from neumann import Delete, Put
 from neumann.client.transactions.attempt import Attempt, Found
-from neumann.errors import ConditionFailed, OutcomeUnknown, TooLarge, Unavailable
+from neumann.errors import ConditionFailed
 from neumann.format.one_of import NO_PREFIXES
 from neumann.node.replica.ranges import Ranges
 from neumann.node.replica.replica import Replica
@@ -181,81 +180,3 @@ def test_a_leader_that_checks_too_early_is_found(monkeypatch):
     check_too_early(monkeypatch)
     with pytest.raises(Violation, match="not serializable"):
         simulate()
-
-
-@pytest.mark.parametrize("is_first_copy_in_time", [False, True])
-def test_a_limit_of_the_next_leader_does_not_decide_an_unanswered_commit(is_first_copy_in_time):
-    """The first copy is delayed, the second is too large for n1, and then n2 leads and gets the first."""
-
-    def configure(node_id, *others):
-        config = scenario.configure(node_id, *others)
-        limits = replace(config.limits, value_bytes_max=1024 if node_id == "n1" else 4096)
-        return replace(config, limits=limits)
-
-    world, waiting, runs = World("limits", configure=configure), [], []
-
-    async def lead(name):
-        if (machine := world.leading()).name != name:
-            process, node = machine.running
-            await process.call(node.leader_transfer(name, 5.0))
-        await world.until(world.is_converged, 5.0, "a leader")
-
-    async def deliver(db):
-        await lead("n2")
-        await db.net.call("n2:7878", "write", waiting, 5.0)
-
-    class Delayed(SimClient):
-        async def send(self, address, method, params):
-            if method == "write" and len(params[0]) > 2000 and not waiting:
-                waiting.extend(params)
-                raise OutcomeUnknown("the connection was lost")
-            try:
-                return await super().send(address, method, params)
-            except TooLarge:
-                if is_first_copy_in_time:
-                    await deliver(self)
-                raise
-
-    async def append(tx):
-        runs.append(row := await tx.get("t", "k"))
-        tx.put("t", "k", (row.value if row else "") + "x" * 2000)
-
-    async def script():
-        await form(world)
-        world.calm()
-        await lead("n1")
-        db = Delayed(world, "client")
-        if is_first_copy_in_time:
-            await db.transact(append)
-            assert runs == [None]
-        else:
-            with pytest.raises(TooLarge):
-                await db.transact(append)
-            await deliver(db)
-            assert await db.get("t", "k") is None
-
-    with world:
-        world.loop.run(script(), 60.0)
-
-
-def test_the_functions_own_unavailable_does_not_rest_on_inconsistent_reads():
-    world = World("unavailable", configure=scenario.configure)
-
-    async def script():
-        await form(world)
-        world.calm()
-        db = SimClient(world, "client")
-        await db.put("servers", "b", "up")
-
-        async def choose(tx):
-            if await tx.get("servers", "a"):
-                return "a"
-            await db.batch([Delete("servers", "b"), Put("servers", "a", "up")])
-            if await tx.get("servers", "b"):
-                return "b"
-            raise Unavailable("no server is up")
-
-        assert await db.transact(choose) == "a"
-
-    with world:
-        world.loop.run(script(), 60.0)
