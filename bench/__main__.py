@@ -20,9 +20,9 @@ from bench.harness.machine import describe
 from bench.harness.measured import Measured
 from bench.harness.peak_memory import COMBINATIONS
 from bench.harness.stage import OURS, THEIRS, Stage
-from tests.released.releases import RELEASED
 from tests.support.environment import isolate
 from tests.support.process import StartFailed
+from tests.support.releases import RELEASED
 
 FAILURES = (LoadFailed, StartFailed, OSError)  # a TimeoutError is an OSError
 """The errors of a benchmark that may succeed on another machine."""

@@ -17,12 +17,12 @@ from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.times import time_text
 from neumann.node.protection.probe import probe
-from tests.campaigns.losses.scenario import environment
-from tests.released.releases import ROOT
 from tests.support.aged_repository import LAST_POINT, TABLE, add_part, time_of, write_aged
 from tests.support.bucket import LOCATION, Bucket, serving
 from tests.support.cluster import BIN
+from tests.support.environment import environment
 from tests.support.relay import Direction, Relay
+from tests.support.releases import ROOT
 from tests.support.remotes import Store
 
 _DAY, _LATENCY_S = 1440, 0.03

@@ -9,7 +9,7 @@ from bench.harness import baseline, peers
 from bench.harness.measured import Measured, progress
 from bench.harness.stage import OURS, THEIRS, Stage
 from bench.harness.ycsb_workloads import RECORD_BYTES
-from tests.released.releases import ROOT
+from tests.support.releases import ROOT
 
 _MEGABYTES, _QUICK_MEGABYTES, _LARGE_MEGABYTES = 44, 11, 220
 _DISTRIBUTIONS = ("uniform", "zipfian")

@@ -14,9 +14,9 @@ from bench.harness.measured import Measured, Round, progress, tell
 from bench.harness.shop_repositories import GROWN, LIMITED, LONGEST, MISTAKES, NO_LOG, RECORDED, Shop
 from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.config import BackupConfig
-from tests.released.releases import ROOT
 from tests.support import bucket as buckets
 from tests.support.cluster import BIN
+from tests.support.releases import ROOT
 from tests.support.shop import ORDERS, WRITES_PER_VISIT
 
 _ROWS, _LARGE_ROWS = 300_000, 3_000_000

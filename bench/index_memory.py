@@ -5,7 +5,7 @@ from __future__ import annotations
 from bench.harness.baseline import install, run_module
 from bench.harness.measured import Measured, rate_ratio, tell
 from bench.harness.stage import OURS, THEIRS, Stage
-from tests.released.releases import ROOT
+from tests.support.releases import ROOT
 
 _ROWS, _ROWS_QUICK = 500_000, 100_000
 

@@ -23,9 +23,9 @@ from neumann.backup.files.access import opened
 from neumann.backup.retention.policy import Keep
 from neumann.config import BackupConfig
 from neumann.node.protection import expiry_schedule
-from tests.released.releases import ROOT
 from tests.support import bucket as buckets
 from tests.support.many_starts import write_starts
+from tests.support.releases import ROOT
 
 _MONTH_S = 30 * 86_400
 _WRITE_DOLLARS, _READ_DOLLARS = 5e-6, 0.4e-6

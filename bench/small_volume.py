@@ -12,7 +12,7 @@ from bench.harness.measured import Measured, progress
 from bench.harness.stage import OURS, Stage
 from bench.harness.volume_workloads import WORKLOADS
 from neumann.config import Config
-from tests.released.releases import ROOT
+from tests.support.releases import ROOT
 
 _MEGABYTES, _QUICK_MEGABYTES = 100, 10
 _UNSHARE = ("unshare", "--map-root-user", "--mount")

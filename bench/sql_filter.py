@@ -16,7 +16,7 @@ from bench.harness.baseline import install, run_module
 from bench.harness.measured import Measured, Round, rate_ratio, tell
 from bench.harness.orders import order
 from bench.harness.stage import OURS, THEIRS, Stage
-from tests.released.releases import ROOT
+from tests.support.releases import ROOT
 
 _ROWS, _ROWS_QUICK = 200_000, 50_000
 _BATCH_ROWS = 1000

@@ -10,7 +10,7 @@ from pathlib import Path
 from bench.harness import baseline, peers
 from bench.harness.measured import Measured, progress
 from bench.harness.stage import OURS, THEIRS, Stage
-from tests.released.releases import ROOT
+from tests.support.releases import ROOT
 
 _PUTS, _PUTS_QUICK = 2_000_000, 200_000
 _MEGABYTES, _MEGABYTES_QUICK = 1000, 200

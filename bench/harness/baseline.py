@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 
 from bench.harness.load import LoadFailed
-from tests.released.releases import ROOT, Release, check_out
+from tests.support.releases import ROOT, Release, check_out
 
 
 @cache

@@ -13,9 +13,9 @@ import neumann
 from bench.harness import usage
 from bench.harness.grown_store import TIMEOUT_S, copy_repository
 from bench.harness.shop_costs import WRITES_PER_S
-from tests.released.releases import ROOT
 from tests.support import shop
 from tests.support.cluster import BIN
+from tests.support.releases import ROOT
 
 _POLL_S = 0.5
 _NEXT_INSTANCE = """

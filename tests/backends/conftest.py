@@ -11,8 +11,8 @@ from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from tests.backends.quirks import store
-from tests.campaigns.losses.scenario import environment
 from tests.support import remotes
+from tests.support.environment import environment
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
 
 __all__ = ["store"]

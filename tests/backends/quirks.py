@@ -5,8 +5,8 @@ import threading
 import pytest
 
 from tests.backends.scripted_s3 import Request, Store
-from tests.campaigns.losses.scenario import environment
 from tests.support import remotes
+from tests.support.environment import environment
 
 LOCATION = f"s3://{remotes.BUCKET}"
 

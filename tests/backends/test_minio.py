@@ -15,9 +15,10 @@ import yaml
 import neumann.sync
 from neumann.backends.s3 import S3Backend
 from neumann.errors import AccessDenied
-from tests.campaigns.losses.scenario import Disasters, Place, environment
+from tests.campaigns.losses.scenario import Disasters, Place
 from tests.support import programs, remotes
 from tests.support.cluster import BIN, Cluster, must
+from tests.support.environment import environment
 
 pytestmark = pytest.mark.integration
 

@@ -13,9 +13,10 @@ import botocore.exceptions
 import pytest
 
 from neumann.backends.s3 import PART_BYTES, S3Backend
-from tests.campaigns.losses.scenario import Disasters, Place, environment
+from tests.campaigns.losses.scenario import Disasters, Place
 from tests.support import programs, remotes
 from tests.support.cluster import Cluster
+from tests.support.environment import environment
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.release

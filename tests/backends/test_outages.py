@@ -17,11 +17,11 @@ from neumann.backends.s3 import S3Backend
 from neumann.env.disk import RealDisk
 from neumann.errors import AccessDenied, DiskFull, Unavailable
 from tests.backends.scripted_s3 import NEW, OLD, Request, Store, error, tag
-from tests.backup.months import Months, in_memory
-from tests.campaigns.losses.scenario import environment
 from tests.support import remotes
 from tests.support.cli import run_admin
 from tests.support.credentials import Credentials
+from tests.support.environment import environment
+from tests.support.months import Months, in_memory
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration

@@ -23,9 +23,9 @@ from neumann.backends.sftp import Sftp
 from neumann.env.files import read_file
 from neumann.errors import AccessDenied, Unavailable
 from tests.backends.scripted_s3 import BEFORE, NEW, OLD, Request, Store, error, tag, xml
-from tests.campaigns.losses.scenario import environment
 from tests.campaigns.sweeps.history import history
 from tests.support import remotes
+from tests.support.environment import environment
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from neumann.errors import AccessDenied, ColdObject, NeumannError, Unavailable
 from neumann.node.protection import log_files
 from tests.backends.quirks import LOCATION
 from tests.backends.scripted_s3 import OLD, error, tag, xml
-from tests.campaigns.losses.scenario import environment
+from tests.support.environment import environment
 
 pytestmark = pytest.mark.integration
 

@@ -7,8 +7,8 @@ import pytest
 from neumann.backends import s3_client
 from neumann.backends.s3 import S3Backend
 from tests.backends.quirks import LOCATION
-from tests.campaigns.losses.scenario import environment
 from tests.support import remotes
+from tests.support.environment import environment
 from tests.support.relay import Direction, Relay
 
 pytestmark = pytest.mark.integration

@@ -7,9 +7,9 @@ import shutil
 import pytest
 
 from neumann.errors import RefusedByState, WrongHistory
-from tests.backup.months import files_in
 from tests.support.cli import Server, run_admin
 from tests.support.cluster import Cluster
+from tests.support.months import files_in
 
 pytestmark = pytest.mark.integration
 

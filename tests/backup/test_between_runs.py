@@ -8,8 +8,8 @@ from neumann import Repository
 from neumann.errors import BeyondArchive
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
-from tests.backup.months import Months
 from tests.support.many_starts import KEY, TABLE, put, write_log, write_starts
+from tests.support.months import Months
 
 
 def after(end):

@@ -21,9 +21,9 @@ from neumann.backup.upload import remove_leftovers
 from neumann.config import BackupConfig
 from neumann.errors import ArchiveGap, BadInput, Corrupt, RefusedByState
 from neumann.storage.wal.segment_file import intact_frames
-from tests.backup.months import DAY, Months, files_in, in_memory
 from tests.support import memory_backend
 from tests.support.histories import SECOND, T0, segment_files
+from tests.support.months import DAY, Months, files_in, in_memory
 
 HOUR = 3600 * SECOND
 KEEP = Keep(1, 1, 1)

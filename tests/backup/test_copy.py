@@ -17,9 +17,9 @@ from neumann.backup.integrity import read_backup
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, Corrupt, WrongHistory
 from tests.backup.corrupting import corrupt, zero_seal
-from tests.backup.months import Months, files_in
 from tests.support.histories import segment_files
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
+from tests.support.months import Months, files_in
 
 pytestmark = pytest.mark.integration
 

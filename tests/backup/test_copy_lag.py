@@ -3,8 +3,8 @@
 import pytest
 
 from neumann.backup.copy_lag import first_write_ns
-from tests.backup.months import DAY, Months
 from tests.support.histories import T0
+from tests.support.months import DAY, Months
 
 pytestmark = pytest.mark.integration
 

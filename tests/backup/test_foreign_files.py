@@ -18,8 +18,8 @@ from neumann.backup.integrity import check_backups
 from neumann.backup.restore.path import snapshots_in
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NotFound, RefusedByState
-from tests.backup.months import DAY, Months, files_in
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend, Storage
+from tests.support.months import DAY, Months, files_in
 
 FOREIGN = {"@eaDir/manifest@SynoEAStream", ".DS_Store", "._manifest.1f.tmp", "report.tmp", "notes.txt"}
 

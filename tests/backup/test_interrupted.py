@@ -15,9 +15,9 @@ from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.retention.policy import Keep
 from neumann.storage.snapshot.verify import verify_snapshot
 from tests.backup.conftest import problems_in
-from tests.backup.months import Months, files_in
 from tests.backup.steps import Killed, before_step, kill
 from tests.support.histories import SECOND, T0
+from tests.support.months import Months, files_in
 from tests.support.remotes import BUCKET, Store
 
 pytestmark = pytest.mark.integration

@@ -8,7 +8,7 @@ from neumann import Repository
 from neumann.backup.files.repository import PIN
 from neumann.backup.verify import FULL, ONE_BACKUP, verify
 from neumann.errors import BadInput
-from tests.backup.months import Months, files_in
+from tests.support.months import Months, files_in
 
 
 @pytest.fixture

@@ -30,11 +30,11 @@ from neumann.format import names, special
 from neumann.runtime import file_env
 from neumann.storage.wal.segment_file import intact_frames, scan_part
 from tests.backup.corrupting import zero_seal
-from tests.backup.months import DAY, Months
 from tests.support.aged_repository import write_aged
 from tests.support.cli import run_admin
 from tests.support.histories import T0, segment_files
 from tests.support.many_starts import put, write_log, write_starts
+from tests.support.months import DAY, Months
 
 
 @pytest.fixture

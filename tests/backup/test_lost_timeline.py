@@ -16,8 +16,8 @@ from neumann.backup.files.probe_cache import ProbeCache
 from neumann.backup.files.repository import BACKUP, RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap
-from tests.backup.months import Months
 from tests.support.cli import run_admin
+from tests.support.months import Months
 
 TRACES = {
     "extent": "records/log/extent.json",

@@ -11,9 +11,9 @@ from neumann.config.keys import BackupConfig
 from neumann.errors import ArchiveGap, Corrupt, RefusedByState
 from neumann.runtime import file_env
 from neumann.storage.wal.segment_file import intact_frames
-from tests.backup.months import Months
 from tests.support.cli import run_admin
 from tests.support.histories import Cluster, segment_files
+from tests.support.months import Months
 
 
 @pytest.fixture

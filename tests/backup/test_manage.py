@@ -20,10 +20,10 @@ from neumann.config.keys import BackupConfig
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.storage.wal.segment_file import intact_frames
-from tests.backup.months import DAY, Months, files_in
 from tests.backup.steps import Killed, before_step, kill
 from tests.support.cli import run_admin
 from tests.support.histories import SECOND, T0, segment_files
+from tests.support.months import DAY, Months, files_in
 
 pytestmark = pytest.mark.integration
 

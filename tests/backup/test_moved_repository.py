@@ -4,9 +4,9 @@ import asyncio
 from unittest import mock
 
 from neumann import Repository
-from tests.backup.months import Months
 from tests.node.protection.simulated import simulated
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
+from tests.support.months import Months
 
 
 def test_the_attribute_files_of_macos_are_ignored(tmp_path):

@@ -5,7 +5,7 @@ import pytest
 from neumann.backup.verify import FULL, FULL_DRILL, ONE_BACKUP, Scope, verify
 from neumann.errors import AccessDenied, Corrupt, DiskFull
 from tests.backup.files.loss_faults import months
-from tests.backup.months import in_memory
+from tests.support.months import in_memory
 
 pytestmark = pytest.mark.integration
 

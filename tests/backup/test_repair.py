@@ -27,10 +27,10 @@ from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.errors import Corrupt, Unavailable
 from neumann.node.protection.log_files import read_seal
-from tests.backup.months import DAY, Months, in_memory
 from tests.campaigns.protection.scenario import new_key_file
 from tests.support.histories import T0
 from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE
+from tests.support.months import DAY, Months, in_memory
 
 pytestmark = pytest.mark.integration
 

@@ -22,8 +22,8 @@ from neumann.backup.retention.policy import Keep
 from neumann.backup.upload import create
 from neumann.backup.verify import FULL, verify
 from neumann.env.disk import RealDisk
-from tests.backup.months import Months, in_memory
 from tests.support.histories import SECOND, segment_files
+from tests.support.months import Months, in_memory
 
 pytestmark = pytest.mark.integration
 

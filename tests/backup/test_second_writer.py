@@ -22,9 +22,9 @@ from neumann.backup.retention.policy import Keep
 from neumann.backup.standing import standing_of
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, WrongHistory
-from tests.backup.months import DAY, Months, files_in
 from tests.support.cli import run_admin
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
+from tests.support.months import DAY, Months, files_in
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
 KEEP = Keep(1, 1, 1)

@@ -6,9 +6,9 @@ import pytest
 
 from neumann import Repository
 from neumann.errors import BadInput, ConfigError, Unavailable
-from tests.backup.months import Months
 from tests.support import remotes
 from tests.support.cli import run_admin
+from tests.support.months import Months
 
 pytestmark = pytest.mark.integration
 

@@ -16,8 +16,8 @@ from neumann.backup.files.extent import note_log
 from neumann.errors import ArchiveGap, Corrupt, RefusedByState
 from neumann.format import names
 from tests.backup.corrupting import corrupt
-from tests.backup.months import Months, files_in
 from tests.support.histories import segment_files
+from tests.support.months import Months, files_in
 
 
 @pytest.fixture

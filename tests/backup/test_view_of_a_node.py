@@ -19,10 +19,10 @@ from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, RefusedByState, W
 from neumann.offline.changes.compare import diff
 from neumann.runtime import file_env
 from tests.backup.archive.restored import restored
-from tests.backup.months import DAY, Months, files_in
 from tests.backup.restore.restoring import own
 from tests.support.cli import flip
 from tests.support.histories import T0
+from tests.support.months import DAY, Months, files_in
 
 KEEP = Keep(1, 1, 1)
 

@@ -14,7 +14,7 @@ from neumann.backup.files.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from tests.backup.conftest import problems_in
-from tests.backup.months import Months, files_in
+from tests.support.months import Months, files_in
 
 ERRORS = pytest.mark.parametrize("code", ["EPERM", "ENOTSUP", "ENOSYS", "EIO"])
 

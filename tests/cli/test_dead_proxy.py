@@ -5,7 +5,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from tests.backup.months import Months
+from tests.support.months import Months
 
 
 class Balancer(BaseHTTPRequestHandler):

@@ -7,10 +7,10 @@ import pytest
 from neumann.cli import status
 from neumann.cli.http_client import Reply
 from neumann.format.status import Problem, assess, down
-from tests.backup.months import Months
 from tests.cli.sole_node import write
 from tests.support.cluster import Cluster
 from tests.support.histories import segment_files
+from tests.support.months import Months
 from tests.support.statuses import leader_status
 
 pytestmark = pytest.mark.integration

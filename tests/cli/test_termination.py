@@ -6,9 +6,9 @@ import subprocess
 
 import pytest
 
-from tests.backup.months import Months
 from tests.support.bucket import LOCATION, serving
 from tests.support.cluster import BIN
+from tests.support.months import Months
 
 pytestmark = pytest.mark.integration
 

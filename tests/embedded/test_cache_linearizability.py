@@ -17,10 +17,10 @@ import neumann
 from tests.campaigns.history.linear import Illegal, check_key
 from tests.campaigns.history.record import NEVER_NS, Operation, Outcome
 from tests.embedded.cache_load import KEYS
-from tests.released.releases import ROOT, check_out, create_at_level_3
 from tests.support.apps import App, cluster_settings, is_running, node_pid
 from tests.support.cluster import BIN, must, run
 from tests.support.polling import wait_until
+from tests.support.releases import ROOT, check_out, create_at_level_3
 
 pytestmark = pytest.mark.integration
 

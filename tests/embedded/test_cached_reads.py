@@ -14,9 +14,9 @@ import neumann.sync
 from neumann.client.row_cache import MISS
 from neumann.errors import BadInput, ConditionFailed, ConfigError, Unavailable
 from tests.embedded.driving import is_cached, suspended
-from tests.released.releases import check_out
 from tests.support.apps import App, node_pid
 from tests.support.polling import wait_until
+from tests.support.releases import check_out
 
 pytestmark = pytest.mark.integration
 

@@ -12,10 +12,10 @@ import pytest
 
 import neumann.sync
 from tests.embedded.outage import Outage, is_uploaded
-from tests.released.releases import check_out
 from tests.support.apps import App, node_pid
 from tests.support.cluster import run
 from tests.support.polling import wait_until
+from tests.support.releases import check_out
 
 pytestmark = pytest.mark.integration
 

@@ -19,11 +19,11 @@ import trustme
 import neumann
 import neumann.sync
 from neumann.errors import ConfigError, InUse, NeumannError, RefusedByState, Unavailable, WrongHistory
-from tests.released.releases import check_out, create_at_level_3
 from tests.support.apps import App, cluster_settings, is_running, node_pid
 from tests.support.cluster import BIN, must
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
+from tests.support.releases import check_out, create_at_level_3
 
 pytestmark = pytest.mark.integration
 

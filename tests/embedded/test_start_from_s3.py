@@ -14,9 +14,9 @@ from neumann.env.io_thread import RealIoThread
 from neumann.format import names
 from neumann.format.ids import Timeline
 from neumann.runtime import file_env
-from tests.campaigns.losses.scenario import environment
 from tests.support.aged_repository import PART_KEY, TABLE, add_part, write_aged
 from tests.support.bucket import LOCATION, serving
+from tests.support.environment import environment
 from tests.support.memory_backend import MemoryBackend, Storage
 
 TRIES = 4

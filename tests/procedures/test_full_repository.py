@@ -8,8 +8,8 @@ import subprocess
 import pytest
 
 import neumann.sync
-from tests.backup.months import Months
 from tests.support.cluster import BIN, must, run
+from tests.support.months import Months
 from tests.support.pages import DOCS
 from tests.support.polling import wait_until
 from tests.support.site import Site

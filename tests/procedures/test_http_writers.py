@@ -13,9 +13,9 @@ import pytest
 import neumann
 from neumann.format.naming import program_of
 from neumann.node.named_writes import NAMES_MAX
-from tests.released.releases import check_out, version_of
 from tests.support.cluster import ONE_LEADER, Cluster, must
 from tests.support.programs import require
+from tests.support.releases import check_out, version_of
 
 pytestmark = pytest.mark.integration
 

@@ -12,10 +12,10 @@ import pytest
 
 import neumann.sync
 from neumann.env.disk import RealDisk
-from tests.backup.months import Months
 from tests.support import cluster as processes
 from tests.support.cli import Ended, flip, run_admin
 from tests.support.histories import Cluster
+from tests.support.months import Months
 from tests.support.pages import DOCS
 
 pytestmark = pytest.mark.integration

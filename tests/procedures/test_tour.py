@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from tests.released.releases import ROOT, copy_this
 from tests.support.cluster import Cluster, must
 from tests.support.pages import DOCS, blocks
+from tests.support.releases import ROOT, copy_this
 
 TOUR = DOCS / "internals/tour.md"
 EXCERPTS = [block for block in blocks(TOUR) if block.language.startswith("python ")]

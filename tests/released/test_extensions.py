@@ -9,8 +9,8 @@ import neumann
 import neumann.sync
 from neumann.errors import BadInput, RefusedByState
 from tests.contract.driver import Driver
-from tests.released.releases import check_out
 from tests.support.cluster import Cluster
+from tests.support.releases import check_out
 
 pytestmark = pytest.mark.integration
 

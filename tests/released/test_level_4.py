@@ -8,8 +8,8 @@ import neumann.sync
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.storage.store.manifests import load_newest
-from tests.released.releases import check_out, run_in
 from tests.support.cluster import Cluster
+from tests.support.releases import check_out, run_in
 
 pytestmark = pytest.mark.integration
 

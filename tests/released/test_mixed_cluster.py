@@ -6,8 +6,8 @@ import shutil
 import pytest
 
 from tests.procedures.disks import compare_disks
-from tests.released.releases import check_out, copy_this, version_of
 from tests.support.cluster import Cluster
+from tests.support.releases import check_out, copy_this, version_of
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,7 @@ import pytest
 import neumann
 from neumann.old_names import FORWARDS
 from tests.released.old_process import field_names
-from tests.released.releases import RELEASED, check_out, copy_as_next, run_in
+from tests.support.releases import RELEASED, check_out, copy_as_next, run_in
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,10 @@ import pytest
 
 import neumann
 import neumann.sync
-from tests.released.releases import (
+from tests.support.apps import App, node_pid
+from tests.support.cluster import BIN, Cluster, must, run
+from tests.support.polling import wait_until
+from tests.support.releases import (
     RELEASED,
     Release,
     check_out,
@@ -26,9 +29,6 @@ from tests.released.releases import (
     run_in,
     version_of,
 )
-from tests.support.apps import App, node_pid
-from tests.support.cluster import BIN, Cluster, must, run
-from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 

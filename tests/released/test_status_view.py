@@ -3,10 +3,10 @@
 import pytest
 
 from neumann.format.status import StatusView
-from tests.released.releases import RELEASED, check_out
 from tests.support.cli import run_admin
 from tests.support.cluster import Cluster
 from tests.support.polling import wait_until
+from tests.support.releases import RELEASED, check_out
 
 pytestmark = pytest.mark.integration
 _IN_CI = ("0.1.0", "0.3.0")

@@ -23,7 +23,9 @@ from neumann.errors import RefusedByState
 from neumann.format.limits import AUTOMATIC_LEVEL_MAX, FEATURE_LEVEL
 from tests.procedures.disks import compare_disks
 from tests.procedures.writer import Writer, scan
-from tests.released.releases import (
+from tests.support.cluster import Cluster, Member, must
+from tests.support.environment import user_proxies
+from tests.support.releases import (
     RELEASED,
     ROOT,
     VERSION_PATTERN,
@@ -33,8 +35,6 @@ from tests.released.releases import (
     metric,
     version_of,
 )
-from tests.support.cluster import Cluster, Member, must
-from tests.support.environment import user_proxies
 
 BUILT = {"90.0": FEATURE_LEVEL, "91.0": FEATURE_LEVEL + 1}
 """This release and the next one: a made-up version, which /metrics shows -> its feature level."""

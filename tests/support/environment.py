@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+from collections.abc import Iterator, Mapping
 
 _SAVED_PROXIES = "TESTS_SAVED_PROXIES"
 """A variable, because the workers of pytest start from an environment that is already isolated."""
@@ -37,3 +39,15 @@ def isolate() -> None:
 def user_proxies() -> dict[str, str]:
     """The proxy variables that `isolate` has removed. An installation needs them to reach its index."""
     return dict(json.loads(os.environ[_SAVED_PROXIES]))
+
+
+@contextlib.contextmanager
+def environment(added: Mapping[str, str]) -> Iterator[None]:
+    """These variables, for all programs that are started meanwhile."""
+    before = dict(os.environ)
+    os.environ.update(added)
+    try:
+        yield
+    finally:
+        os.environ.clear()
+        os.environ.update(before)

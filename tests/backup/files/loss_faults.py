@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from neumann import Repository
-from tests.backup.months import Months
 from tests.support.histories import segment_files
+from tests.support.months import Months
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from neumann.backup.files.extent import note_log
 from neumann.backup.files.repository import BEGUN, CHECK, KINDS, LOG, MARKED, PIN
 from neumann.backup.listing import list_repository
 from neumann.backup.retention.policy import Keep
-from tests.backup.months import DAY, Months, files_in
 from tests.support.histories import T0
+from tests.support.months import DAY, Months, files_in
 
 KEEP = Keep(1, 1, 1)
 

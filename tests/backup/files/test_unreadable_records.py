@@ -19,8 +19,8 @@ from neumann.backup.retention import inventory, limits
 from neumann.backup.retention.policy import DAY_NS
 from neumann.config import BackupConfig, Config
 from neumann.errors import Corrupt
-from tests.backup.months import Months
 from tests.support.histories import T0, segment_files
+from tests.support.months import Months
 
 
 @pytest.fixture

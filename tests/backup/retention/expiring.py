@@ -9,8 +9,8 @@ from neumann.backup import expire
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.retention.policy import Keep
 from neumann.env.disk import RealDisk
-from tests.backup.months import DAY, Months
 from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, make_env, rows_in
+from tests.support.months import DAY, Months
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
 HOUR = 3600 * SECOND

@@ -8,9 +8,9 @@ from neumann.backup.expire import expire
 from neumann.backup.retention.policy import Keep
 from neumann.errors import DiskFull
 from tests.backup.conftest import problems_in
-from tests.backup.months import DAY, Months, in_memory
 from tests.backup.retention.expiring import HOUR
 from tests.support.histories import T0
+from tests.support.months import DAY, Months, in_memory
 
 KEEP = Keep(1, 1, 1)
 NOW_NS = T0 + 8 * DAY

@@ -4,9 +4,9 @@ import pytest
 
 from neumann.backup import manage
 from neumann.backup.retention.policy import Keep
-from tests.backup.months import Months
 from tests.backup.retention.expiring import HOUR, check_restores, run_expire
 from tests.support.histories import T0
+from tests.support.months import Months
 
 pytestmark = pytest.mark.integration
 

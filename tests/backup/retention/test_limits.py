@@ -13,8 +13,8 @@ from neumann.config import BackupConfig, Config, from_dict
 from neumann.config.by_name import encode_config
 from neumann.env.worker import run_here
 from neumann.errors import Corrupt
-from tests.backup.months import Months
 from tests.support.cli import run_admin
+from tests.support.months import Months
 
 
 def record(months, **settings):

@@ -21,9 +21,9 @@ from neumann.backup.verify import Scope, verify
 from neumann.env.disk import RealDisk
 from neumann.format.special import Ended
 from tests.backup.conftest import problems_in
-from tests.backup.months import DAY, Months
 from tests.backup.retention.expiring import HOUR, check_restores, run_expire
 from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, copy_tree, make_env
+from tests.support.months import DAY, Months
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
 pytestmark = pytest.mark.integration

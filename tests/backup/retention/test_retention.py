@@ -1,4 +1,4 @@
-"""expire, backup-list, backup-pin and backup-copy on real files, with the months of tests/backup/months.py.
+"""expire, backup-list, backup-pin and backup-copy on real files, with the months of tests/support/months.py.
 
 What is left is restored with the engine of `wal-replay`, and compared with the rows that the cluster had.
 """
@@ -24,10 +24,10 @@ from neumann.env.disk import RealDisk
 from neumann.format.frame import HEADER_BYTES
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from tests.backup.conftest import problems_in
-from tests.backup.months import DAY, Months, files_in
 from tests.backup.retention.expiring import HOUR, KEEP, check_restores, run_expire
 from tests.support.cluster import BIN, must
 from tests.support.histories import T0, segment_files
+from tests.support.months import DAY, Months, files_in
 
 pytestmark = pytest.mark.integration
 

@@ -19,8 +19,8 @@ from random import Random
 
 from tests.campaigns.http.guide import BALANCERS
 from tests.campaigns.http.scenario import FREEZE, KILL, PAUSE, STOP, SUSPEND, THIS_RELEASE, run
-from tests.released.releases import RELEASED, check_out
 from tests.support.environment import isolate
+from tests.support.releases import RELEASED, check_out
 
 
 def main() -> int:

@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 
 from tests.campaigns.http.scenario import FREEZE, KILL, PAUSE, STOP, SUSPEND, run
-from tests.released.releases import check_out
 from tests.support.programs import require
+from tests.support.releases import check_out
 
 
 @pytest.mark.integration

@@ -15,9 +15,9 @@ import tempfile
 from pathlib import Path
 from random import Random
 
-from tests.campaigns.losses.scenario import EVENTS, PLACES, Disasters, Loss, environment, place
+from tests.campaigns.losses.scenario import EVENTS, PLACES, Disasters, Loss, place
 from tests.support.cluster import Cluster
-from tests.support.environment import isolate
+from tests.support.environment import environment, isolate
 
 STEADY_S_MAX, DISTURBED_S_MAX = 1.0, 3.0
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import os
 import shutil
 import socket
 import threading
@@ -106,18 +105,6 @@ def place(kind: str, root: Path) -> Iterator[Place]:
             yield Place(
                 f"s3://{remotes.BUCKET}/{uuid.uuid4()}", remotes.Store(link.port).environ, link.outage
             )
-
-
-@contextlib.contextmanager
-def environment(added: Mapping[str, str]) -> Iterator[None]:
-    """These variables, for all programs that are started meanwhile."""
-    before = dict(os.environ)
-    os.environ.update(added)
-    try:
-        yield
-    finally:
-        os.environ.clear()
-        os.environ.update(before)
 
 
 def is_protected(status: dict[str, Any]) -> bool:

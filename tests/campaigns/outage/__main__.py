@@ -23,8 +23,8 @@ from tests.campaigns.outage.commands import missing_commands
 from tests.campaigns.outage.forks import preload
 from tests.campaigns.outage.incidents import INCIDENTS
 from tests.campaigns.outage.site import Site
-from tests.released.releases import RELEASED, ROOT, check_out
 from tests.support.environment import isolate
+from tests.support.releases import RELEASED, ROOT, check_out
 
 
 def run_incident(root: Path, name: str) -> int:

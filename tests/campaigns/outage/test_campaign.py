@@ -7,8 +7,8 @@ import pytest
 
 from tests.campaigns.outage.checker import Fault
 from tests.campaigns.outage.commands import missing_commands
-from tests.released.releases import ROOT
 from tests.support.process import Process
+from tests.support.releases import ROOT
 
 FAULTS_OF_0_10 = {
     "lost-quorum-command": [Fault.CRASH, Fault.FALSE_ZERO],

@@ -18,9 +18,9 @@ from tests.campaigns.runbook import lines
 from tests.campaigns.runbook.clocks import Clocks
 from tests.campaigns.runbook.scenario import EVERY_DAY, SHORT, Calendar, Scenario
 from tests.procedures.drill.stage import Stage
-from tests.released.releases import RELEASED, ROOT, check_out
 from tests.support import bucket, programs, remotes
 from tests.support.environment import isolate
+from tests.support.releases import RELEASED, ROOT, check_out
 from tests.support.standard_tools import PAGE, ByHand
 
 TOOLS = ("aws", "curl", "jq", "rsync", "scp", "ssh")

@@ -4,9 +4,9 @@ import pytest
 
 import neumann
 from neumann.node import leader_operations
-from tests.released.releases import check_out
 from tests.support.cluster import ONE_LEADER, Cluster
 from tests.support.nodes import cluster, leads
+from tests.support.releases import check_out
 
 
 async def test_the_node_retries_although_it_was_the_leader(tmp_path, monkeypatch):

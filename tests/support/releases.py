@@ -81,7 +81,7 @@ def _import_as(new_name: str, old_name: str, found: re.Match[str]) -> str:
 
 
 def run_in(release: Release, script: str) -> str:
-    """The output of a script that runs on that release, and may use old_process.py."""
+    """The output of a script that runs on that release, and may use tests/released/old_process.py."""
     script = f"from tests.released import old_process\n{script}"
     return must([sys.executable, "-P", "-c", script], {"PYTHONPATH": f"{release.directory}:{ROOT}"})
 
