@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from neumann.storage.wal.segment_file import intact_frames
+from tests.support.bits import flip
 
 
 def corrupt(path):
-    data = bytearray(path.read_bytes())
-    data[20] ^= 1
-    path.write_bytes(data)
+    flip(path, 20)
 
 
 def zero_seal(segment):

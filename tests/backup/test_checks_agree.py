@@ -14,6 +14,7 @@ import pytest
 
 import neumann.sync
 from tests.backup.corrupting import zero_seal
+from tests.support.bits import flip
 from tests.support.cli import Server, run_admin
 
 pytestmark = pytest.mark.integration
@@ -72,10 +73,9 @@ def own_table(repo: Path, number: int) -> Path:
     return sorted(backups(repo)[number].glob("*.table"))[0]
 
 
-def flip(path: Path, near: bytes = b"") -> None:
-    data = bytearray(path.read_bytes())
-    data[data.index(near) if near else len(data) // 2] ^= 1
-    path.write_bytes(data)
+def corrupt_an_entry(repo: Path, _: Path) -> None:
+    path = segments(repo)[-1]
+    flip(path, path.read_bytes().index(b"x" * 100))
 
 
 def kill_a_backup(repo: Path, _: Path) -> None:
@@ -125,7 +125,7 @@ FAULTS = {
     ),
     "seal zeroed": ("headers", 5, lambda repo, other: zero_seal(segments(repo)[-1])),
     "foreign segment": ("headers", 6, lambda repo, other: shutil.copy(segments(other)[0], repo / "wal")),
-    "log entry corrupt": ("log", 5, lambda repo, other: flip(segments(repo)[-1], b"x" * 100)),
+    "log entry corrupt": ("log", 5, corrupt_an_entry),
 }
 
 

@@ -22,7 +22,8 @@ from neumann.format.ids import Timeline
 from neumann.format.special import Ended
 from neumann.format.times import time_text
 from tests.backup.steps import before_step
-from tests.support.cli import files, flip, run_admin
+from tests.support.bits import flip
+from tests.support.cli import files, run_admin
 from tests.support.histories import T0
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 from tests.support.months import DAY, Months, files_in

@@ -28,6 +28,7 @@ from neumann.env.files import read_file
 from neumann.errors import Corrupt, Unavailable
 from neumann.node.protection.log_files import read_seal
 from tests.campaigns.protection.scenario import new_key_file
+from tests.support.bits import flip
 from tests.support.histories import T0
 from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE
 from tests.support.months import DAY, Months, in_memory
@@ -105,12 +106,6 @@ def share_newest_table(months, repository):
     return min(newest.tables)
 
 
-def flip(path: Path, offset: int = 100_000) -> None:
-    data = bytearray(path.read_bytes())
-    data[offset] ^= 1
-    path.write_bytes(data)
-
-
 @pytest.mark.parametrize("offset", [0, 100_000])
 def test_one_check_fails_all_backups_and_one_backup_repairs_them(backups, offset):
     flip(backups.shared, offset)
@@ -146,7 +141,7 @@ def test_a_backup_repairs_damage_that_it_finds_itself(backups):
 def test_an_older_snapshot_repairs_a_file_that_was_compacted_away(backups):
     while (backups.shared.parents[1] / backups.take().id / backups.shared.name).exists():
         backups.put_rows("k", 600)
-    flip(backups.shared)
+    flip(backups.shared, 100_000)
     assert not backups.check_one(backups.ids[0]).ok
     assert set(backups.take().repaired) >= set(backups.ids) and backups.all_restore()
 

@@ -20,7 +20,7 @@ from neumann.offline.changes.compare import diff
 from neumann.runtime import file_env
 from tests.backup.archive.restored import restored
 from tests.backup.restore.restoring import own
-from tests.support.cli import flip
+from tests.support.bits import flip
 from tests.support.histories import T0
 from tests.support.months import DAY, Months, files_in
 

@@ -4,7 +4,8 @@ import pytest
 
 import neumann.sync
 from neumann.errors import BadInput, Corrupt, WrongHistory
-from tests.support.cli import flip, run_admin
+from tests.support.bits import flip
+from tests.support.cli import run_admin
 from tests.support.cluster import Cluster
 from tests.support.months import files_in
 from tests.support.polling import wait_until

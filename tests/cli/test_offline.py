@@ -15,7 +15,8 @@ from neumann.errors import NotFound, StorageFailed
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import look
 from tests.cli.replaying import make_one_of_two
-from tests.support.cli import Admin, files, find, flip, run_admin
+from tests.support.bits import flip
+from tests.support.cli import Admin, files, find, run_admin
 
 pytestmark = pytest.mark.integration
 

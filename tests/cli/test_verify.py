@@ -16,7 +16,8 @@ import pytest
 from neumann.env.disk import RealDisk
 from neumann.format.names import Paths
 from neumann.storage.store.manifests import load_newest, write_manifest
-from tests.support.cli import Admin, Server, files, find, flip
+from tests.support.bits import flip
+from tests.support.cli import Admin, Server, files, find
 
 
 def test_sound_files_verify(admin: Admin, data: Path) -> None:

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from neumann.node import status
-from tests.node.replica.corrupting import flip, scrubbed, tables
+from tests.node.replica.corrupting import scrubbed, tables
+from tests.support.bits import flip
 from tests.support.nodes import cluster, leads, write_rows
 from tests.support.polling import until
 

@@ -18,6 +18,7 @@ from neumann.format import table as table_format
 from neumann.format.frame import Kind
 from neumann.offline.changes import adjacent, compare
 from tests.embedded.driving import admin
+from tests.support.bits import flip
 from tests.support.bucket import LOCATION, serving
 from tests.support.histories import Cluster
 
@@ -128,10 +129,8 @@ def blocks_of(data):
 
 
 def flip_a_bit(path):
-    data = bytearray(path.read_bytes())
-    blocks, number = blocks_of(bytes(data))
-    data[blocks[number].stop - 1] ^= 1
-    path.write_bytes(data)
+    blocks, number = blocks_of(path.read_bytes())
+    flip(path, blocks[number].stop - 1)
 
 
 def truncate(path):

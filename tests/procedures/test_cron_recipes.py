@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import programs
-from tests.support.cli import find, flip
+from tests.support.bits import flip
+from tests.support.cli import find
 from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
 from tests.support.standard_tools import PAGE, ByHand

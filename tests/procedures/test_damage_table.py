@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.advice.steps import steps
-from tests.support.cli import flip
+from tests.support.bits import flip
 from tests.support.cluster import Cluster, Member
 
 pytestmark = pytest.mark.integration

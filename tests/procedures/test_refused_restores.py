@@ -13,7 +13,8 @@ import pytest
 import neumann.sync
 from neumann.env.disk import RealDisk
 from tests.support import cluster as processes
-from tests.support.cli import Ended, flip, run_admin
+from tests.support.bits import flip
+from tests.support.cli import Ended, run_admin
 from tests.support.histories import Cluster
 from tests.support.months import Months
 from tests.support.pages import DOCS

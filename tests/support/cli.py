@@ -197,13 +197,6 @@ def files(directory: Path) -> dict[str, bytes]:
     return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*.*")}
 
 
-def flip(path: Path, offset: int) -> None:
-    """Flip one bit."""
-    content = bytearray(path.read_bytes())
-    content[offset] ^= 1
-    path.write_bytes(content)
-
-
 def find(data: Path, pattern: str) -> Path:
     """The first file that matches, by name."""
     return sorted(data.glob(pattern))[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from neumann import Repository
+from tests.support.bits import flip
 from tests.support.histories import segment_files
 from tests.support.months import Months
 
@@ -22,14 +23,13 @@ def months(tmp_path, monkeypatch):
     return made
 
 
-def flip(path, near=b""):
-    data = bytearray(path.read_bytes())
-    data[data.rindex(near) if near else len(data) // 2] ^= 1
-    path.write_bytes(data)
-
-
 def segment_with(months, key):
     return next(path for path in segment_files(f"{months.path}/wal") if key in path.read_bytes())
+
+
+def corrupt_entry(months, key):
+    path = segment_with(months, key)
+    flip(path, path.read_bytes().rindex(key))
 
 
 def oldest(months):
@@ -38,7 +38,7 @@ def oldest(months):
 
 FAULTS = {
     "gap": lambda months: segment_with(months, b"k3").unlink(),
-    "corrupt entry": lambda months: flip(segment_with(months, b"k3"), b"k3"),
+    "corrupt entry": lambda months: corrupt_entry(months, b"k3"),
     "empty segment": lambda months: segment_with(months, b"k3").write_bytes(b""),
     "corrupt table file": lambda months: flip(next(oldest(months).glob("*.table"))),
     "missing table file": lambda months: next(oldest(months).glob("*.table")).unlink(),

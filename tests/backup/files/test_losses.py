@@ -9,7 +9,8 @@ import pytest
 
 from neumann import Repository
 from neumann.backup import verify
-from tests.backup.files.loss_faults import FAULTS, flip, segment_with
+from tests.backup.files.loss_faults import FAULTS, corrupt_entry, segment_with
+from tests.support.bits import flip
 from tests.support.histories import segment_files
 
 pytestmark = pytest.mark.integration
@@ -44,7 +45,7 @@ def test_new_corruption_fails_next_to_a_known_loss(months):
     repo = Repository(months.path)
     FAULTS["gap"](months)
     repo.verify()
-    flip(segment_with(months, b"k2"), b"k2")
+    corrupt_entry(months, b"k2")
     report = repo.verify()
     assert report.problems and report.known_losses and repo.list().backups[0].verified
 
@@ -53,7 +54,7 @@ def test_new_corruption_fails_next_to_a_known_loss(months):
 def test_what_latest_needs_fails_until_a_newer_backup_exists(months, part):
     repo = Repository(months.path)
     if part == "log":
-        flip(segment_with(months, b"after"), b"after")
+        corrupt_entry(months, b"after")
     elif part == "end of the log":
         segment_with(months, b"after").unlink()
     else:

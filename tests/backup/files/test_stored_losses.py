@@ -10,7 +10,8 @@ import pytest
 from neumann import Repository
 from neumann.backup.restore.losses import read_losses
 from tests.backup.files.loss_faults import FAULTS as CURRENT_FAULTS
-from tests.backup.files.loss_faults import flip, oldest
+from tests.backup.files.loss_faults import oldest
+from tests.support.bits import flip
 from tests.support.histories import segment_files
 
 pytestmark = pytest.mark.integration

@@ -15,7 +15,8 @@ from neumann.backup.restore import archived_members
 from neumann.env.disk import RealDisk
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.peer_list import peers_line
-from tests.support.cli import files, flip, run_admin
+from tests.support.bits import flip
+from tests.support.cli import files, run_admin
 from tests.support.histories import Cluster
 
 pytestmark = pytest.mark.integration

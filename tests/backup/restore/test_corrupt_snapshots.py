@@ -10,6 +10,7 @@ from neumann.backup.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt
 from tests.backup.restore.restoring import request
+from tests.support.bits import flip
 from tests.support.histories import Cluster, make_env, segment_files
 from tests.support.restores import plan_restore
 
@@ -28,15 +29,9 @@ def _backed_up(tmp_path: Path) -> tuple[Cluster, Path]:
     return cluster, table
 
 
-def _flip(table: Path) -> None:
-    data = bytearray(table.read_bytes())
-    data[12] ^= 1
-    table.write_bytes(data)
-
-
 def test_a_corrupt_snapshot_is_skipped_and_reported(tmp_path: Path) -> None:
     cluster, table = _backed_up(tmp_path)
-    _flip(table)
+    flip(table, 12)
     plan = plan_restore(make_env(DISK), request(parse_target(until="latest"), cluster, f"{tmp_path}/r"))
     assert any("corrupt and not used" in note for note in plan.notes)
     assert plan.path.snapshot.kind == "the empty initial state"
@@ -49,7 +44,7 @@ def test_a_corrupt_snapshot_that_is_needed_is_named(tmp_path: Path) -> None:
     segment_files(cluster.archive)[0].unlink()
     good = table.read_bytes()
     wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/r")
-    _flip(table)
+    flip(table, 12)
     with pytest.raises(Corrupt, match=f"{table.parent} is corrupt: .*{table.name}") as refused:
         plan_restore(make_env(DISK), wanted)
     assert "copy it again" in refused.value.remedy and "missing from the archive" in refused.value.remedy

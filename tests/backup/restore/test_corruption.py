@@ -32,6 +32,7 @@ from neumann.format import names
 from neumann.format.command import row_key
 from neumann.format.table import fingerprints_of
 from tests.backup.restore.restoring import DISK, plan
+from tests.support.bits import flip
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in, segment_files
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
@@ -264,9 +265,7 @@ def another_one(path: Path) -> None:
 
 
 def flipped(path: Path) -> None:
-    data = bytearray(path.read_bytes())
-    data[-1] ^= 1
-    path.write_bytes(data)
+    flip(path, -1)
 
 
 @pytest.mark.parametrize(

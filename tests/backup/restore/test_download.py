@@ -23,6 +23,7 @@ from neumann.errors import Corrupt
 from neumann.runtime import file_env
 from neumann.storage.store.table_reader import Table
 from tests.support import bucket as buckets
+from tests.support.bits import flip
 
 ROWS = {f"{number:03}": os.urandom(10_000) for number in range(200)}
 
@@ -57,12 +58,6 @@ def bucket(repo, monkeypatch):
 
 def largest_table(directory: Path) -> Path:
     return max(directory.glob("*.table"), key=lambda path: path.stat().st_size)
-
-
-def flip(path: Path, offset: int) -> None:
-    data = bytearray(path.read_bytes())
-    data[offset] ^= 1
-    path.write_bytes(data)
 
 
 def restore_automatically(location: str, root: Path) -> list[str]:

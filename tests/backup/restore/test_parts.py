@@ -17,6 +17,7 @@ from neumann.format.frame import decode_run
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader, encode_header
 from neumann.storage.wal.segment_file import intact_frames
 from tests.backup.restore.restoring import plan, request, run_restore
+from tests.support.bits import flip
 from tests.support.histories import Cluster, Rows, rows_in
 
 DISK = RealDisk()
@@ -43,12 +44,6 @@ def stream(cluster: Cluster, first: int, last: int) -> Path:
     return part
 
 
-def flip(path: Path, offset: int) -> None:
-    data = bytearray(path.read_bytes())
-    data[offset] ^= 0x10
-    path.write_bytes(data)
-
-
 def problems(cluster: Cluster) -> set[type[NeumannError]]:
     return {type(error) for error in check_log(Catalog(DISK, cluster.archive), bodies=False).problems}
 
@@ -57,7 +52,7 @@ def test_every_flipped_byte_of_a_part_is_noticed(tmp_path: Path) -> None:
     """Bug: `latest` ended silently before the corruption, and no check reported it."""
     cluster = written(tmp_path, 3)
     for offset in range(stream(cluster, 2, 3).stat().st_size):
-        flip(stream(cluster, 2, 3), offset)
+        flip(stream(cluster, 2, 3), offset, bit=4)
         with pytest.raises(NeumannError) as refused:
             plan(cluster)
         assert refused.value.exit_code in (5, 6) and problems(cluster) == {type(refused.value)}, offset
@@ -86,7 +81,7 @@ def test_a_torn_part_is_the_end_of_the_log(tmp_path: Path) -> None:
 def test_a_corrupt_part_matters_until_another_file_has_its_entries(tmp_path: Path, offset: int) -> None:
     cluster = written(tmp_path)
     stream(cluster, 2, 4)
-    flip(stream(cluster, 5, 6), offset)
+    flip(stream(cluster, 5, 6), offset, bit=4)
     stream(cluster, 7, 9)
     with pytest.raises(Corrupt):
         plan(cluster)
@@ -139,7 +134,7 @@ def test_an_uncommitted_tail_never_replaces_committed_parts(
 @pytest.mark.parametrize("offset", [20, 70], ids=["header", "frame"])
 def test_a_tail_replaces_a_corrupt_part_only_if_it_is_as_long(tmp_path: Path, offset: int) -> None:
     cluster = written(tmp_path / "leader")
-    flip(stream(cluster, 2, 7), offset)
+    flip(stream(cluster, 2, 7), offset, bit=4)
     with pytest.raises(Corrupt):
         restored_with(cluster, written(tmp_path / "node", 6), tmp_path / "r")
     assert restored_with(cluster, cluster, tmp_path / "r") == cluster.rows

@@ -16,7 +16,8 @@ from neumann.errors import InUse
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.special import Ended
-from tests.support.cli import files, flip
+from tests.support.bits import flip
+from tests.support.cli import files
 from tests.support.histories import SEGMENT_BYTES, Cluster, Peers, make_env
 from tests.support.restores import RestoreOptions, plan_restore, restore
 

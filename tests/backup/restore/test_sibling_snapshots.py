@@ -20,7 +20,8 @@ from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.names import Paths, table_name
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from tests.backup.restore.restoring import DISK, by_time, request
-from tests.support.cli import flip, run_admin
+from tests.support.bits import flip
+from tests.support.cli import run_admin
 from tests.support.histories import SECOND, Cluster, make_env, rows_in, segment_files
 
 

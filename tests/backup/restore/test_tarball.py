@@ -14,8 +14,8 @@ from neumann.env.disk import RealDisk
 from neumann.env.files import write_new
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from neumann.format import names
-from tests.node.replica.corrupting import flip
 from tests.sim.disk import SimCrash, SimDisk
+from tests.support.bits import flip
 from tests.support.histories import SEGMENT_BYTES, Cluster, copy_tree, make_env, rows_in
 
 DISK = RealDisk()

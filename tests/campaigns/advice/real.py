@@ -14,7 +14,7 @@ from random import Random
 
 from tests.campaigns.advice.simulated import Outcome
 from tests.campaigns.advice.steps import Step, steps
-from tests.support.cli import flip
+from tests.support.bits import flip
 from tests.support.cluster import BIN, Cluster, Ended, Member, run
 from tests.support.ports import free_ports
 

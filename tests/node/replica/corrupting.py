@@ -27,16 +27,6 @@ def tables(root: Path, node_id: str) -> list[Path]:
     return sorted(p for p in (root / node_id / "store").iterdir() if names.parse_table(p.name))
 
 
-def flip(path: Path, offset: int) -> None:
-    """Flip a bit in place, as a failing disk does. The inode is the same, so all hard links have the
-    damage."""
-    with path.open("r+b") as file:
-        file.seek(offset)
-        byte = file.read(1)[0]
-        file.seek(offset)
-        file.write(bytes([byte ^ 4]))
-
-
 def write_stale(path: Path) -> None:
     """Write what a former leader may still have under the name of a committed segment: another one, sealed by
     a marker that was never committed."""

@@ -27,7 +27,8 @@ from neumann.errors import (
 )
 from neumann.node.node import Node
 from tests.node.replica.archiving import archive_in, archiving, settings
-from tests.node.replica.corrupting import flip, write_stale
+from tests.node.replica.corrupting import write_stale
+from tests.support.bits import flip
 from tests.support.nodes import config_of, configs_of, is_formed, leads, one_node, put, start, write_rows
 from tests.support.polling import until
 

@@ -15,6 +15,7 @@ from neumann.format.node_files import SyncMark, Vote
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.node.replica.opening import raise_floor
 from neumann.storage.wal.slots import TwoSlotFile
+from tests.support.bits import flip
 from tests.support.nodes import Running, cluster, config_of, keys_of, leads, one_node, start, write_rows
 from tests.support.polling import until
 
@@ -35,12 +36,6 @@ def test_if_that_frame_is_unknown_the_floor_is_the_next_term() -> None:
     for vote, mark in ((VOTE, MARK), (VOTE._replace(term=5), MARK._replace(term=7))):
         raised = raise_floor(vote, mark, None)
         assert (raised.floor_term, raised.floor_index, raised.term, raised.voted_for) == (8, 1, 8, "")
-
-
-def flip(path: Path, offset: int) -> None:
-    data = bytearray(path.read_bytes())
-    data[offset] ^= 1
-    path.write_bytes(data)
 
 
 def segments(root: Path, node_id: str) -> list[Path]:

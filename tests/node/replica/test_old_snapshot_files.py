@@ -11,7 +11,8 @@ import pytest
 
 from neumann.env.disk import RealDisk
 from neumann.node.replica import scrub
-from tests.node.replica.corrupting import flip, scrubbed, tables
+from tests.node.replica.corrupting import scrubbed, tables
+from tests.support.bits import flip
 from tests.support.nodes import config_of, one_node, write_rows
 from tests.support.polling import until
 

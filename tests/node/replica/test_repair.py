@@ -19,7 +19,8 @@ from neumann.errors import Corrupt
 from neumann.format import names
 from neumann.node.replica.scrub import Scrub
 from neumann.storage.wal.verify import SegmentSummary
-from tests.node.replica.corrupting import ROWS, flip, scrubbed, tables, with_a_snapshot, write_stale
+from tests.node.replica.corrupting import ROWS, scrubbed, tables, with_a_snapshot, write_stale
+from tests.support.bits import flip
 from tests.support.nodes import TIMEOUT_S, cluster, config_of, keys_of, leads, one_node, start, write_rows
 from tests.support.polling import until
 

@@ -19,7 +19,8 @@ from neumann.format.names import Paths
 from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.repair import Repair, _CorruptFile
 from neumann.runtime import real_env
-from tests.node.replica.corrupting import flip, tables, with_a_snapshot
+from tests.node.replica.corrupting import tables, with_a_snapshot
+from tests.support.bits import flip
 from tests.support.nodes import TIMEOUT_S, cluster, leads
 from tests.support.polling import until
 

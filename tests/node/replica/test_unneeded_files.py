@@ -17,7 +17,8 @@ from neumann.format import manifest, names, record
 from neumann.node.node import Node
 from neumann.storage.store import manifests
 from neumann.storage.store.checkpoint import _Merge
-from tests.node.replica.corrupting import flip, scrubbed
+from tests.node.replica.corrupting import scrubbed
+from tests.support.bits import flip
 from tests.support.nodes import cluster, config_of, keys_of, leads, one_node, start, write_rows
 from tests.support.polling import until
 
