@@ -11,6 +11,7 @@ from random import Random
 from typing import NamedTuple
 
 from tests.campaigns.adversary.moves import Adversary
+from tests.campaigns.seeds import add_seeds_option
 from tests.support.environment import isolate
 
 MOVE_COUNT = 60
@@ -103,18 +104,9 @@ def explore(seeds: range) -> Counter[str]:
     return totals
 
 
-def seed_range(text: str) -> range:
-    first, _, last = text.partition("..")
-    if not (seeds := range(int(first), int(last or first) + 1)):
-        raise ValueError(text)
-    return seeds
-
-
 def main(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="scripts/campaign raft", description=__doc__)
-    parser.add_argument(
-        "--seeds", type=seed_range, default="0..999", help="FROM..TO, or one number (default 0..999)"
-    )
+    add_seeds_option(parser, "0..999")
     totals = explore(parser.parse_args(arguments).seeds)
     print("passed:", ", ".join(f"{count} {what}" for what, count in totals.items()))
 

@@ -17,6 +17,7 @@ from tests.campaigns import runbook
 from tests.campaigns.runbook import lines
 from tests.campaigns.runbook.clocks import Clocks
 from tests.campaigns.runbook.scenario import EVERY_DAY, SHORT, Calendar, Scenario
+from tests.campaigns.seeds import add_seeds_option
 from tests.procedures.drill.stage import Stage
 from tests.support import bucket, programs, remotes
 from tests.support.environment import isolate
@@ -48,16 +49,9 @@ def run(root: Path, seed: int, calendar: Calendar, release: str | None = None) -
     return scenario.problems
 
 
-def seeds(text: str) -> range:
-    first, _, last = text.partition("..")
-    if not (chosen := range(int(first), int(last or first) + 1)):
-        raise ValueError(text)
-    return chosen
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/campaign runbook", description=runbook.__doc__)
-    parser.add_argument("--seeds", type=seeds, default="0", metavar="FROM..TO", help="one seed, or a range")
+    add_seeds_option(parser, "0")
     parser.add_argument(
         "--short",
         action="store_true",

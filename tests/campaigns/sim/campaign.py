@@ -25,6 +25,7 @@ from multiprocessing import connection
 from pathlib import Path
 from typing import NamedTuple, Self
 
+from tests.campaigns.seeds import seed_range
 from tests.sim import liveness, scenario
 from tests.sim.faults import KINDS
 from tests.sim.scenario import Report
@@ -226,7 +227,7 @@ def main(words: list[str] | None = None) -> int:
     arguments = _arguments(words)
     first, _, last = arguments.seeds.partition("..")
     endless = arguments.minutes and not last
-    seeds = itertools.count(int(first)) if endless else range(int(first), int(last or first) + 1)
+    seeds = itertools.count(int(first)) if endless else seed_range(arguments.seeds)
     summary = Summary()
     work = partial(run_one, kinds=arguments.kinds, keep_trace=arguments.trace, is_liveness=arguments.liveness)
     with Stop(arguments.minutes) as stop:

@@ -6,6 +6,7 @@ import argparse
 import sys
 import time
 
+from tests.campaigns.seeds import add_seeds_option
 from tests.campaigns.sim.campaign import Outcome, Summary
 from tests.campaigns.transactions import queue_scenario, scenario
 from tests.support.environment import isolate
@@ -17,18 +18,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="scripts/campaign sim-transactions", description="Simulate transactions, queues and counters."
     )
-    parser.add_argument("--seeds", default="0..299", help="FROM..TO, or one number (default 0..299)")
+    add_seeds_option(parser, "0..299")
     parser.add_argument("--trace", action="store_true", help="print the whole trace of each seed")
     parser.add_argument("--only", choices=SCENARIOS, help="run one of the two scenarios")
     arguments = parser.parse_args()
-    first, _, last = arguments.seeds.partition("..")
-    seeds = range(int(first), int(last or first) + 1)
     names = [arguments.only] if arguments.only else SCENARIOS
-    failures = sum(run_seeds(name, seeds, arguments.trace) for name in names)
+    failures = sum(run_scenario(name, arguments.seeds, arguments.trace) for name in names)
     return min(failures, 1)
 
 
-def run_seeds(name: str, seeds: range, keep_trace: bool) -> int:
+def run_scenario(name: str, seeds: range, keep_trace: bool) -> int:
     """Run one scenario, and return how many seeds have failed."""
     summary = Summary()
     for seed in seeds:

@@ -1,0 +1,51 @@
+"""The option `--seeds` of the campaigns, and a loop that runs those seeds in several processes."""
+
+from __future__ import annotations
+
+import argparse
+import traceback
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+
+Simulation = Callable[[int], Counter[str]]
+"""Runs one seed, and returns how often each event happened. It raises an exception if the seed fails."""
+
+
+def seed_range(text: str) -> range:
+    """FROM..TO, or one number. An empty range is refused, because its campaign would always pass."""
+    first, _, last = text.partition("..")
+    if not (seeds := range(int(first), int(last or first) + 1)):
+        raise ValueError(text)
+    return seeds
+
+
+def add_seeds_option(parser: argparse.ArgumentParser, default: str) -> None:
+    parser.add_argument(
+        "--seeds", type=seed_range, default=default, help="FROM..TO, or one number (default %(default)s)"
+    )
+
+
+def run_seeds(simulation: Simulation, seeds: range, jobs: int) -> int:
+    """Print each failure and the totals, and return the campaign's exit code."""
+    total = Counter[str]()
+    failed = []
+    with ProcessPoolExecutor(jobs) as pool:
+        results = pool.map(partial(_run_seed, simulation), seeds)
+        for seed, (counts, failure) in zip(seeds, results, strict=True):
+            total += counts
+            if failure:
+                failed.append(seed)
+                print(failure, flush=True)
+    print(f"{len(seeds) - len(failed)} seeds passed, {len(failed)} failed {failed or ''}")
+    print(", ".join(f"{count:,} {kind}" for kind, count in sorted(total.items())))
+    return 1 if failed else 0
+
+
+def _run_seed(simulation: Simulation, seed: int) -> tuple[Counter[str], str]:
+    """A failure is returned as text, because not every exception can be pickled."""
+    try:
+        return simulation(seed), ""
+    except Exception:
+        return Counter(), traceback.format_exc(limit=-4)
