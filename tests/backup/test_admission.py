@@ -18,7 +18,7 @@ def test_a_disk_copy_stores_no_backup_next_to_the_log_of_the_original(tmp_path, 
     server, repo = Server(tmp_path / "node"), tmp_path / "repo"
 
     def admin(*words):
-        return run_admin(words, {"NEUMANN_ADMIN": server.url}, monkeypatch)
+        return run_admin(words, {"NEUMANN_ADMIN": server.admin_url}, monkeypatch)
 
     def run(rows, *flags):
         server.start(*flags)
@@ -28,18 +28,18 @@ def test_a_disk_copy_stores_no_backup_next_to_the_log_of_the_original(tmp_path, 
     try:
         run(1, "--bootstrap")
         assert server.stop() == 0
-        shutil.copytree(server.data_dir, tmp_path / "copy", symlinks=True)
+        shutil.copytree(server.data, tmp_path / "copy", symlinks=True)
         run(2)
         assert admin("archive-flush").code == server.stop() == 0
         shutil.copytree(server.archive, repo / "wal")
-        shutil.rmtree(server.data_dir)
-        (tmp_path / "copy").rename(server.data_dir)
+        shutil.rmtree(server.data)
+        (tmp_path / "copy").rename(server.data)
         run(20)
         before = files_in(repo)
         assert admin("backup-create", "--repo", repo).code == WrongHistory.exit_code
         assert files_in(repo) == before
     finally:
-        if server.is_running:
+        if server.is_running():
             server.stop()
 
 

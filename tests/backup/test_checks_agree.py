@@ -42,7 +42,7 @@ def _make(root: Path) -> Path:
     with neumann.sync.connect(server.address) as db, pytest.MonkeyPatch.context() as patch:
         for number in range(3):
             db.put("t", "k", "x" * 100 + str(number))
-            assert run_admin(["archive-flush"], {"NEUMANN_ADMIN": server.url}, patch).code == 0
+            assert run_admin(["archive-flush"], {"NEUMANN_ADMIN": server.admin_url}, patch).code == 0
             if number < 2:
                 db.backup(repo)
     assert server.stop() == 0
@@ -163,7 +163,9 @@ def test_a_wrong_token_does_not_hide_a_missing_end(words, tmp_path: Path, monkey
     server.start("--bootstrap")
 
     def admin(name: str, *words: object):
-        return run_admin([*words, "--admin", server.url, "--token-file", tmp_path / name], {}, monkeypatch)
+        return run_admin(
+            [*words, "--admin", server.admin_url, "--token-file", tmp_path / name], {}, monkeypatch
+        )
 
     try:
         for step in (("backup-create", "--repo", repo), ("put", "t", "k", "1"), ("archive-flush",)):

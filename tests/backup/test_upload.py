@@ -46,7 +46,9 @@ def _rpc_port(server: Server) -> str:
 def typed(server: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
     """`neumann-admin`, pointed at that server."""
     return lambda *words: run_admin(
-        words, {"NEUMANN_ADMIN": server.url, "NEUMANN_SSH": os.environ.get("NEUMANN_SSH", "ssh")}, monkeypatch
+        words,
+        {"NEUMANN_ADMIN": server.admin_url, "NEUMANN_SSH": os.environ.get("NEUMANN_SSH", "ssh")},
+        monkeypatch,
     )
 
 
@@ -79,7 +81,7 @@ def test_killed_backups_and_two_at_once_do_no_harm(server: Server, typed: Admin,
     (tmp_path / "repo").mkdir()
     repository = RepositoryFiles(Backends(RealDisk()), f"{tmp_path}/repo", b"x")
     command = [BIN / "neumann-admin", "backup-create", "--repo", f"{tmp_path}/repo", "--format", "json"]
-    environ = {**os.environ, "NEUMANN_ADMIN": server.url}
+    environ = {**os.environ, "NEUMANN_ADMIN": server.admin_url}
     killed = admin_held_at(_FileUpload.commit, command[1:], env=environ, stdout=subprocess.PIPE)
     while not list(tmp_path.glob("repo/snapshots/*/*")):  # the first bytes of the first table
         assert killed.poll() is None

@@ -21,7 +21,7 @@ def alone(tmp_path: Path) -> Iterator[Server]:
     text = server.config.read_text().replace(f"{tmp_path}/server/archive", f"{repo}/wal")
     server.config.write_text(f'{text}\n[backup]\nrepo = "{repo}"\n')
     yield server
-    if server.is_running:
+    if server.is_running():
         assert server.stop() == 0
 
 

@@ -99,7 +99,7 @@ def test_a_new_location_without_the_start_of_the_log(
     assert refused.code == 4 and "a restore from" in refused.err and "alone can't begin" in refused.err
     assert local_admin("cluster-status").code == 1
     assert local_admin("snapshot").code == 0
-    shutil.copytree(alone.data_dir / "raft" / "snapshots", repo / "snapshots", symlinks=True)
+    shutil.copytree(alone.data / "raft" / "snapshots", repo / "snapshots", symlinks=True)
     shutil.copy(next(old.glob("*.history")), repo / "wal")
     checked = local_admin("archive-check")
     assert checked.code == 0 and "a new machine can restore from there" in checked.out
@@ -166,14 +166,14 @@ def test_a_copy_of_the_cluster_has_archived_other_rows(
     alone.start("--bootstrap")
     write(local_admin, "ab")
     alone.stop()
-    for source in (alone.data_dir, repo):
+    for source in (alone.data, repo):
         shutil.copytree(source, copied / source.name, symlinks=True)
     alone.start()
     write(local_admin, "c")
     alone.stop()
     repo.rename(other)
-    shutil.rmtree(alone.data_dir)
-    for source in (alone.data_dir, repo):
+    shutil.rmtree(alone.data)
+    for source in (alone.data, repo):
         (copied / source.name).rename(source)
     alone.start()
     write(local_admin, "d")

@@ -38,7 +38,7 @@ def site(stopped, tmp_path_factory):
     """`plain`, its copy `sealed` under `key`, and the unrelated key `other`."""
     root = tmp_path_factory.mktemp("encryption")
     shutil.copytree(stopped.archive, root / "plain/wal")
-    shutil.copytree(stopped.data_dir / "raft/snapshots", root / "plain/snapshots", symlinks=True)
+    shutil.copytree(stopped.data / "raft/snapshots", root / "plain/snapshots", symlinks=True)
     (root / "sealed").mkdir()
     copy = ("backup-copy", root / "sealed", "--repo", root / "plain", "--target-key-file", root / "key")
     with pytest.MonkeyPatch.context() as patch:

@@ -65,7 +65,7 @@ def test_help(admin: Admin) -> None:
 @pytest.fixture(scope="module")
 def archived(server: Server) -> Iterator[Path]:
     """A segment in the server's archive; the server has rows by then."""
-    environ = {**os.environ, "NEUMANN_ADMIN": server.url}
+    environ = {**os.environ, "NEUMANN_ADMIN": server.admin_url}
     for words in (["put", "t", "k", "1"], ["archive-flush"], ["snapshot"]):
         subprocess.run([BIN / "neumann-admin", *words], check=True, env=environ, capture_output=True)
     yield next(server.archive.glob("*.wal"))
@@ -105,7 +105,7 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
     given: dict[str, list[object]] = {
         "archive-stop": ["--reason", "here archive_command is set, so it is refused"],
         "aside-delete": ["kept", "--data-dir", scratch / "i", "--yes"],
-        "aside-list": ["--data-dir", server.data_dir],
+        "aside-list": ["--data-dir", server.data],
         "aside-return": ["kept", "--data-dir", scratch / "i", "--yes"],
         "backup-restore": [*restore, "--data-dir", scratch / "b"],
         "backup-copy": [scratch / "copy", "--repo", scratch / "repo"],
@@ -116,12 +116,12 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
         "backup-create": ["--repo", scratch],
         "backup-verify": ["--repo", scratch],
         "backup-list": ["--repo", scratch],
-        "backup-pin": ["latest", "--repo", server.data_dir / "raft"],
+        "backup-pin": ["latest", "--repo", server.data / "raft"],
         "cert-create": ["--dir", scratch / "certificates", "n1=127.0.0.1"],
         "completion": ["fish"],
         "config-check": [server.config],
         "delete": ["t", "absent"],
-        "expire": ["--repo", server.data_dir / "raft"],
+        "expire": ["--repo", server.data / "raft"],
         "delete-all": ["absent"],
         "diff": window,
         "history": ["t", "k", *window],
@@ -149,7 +149,7 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
         "rejoin": ["--yes", "--data-dir", scratch / "i"],
         "restore-point": ["here"],
         "scan": ["t"],
-        "verify-checksums": ["--data-dir", server.data_dir],
+        "verify-checksums": ["--data-dir", server.data],
         "wal-list": ["--wal-dir", server.archive],
         "wal-push": [next(server.archive.glob("*.history")), scratch, "--create"],
         "wal-receive": [scratch, "--once"],
@@ -254,7 +254,7 @@ def test_a_bar_of_unknown_length_is_a_number() -> None:
 @pytest.mark.integration
 def test_verify_checksums_reports_progress(server: Server, archived: Path) -> None:
     progress: list[tuple[int, int]] = []
-    verify_directory(RealDisk(), str(server.data_dir), lambda done, of: progress.append((done, of)))
+    verify_directory(RealDisk(), str(server.data), lambda done, of: progress.append((done, of)))
     assert progress == sorted(progress) and progress[-1][0] > 0
     assert {of for _, of in progress} == {progress[0][1]} != {0}
 

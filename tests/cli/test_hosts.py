@@ -73,7 +73,7 @@ def test_the_admin_address_may_be_ipv6(tmp_path: Path, monkeypatch: pytest.Monke
     server = Server(tmp_path)
     text = server.config.read_text().replace('admin_listen = "127.0.0.1', f'admin_listen = "{address}')
     server.config.write_text(f"{text}\n[security]\ninsecure = true\n")
-    server.url = server.url.replace("127.0.0.1", "[::1]")
+    server.host = "::1"
     server.start("--bootstrap")
     try:
         ended = run_admin(("stats", "--config", server.config), {}, monkeypatch)
@@ -153,7 +153,7 @@ def test_a_broken_configuration_does_not_hide_a_running_node(
     broken = tmp_path / "config.toml"
     broken.write_bytes(server.config.read_bytes() + added.encode("latin-1"))
     ended = run_admin(("stats", "--config", broken), {}, monkeypatch)
-    assert ended.code == 0 and f"trying the node at {server.url.removeprefix('http://')}" in ended.err
+    assert ended.code == 0 and f"trying the node at {server.admin_url.removeprefix('http://')}" in ended.err
     assert run_admin(("stats", "--config", tmp_path / "none"), {}, monkeypatch).code == 2
     assert run_admin(("fsck", "--config", broken), {}, monkeypatch).code == 2
 
@@ -163,4 +163,4 @@ def test_a_server_that_is_not_healthy_in_time_is_not_left_running(tmp_path, monk
     server = Server(tmp_path)
     with pytest.raises(StartFailed):
         server.start()
-    assert not server.is_running
+    assert not server.is_running()

@@ -18,7 +18,7 @@ MINUTE_NS = 60_000_000_000
 
 
 def metric(server: Server, name: str) -> float:
-    with urllib.request.urlopen(f"{server.url}/metrics", timeout=5) as response:
+    with urllib.request.urlopen(f"{server.admin_url}/metrics", timeout=5) as response:
         [line] = [
             line for line in response.read().decode().splitlines() if line.startswith(f"neumann_{name} ")
         ]
@@ -35,12 +35,12 @@ def test_sizes_match_the_disk_and_the_snapshot_survives_a_restart(
     """Bug: `store_bytes` was the uncompressed size, `wal_bytes` left out what is reserved, and the newest
     snapshot was of 1970 after every restart."""
     server = Server(tmp_path)
-    environ = {"NEUMANN_ADMIN": server.url}
+    environ = {"NEUMANN_ADMIN": server.admin_url}
     with server.running("--bootstrap"):
         for number in range(3):
             assert run_admin(("put", "t", f"k{number}", f'"{"x" * 100_000}"'), environ, monkeypatch).code == 0
         snapshot = run_admin(("snapshot", "--format", "json"), environ, monkeypatch).json
-        wal, store = server.data_dir / "raft/wal", server.data_dir / "store"
+        wal, store = server.data / "raft/wal", server.data / "store"
         for _ in range(2):
             assert metric(server, "store_bytes") == size(store, "*.table") < 100_000
             wait_until(

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import remotes
-from tests.support.cli import Admin, Ended, Server, run_admin
+from tests.support.cli import Admin, Server, run_admin
+from tests.support.cluster import Ended
 
 
 def test_put_get_delete(online: Admin) -> None:
@@ -36,7 +37,7 @@ def test_negative_numbers(online: Admin) -> None:
 
 def test_common_options_before_the_command(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: they were unknown there."""
-    words = ("--admin", server.url, "--quiet", "--format=json", "tables", "--stale")
+    words = ("--admin", server.admin_url, "--quiet", "--format=json", "tables", "--stale")
     assert "tables" in run_admin(words, {}, monkeypatch).json
     misplaced = run_admin(("--stale", "tables"), {}, monkeypatch)
     assert misplaced.code == 2 and "--stale" in misplaced.err
@@ -119,7 +120,7 @@ def test_cluster_info_on_another_host(
 ) -> None:
     """An operator needs --output for this: a shell takes `> backup:/...` for a path of this machine."""
     with remotes.ssh_host(tmp_path) as host:
-        environ = {"NEUMANN_ADMIN": server.url, **host.environ}
+        environ = {"NEUMANN_ADMIN": server.admin_url, **host.environ}
 
         def online(*words: object) -> Ended:
             return run_admin(("cluster-info", *words), environ, monkeypatch)
@@ -142,7 +143,7 @@ def test_cluster_info_in_the_home_of_another_host(
     with remotes.ssh_host(tmp_path) as host:
         keys = tmp_path / "authorized_keys"
         keys.write_text(f'command="cd {tmp_path} && eval \\"$SSH_ORIGINAL_COMMAND\\"" {keys.read_text()}')
-        environ = {"NEUMANN_ADMIN": server.url, **host.environ}
+        environ = {"NEUMANN_ADMIN": server.admin_url, **host.environ}
         words = ("cluster-info", "--output", f"{remotes.ALIAS}:metadata.json")
         assert run_admin(words, environ, monkeypatch)[:2] == (0, "")
     assert json.loads((tmp_path / "metadata.json").read_text())["node_id"] == "n1"
@@ -171,7 +172,7 @@ def test_snapshot(online: Admin) -> None:
 
 def test_snapshot_list_of_a_directory(online: Admin, server: Server, admin: Admin, tmp_path: Path) -> None:
     snapshot = online("snapshot", "--format", "json").json
-    listed = admin("snapshot-list", "--dir", server.data_dir / "raft/snapshots", "--format", "json").json
+    listed = admin("snapshot-list", "--dir", server.data / "raft/snapshots", "--format", "json").json
     assert snapshot["id"] in [line["id"] for line in listed["snapshots"]]
     assert admin("snapshot-list", "--dir", tmp_path).out == "no snapshots\n"
     assert admin("snapshot-list", "--dir", tmp_path / "missing").code == 10
@@ -215,7 +216,7 @@ def test_stats_begin_with_the_rows(online: Admin) -> None:
 def test_verify_checksums_beside_the_server(online: Admin, server: Server) -> None:
     for number in range(20):
         online("put", "t", f"v{number}", "1")
-    report = online("verify-checksums", "--data-dir", server.data_dir)
+    report = online("verify-checksums", "--data-dir", server.data)
     assert report.code == 0, report.out
     assert report.out.splitlines()[-1] == "no corruption found"
 

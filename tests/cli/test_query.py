@@ -23,7 +23,7 @@ def cities(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     server = Server(tmp_path_factory.mktemp("cities"))
     with server.running("--bootstrap"):
         with pytest.MonkeyPatch.context() as patch:
-            environ = {"NEUMANN_ADMIN": server.url}
+            environ = {"NEUMANN_ADMIN": server.admin_url}
             for key, value in CITIES.items():
                 assert run_admin(("put", "cities", key, json.dumps(value)), environ, patch).code == 0
             assert run_admin(("snapshot",), environ, patch).code == 0
@@ -33,7 +33,7 @@ def cities(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 @pytest.fixture
 def online(cities: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
-    return lambda *words: run_admin(words, {"NEUMANN_ADMIN": cities.url}, monkeypatch)
+    return lambda *words: run_admin(words, {"NEUMANN_ADMIN": cities.admin_url}, monkeypatch)
 
 
 @pytest.mark.integration
@@ -74,7 +74,7 @@ def test_refusals(online: Admin) -> None:
 
 def test_a_hidden_field_is_pointed_out(online, admin, cities):
     sql = "SELECT key FROM cities WHERE time = 'CET'"
-    for run, words in ((online, ()), (admin, ("--data-dir", cities.data_dir))):
+    for run, words in ((online, ()), (admin, ("--data-dir", cities.data))):
         ended = run("query", sql, "--quiet", *words)
         assert ended.code == 0 and "_time" in ended.err
         assert len(run("query", sql, "--format=json", *words).json["warnings"]) == 1
@@ -86,22 +86,22 @@ def test_a_hidden_field_is_pointed_out(online, admin, cities):
 def test_mixed_types_are_pointed_out_once(admin, tmp_path, monkeypatch):
     server, sql = Server(tmp_path), "SELECT key FROM posts WHERE author = 2"
     with server.running("--bootstrap"):
-        environ = {"NEUMANN_ADMIN": server.url}
+        environ = {"NEUMANN_ADMIN": server.admin_url}
         for key, author in (("a", 2), ("b", "2")):
             run_admin(("put", "posts", key, json.dumps({"author": author})), environ, monkeypatch)
         online = run_admin(("query", sql), environ, monkeypatch)
-    for ended in (online, admin("query", sql, "--data-dir", server.data_dir)):
+    for ended in (online, admin("query", sql, "--data-dir", server.data)):
         assert (ended.code, ended.out.split(), ended.err.count("CAST")) == (0, ["key", "a"], 1)
 
 
 def test_files_beside_a_running_server_hold_its_newest_snapshot(admin: Admin, cities: Server) -> None:
-    ended = admin("query", "SELECT COUNT(*) FROM cities", "--data-dir", cities.data_dir)
+    ended = admin("query", "SELECT COUNT(*) FROM cities", "--data-dir", cities.data)
     assert (ended.code, ended.out) == (0, "COUNT(*)\n       2\n")
     assert "later writes are not included" in ended.err
 
 
 def test_a_snapshot_in_any_directory(admin: Admin, cities: Server, tmp_path: Path) -> None:
-    newest = max(cities.data_dir.glob("raft/snapshots/[0-9]*"), key=lambda p: names.parse_snapshot(p.name))
+    newest = max(cities.data.glob("raft/snapshots/[0-9]*"), key=lambda p: names.parse_snapshot(p.name))
     copy = tmp_path / "copy"
     copy.mkdir()
     for path in newest.iterdir():
@@ -122,6 +122,6 @@ def test_a_snapshot_in_any_directory(admin: Admin, cities: Server, tmp_path: Pat
 @pytest.mark.integration
 def test_time_is_bounded_on_files_too(admin: Admin, cities: Server) -> None:
     endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
-    ended = admin("query", endless, "--data-dir", cities.data_dir, "--timeout", "0.1", "--format", "json")
+    ended = admin("query", endless, "--data-dir", cities.data, "--timeout", "0.1", "--format", "json")
     assert (ended.code, ended.error["code"]) == (2, "too_large")
     assert "0.1 s" in ended.error["error"]

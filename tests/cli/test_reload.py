@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import cli
 from tests.support.cli import Admin, Server
 from tests.support.polling import wait_until
 
@@ -22,7 +21,7 @@ def online(online: Admin, server: Server) -> Iterator[Admin]:
     before = server.config.read_text()
     yield online
     server.config.write_text(before)
-    os.kill(server.pid, signal.SIGHUP)
+    os.kill(server.process.pid, signal.SIGHUP)
     wait_until(lambda: online("reload").out == "nothing has changed\n")
 
 
@@ -96,7 +95,7 @@ def test_what_a_start_would_refuse_changes_nothing(
     assert (refused.code, refused.out) == (2, "")
     assert expected in refused.err and refused.err.count("\n") == 1
     refusals = server.log.read_text().count("stays as it was")
-    os.kill(server.pid, signal.SIGHUP)
+    os.kill(server.process.pid, signal.SIGHUP)
     wait_until(lambda: server.log.read_text().count("stays as it was") > refusals)
     server.config.write_text(before)
     assert online("reload").out == "nothing has changed\n"
@@ -132,7 +131,7 @@ def test_a_new_token_is_needed_immediately(online: Admin, server: Server, tmp_pa
 def test_a_signal_does_the_same(online: Admin, server: Server) -> None:
     with server.config.open("a") as file:
         file.write("\n[log]\nformat = 'json'\n[snapshot]\nkeep_newest = 5\n")
-    os.kill(server.pid, signal.SIGHUP)
+    os.kill(server.process.pid, signal.SIGHUP)
     wait_until(lambda: "keep_newest" in server.log.read_text())
     line = next(line for line in server.log.read_text().splitlines() if "keep_newest" in line)
     assert json.loads(line)["message"] == "[snapshot] keep_newest is 5 now, and was 3"
@@ -164,10 +163,9 @@ server.main()
 """
     )
     program.chmod(0o755)
-    monkeypatch.setattr(cli, "NEUMANN", program)
     starting = Server(tmp_path / "server")
     monkeypatch.setenv("CHANGES", str(starting.config))
-    starting.start("--bootstrap")
+    starting.start("--bootstrap", launcher=[program])
     try:
         wait_until(lambda: "keep_newest is 5 now" in starting.log.read_text())
     finally:
@@ -175,9 +173,7 @@ server.main()
 
 
 @pytest.mark.integration
-def test_the_default_file_must_stay_readable(
-    admin: Admin, tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_default_file_must_stay_readable(admin: Admin, tmp_path: Path, program_dir: Path) -> None:
     """Bug: without the file, a reload applied the defaults, which have no tokens and no `protect`."""
     node, program, token = Server(tmp_path / "server"), program_dir / "neumann", tmp_path / "token"
     token.write_text("secret\n")
@@ -193,12 +189,11 @@ server.main()
 """
     )
     program.chmod(0o755)
-    monkeypatch.setattr(cli, "NEUMANN", program)
-    node.start("--bootstrap", "--node-id", "n1")
+    node.start("--bootstrap", "--node-id", "n1", launcher=[program])
     try:
         node.config.unlink()
-        assert admin("reload", "--admin", node.url, "--token-file", token).code == 2
-        assert admin("tables", "--admin", node.url).code == 2
-        assert admin("tables", "--admin", node.url, "--token-file", token).code == 0
+        assert admin("reload", "--admin", node.admin_url, "--token-file", token).code == 2
+        assert admin("tables", "--admin", node.admin_url).code == 2
+        assert admin("tables", "--admin", node.admin_url, "--token-file", token).code == 0
     finally:
         assert node.stop() == 0

@@ -42,7 +42,9 @@ def test_no_secret_is_shown_logged_or_stored(admin, tmp_path):
         shown.extend(ended[1:])
 
     def get(path, bearer):
-        request = urllib.request.Request(server.url + path, headers={"Authorization": f"Bearer {bearer}"})
+        request = urllib.request.Request(
+            server.admin_url + path, headers={"Authorization": f"Bearer {bearer}"}
+        )
         try:
             shown.append(urllib.request.urlopen(request, timeout=20).read().decode())
         except urllib.error.HTTPError as error:
@@ -72,9 +74,9 @@ def test_no_secret_is_shown_logged_or_stored(admin, tmp_path):
 
     assert not [text for text in shown if "xyzzy" in text or key in text]
     assert "xyzzy-2" in server.log.read_text(), "the command's stderr goes to the log"
-    written = [server.log, *server.data_dir.rglob("*"), *(tmp_path / "repo").rglob("*")]
+    written = [server.log, *server.data.rglob("*"), *(tmp_path / "repo").rglob("*")]
     contents = {path: path.read_bytes() for path in written if path.is_file()}
-    assert server.data_dir / "raft/archived" in contents
+    assert server.data / "raft/archived" in contents
     assert not [path for path, data in contents.items() if MARKER.encode() in data or key.encode() in data]
 
 

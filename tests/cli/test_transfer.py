@@ -31,8 +31,8 @@ from neumann.format.command import pack_value
 from neumann.format.times import time_text
 from neumann.offline.tools.export_rows import export_rows
 from tests.cli.breakpoints import admin_held_at
-from tests.support.cli import Admin, Ended, Server
-from tests.support.cluster import BIN, Cluster, must
+from tests.support.cli import Admin, Server
+from tests.support.cluster import BIN, Cluster, Ended, must
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
@@ -109,7 +109,7 @@ def test_every_value_survives(db: neumann.sync.Store, online: Admin, server: Ser
     db.put("values", "deep", deep)
     before = packed(db, "values")
     assert online("snapshot").code == 0
-    for number, source in enumerate([(), ("--data-dir", server.data_dir)]):
+    for number, source in enumerate([(), ("--data-dir", server.data)]):
         file = tmp_path / f"{number}.jsonl"
         assert online("export", "values", *source, "--output", file).code == 0
         assert len(file.read_bytes().splitlines()) == len(before)
@@ -189,7 +189,7 @@ def test_the_past_of_a_data_dir_never_comes_from_another_cluster(admin, stopped,
     for words in (("get", "t", "k1"), ("scan", "t"), ("export", "t"), ("query", "SELECT * FROM t")):
         assert admin(*words, *past, other)[:2] == (WrongHistory.exit_code, "")
     assert admin("get", "t", "k1", *past, tmp_path / "misspelled").code == WrongHistory.exit_code
-    for own in ((stopped.data_dir,), (data,), (other, "--repo", repo)):
+    for own in ((stopped.data,), (data,), (other, "--repo", repo)):
         assert admin("get", "t", "k1", *past, *own)[:2] == (0, "1\n")
 
 
@@ -418,7 +418,7 @@ def test_raw_turns_the_escape_off(online, db):
 def test_an_export_does_not_steer_a_terminal(server, db, words):
     db.put("terminal", "\x1b]0;title\x07", {"x": "\x1b[1m\x9b2J\r\u202e"})
     ours, theirs = pty.openpty()
-    command = [BIN / "neumann-admin", "export", "terminal", "--admin", server.url, *words]
+    command = [BIN / "neumann-admin", "export", "terminal", "--admin", server.admin_url, *words]
     assert subprocess.run(command, stdout=theirs, check=False).returncode == 0
     shown = os.read(ours, 4096).decode().replace("\r\n", "")
     os.close(ours), os.close(theirs)
@@ -427,7 +427,7 @@ def test_an_export_does_not_steer_a_terminal(server, db, words):
 
 def test_a_locale_without_utf_8_loses_no_character(server, db):
     db.put("locale", "k", "é😀")
-    environ = {**os.environ, "PYTHONIOENCODING": "latin-1", "NEUMANN_ADMIN": server.url}
+    environ = {**os.environ, "PYTHONIOENCODING": "latin-1", "NEUMANN_ADMIN": server.admin_url}
     exported = subprocess.check_output([BIN / "neumann-admin", "export", "locale", "--csv"], env=environ)
     assert exported.decode() == "key,value\nk,é😀\n"
     shown = subprocess.check_output([BIN / "neumann-admin", "get", "locale", "k"], env=environ)
@@ -641,7 +641,7 @@ def test_a_row_that_is_written_during_the_export_keeps_its_expiry(server, db):
             db.put("busy second", "permanent", 1)
         lines.append(json.loads(line))
 
-    source = NodeRows(Call(server.url, None, "text", None, None, 60.0, True))
+    source = NodeRows(Call(server.admin_url, None, "text", None, None, 60.0, True))
     assert export_rows(source, ["busy first", "busy second"], write) == (3, 1)
     assert [line["key"] for line in lines if "expires_in" in line] == ["expiring"]
 
@@ -659,7 +659,7 @@ def test_a_row_that_is_recreated_during_the_export_keeps_its_expiry(server, db):
             return super().get(table, key)
 
     lines = []
-    source = Racing(Call(server.url, None, "text", None, None, 60.0, True))
+    source = Racing(Call(server.admin_url, None, "text", None, None, 60.0, True))
     assert export_rows(source, ["recreated"], lines.append) == (1, 1)
     assert json.loads(lines[0])["value"] == "new"
 
@@ -672,10 +672,10 @@ def test_rows_do_not_age_between_a_recovery_target_and_its_restore(online, db, s
     restored = Server(tmp_path)
     words = ("--wal-dir", server.archive, "--until", time_text(written), "--config", restored.config, "--yes")
     began = time.monotonic()
-    assert online("wal-replay", *words, "--to", restored.data_dir).code == 0
+    assert online("wal-replay", *words, "--to", restored.data).code == 0
     restored.start()
     try:
-        left = remaining(online, "restored", "--admin", restored.url)["k"]
+        left = remaining(online, "restored", "--admin", restored.admin_url)["k"]
     finally:
         restored.stop()
     assert 3600 - (time.monotonic() - began) <= left <= 3600

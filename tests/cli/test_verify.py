@@ -367,15 +367,17 @@ def test_locations_exclude_each_other(
 @pytest.mark.integration
 def test_a_directory_that_a_server_holds(online: Admin, admin: Admin, server: Server, data: Path) -> None:
     online("put", "t", "held", "1")
-    held = online("verify-checksums", "--data-dir", server.data_dir, "--format", "json")
-    assert (held.code, held.json["in_use_by"]) == (0, server.pid)
-    assert f"in use by process {server.pid}" in online("verify-checksums", "--data-dir", server.data_dir).out
+    held = online("verify-checksums", "--data-dir", server.data, "--format", "json")
+    assert (held.code, held.json["in_use_by"]) == (0, server.process.pid)
+    assert (
+        f"in use by process {server.process.pid}" in online("verify-checksums", "--data-dir", server.data).out
+    )
     assert admin("verify-checksums", "--data-dir", data, "--format", "json").json["in_use_by"] is None
 
 
 def verify_node(admin: Admin, server: Server, *words: Any) -> Any:
     """Run verify-checksums at a node, which reads its own files."""
-    return admin("verify-checksums", "--admin", server.url, *words)
+    return admin("verify-checksums", "--admin", server.admin_url, *words)
 
 
 @pytest.mark.integration
@@ -392,12 +394,12 @@ def test_a_running_node_reads_its_own_files(
     stats = json.loads((tmp_path / "stats").read_text())
     assert ended.json["content"]["content_digest"] == stats["content_digest"]
     assert verify_node(admin, server, "--against", tmp_path / "stats").code == 0
-    latest = server.data_dir / "raft/snapshots/latest/manifest"
+    latest = server.data / "raft/snapshots/latest/manifest"
     assert verify_node(admin, server, "--against", latest).code == 0
     online("put", "t", "online", "2")
     assert verify_node(admin, server, "--against", tmp_path / "stats").code == 9
-    assert online("verify-checksums", "--data-dir", server.data_dir).code == 0
-    assert online("verify-checksums").out.splitlines()[0] == server.url
+    assert online("verify-checksums", "--data-dir", server.data).code == 0
+    assert online("verify-checksums").out.splitlines()[0] == server.admin_url
 
 
 @pytest.mark.integration
@@ -407,9 +409,9 @@ def test_corruption_below_a_running_node(admin: Admin, tmp_path: Path) -> None:
     server.start("--bootstrap")
     try:
         for number in range(100):
-            assert admin("put", "t", f"k{number}", number, "--admin", server.url).code == 0
-        assert admin("snapshot", "--admin", server.url).code == 0
-        table = find(server.data_dir, "store/*.table")
+            assert admin("put", "t", f"k{number}", number, "--admin", server.admin_url).code == 0
+        assert admin("snapshot", "--admin", server.admin_url).code == 0
+        table = find(server.data, "store/*.table")
         flip(table, 30)
         ended = verify_node(admin, server, "--format", "json")
         assert ended.code == 5
@@ -430,9 +432,9 @@ def test_a_file_that_a_running_node_cant_read(admin: Admin, tmp_path: Path) -> N
     server = Server(tmp_path)
     server.start("--bootstrap")
     try:
-        assert admin("put", "t", "k", 1, "--admin", server.url).code == 0
-        assert admin("snapshot", "--admin", server.url).code == 0
-        table = find(server.data_dir, "store/*.table")
+        assert admin("put", "t", "k", 1, "--admin", server.admin_url).code == 0
+        assert admin("snapshot", "--admin", server.admin_url).code == 0
+        table = find(server.data, "store/*.table")
         table.rename(tmp_path / "kept")
         table.symlink_to("/proc/self/mem")  # reading it gives EIO: the test needs no broken disk
         ended = verify_node(admin, server)

@@ -14,7 +14,8 @@ import neumann.sync
 from neumann.env.disk import RealDisk
 from tests.support import cluster as processes
 from tests.support.bits import flip
-from tests.support.cli import Ended, run_admin
+from tests.support.cli import run_admin
+from tests.support.cluster import Ended
 from tests.support.histories import Cluster
 from tests.support.months import Months
 from tests.support.pages import DOCS

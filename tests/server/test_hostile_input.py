@@ -315,10 +315,11 @@ async def test_the_longest_keys_fit_into_a_request_line(node_config):
 def test_a_short_statement_cannot_take_gigabytes(tmp_path):
     server = Server(tmp_path)
     server.start("--bootstrap")
-    node = Endpoint(server.url, timeout_s=60)
+    node = Endpoint(server.admin_url, timeout_s=60)
 
     def peak_mib():
-        return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{server.pid}/status").read_text())[1]) >> 10
+        status = Path(f"/proc/{server.process.pid}/status").read_text()
+        return int(re.search(r"VmHWM:\s*(\d+)", status)[1]) >> 10
 
     try:
         before = peak_mib()

@@ -4,66 +4,38 @@ from __future__ import annotations
 
 import contextlib
 import io
-import json
 import os
 import shutil
 import sys
-import urllib.error
-import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import pytest
 
 from neumann.cli import admin as admin_program
-from tests.support.ports import free_ports as take_ports
-from tests.support.process import Process
+from tests.support.cluster import BIN, Command, Ended, Member
 
-NEUMANN = Path(sys.executable).parent / "neumann"
+NEUMANN = BIN / "neumann"
 START_TIMEOUT_S = 20.0
 WAIT_S = 20.0
 
 
-class Ended(NamedTuple):
-    """How a program ended."""
-
-    code: int
-    out: str
-    err: str
-
-    @property
-    def json(self) -> Any:
-        """Its output as one JSON value."""
-        assert self.out, self.err
-        return json.loads(self.out)
-
-    @property
-    def error(self) -> Any:
-        """The error that it printed with --format json."""
-        return json.loads(self.err.splitlines()[-1])
-
-
-class Server:
-    """A node on loopback, alone, with short timeouts and an archive."""
+class Server(Member):
+    """A node on loopback, alone, with short timeouts and an archive. Its files are directly in `root`."""
 
     def __init__(self, root: Path) -> None:
-        root.mkdir(parents=True, exist_ok=True)
-        rpc, http = take_ports(2)
-        self.data_dir = root / "data"
+        super().__init__("n1", root, is_closed=False)
+        self.directory = root
+        self.data, self.config, self.log = root / "data", root / "config.toml", root / "log"
         self.archive = root / "archive"
-        self.archive.mkdir()
-        self.config = root / "config.toml"
-        self.url = f"http://127.0.0.1:{http}"
-        self.address = f"127.0.0.1:{rpc}"
-        self.log = root / "log"
+        self.archive.mkdir(parents=True)
         self.config.write_text(
             f"""
             [node]
             id = "n1"
-            data_dir = "{self.data_dir}"
-            listen = "127.0.0.1:{rpc}"
-            admin_listen = "127.0.0.1:{http}"
+            data_dir = "{self.data}"
+            listen = "{self.address}"
+            admin_listen = "{self.host}:{self.admin_port}"
             [raft]
             heartbeat_ms = 20
             election_timeout_ms = 100
@@ -73,15 +45,15 @@ class Server:
             archive_timeout = 600
             """
         )
-        self._process: Process | None = None
 
-    def start(self, *flags: str) -> None:
+    def start(self, *flags: str, launcher: Command = (NEUMANN,)) -> None:
         """Start it and wait until it serves. If that fails, the process is killed."""
-        self._process = Process("n1", [NEUMANN, "--config", self.config, *flags], self.log)
+        super().start(*flags, launcher=launcher)
+        assert self.process is not None
         try:
-            self._process.wait_until(self.serves, START_TIMEOUT_S, "healthy")
+            self.process.wait_until(self.serves, START_TIMEOUT_S, "healthy")
         except BaseException:
-            self._process.kill()
+            self.process.kill()
             raise
 
     @contextlib.contextmanager
@@ -93,33 +65,6 @@ class Server:
         finally:
             code = self.stop()
         assert code == 0, self.log.read_text()
-
-    def stop(self) -> int:
-        """End it with SIGTERM; returns its exit code."""
-        assert self._process is not None
-        return self._process.stop()
-
-    @property
-    def is_running(self) -> bool:
-        """Whether it was started and has not ended."""
-        return self._process is not None and self._process.exit_code() is None
-
-    @property
-    def pid(self) -> int:
-        """The process id of the running server."""
-        assert self._process is not None
-        return self._process.pid
-
-    def serves(self) -> bool:
-        """Whether it reports that it is healthy."""
-        try:
-            with urllib.request.urlopen(f"{self.url}/health", timeout=5) as response:
-                return bool(response.status == 200)
-        except urllib.error.HTTPError as response:
-            response.close()
-            return False
-        except OSError:
-            return False
 
 
 Admin = Callable[..., Ended]
@@ -161,7 +106,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 @pytest.fixture
 def online(server: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
     """`online("get", "t", "k")` runs a command at the running server."""
-    return lambda *words, stdin=b"": run_admin(words, {"NEUMANN_ADMIN": server.url}, monkeypatch, stdin)
+    return lambda *words, stdin=b"": run_admin(words, {"NEUMANN_ADMIN": server.admin_url}, monkeypatch, stdin)
 
 
 @pytest.fixture(scope="session")
@@ -169,7 +114,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Server:
     """A stopped server. It has ten rows, two snapshots and a restore point, and has archived its log."""
     server = Server(tmp_path_factory.mktemp("stopped"))
     with server.running("--bootstrap"), pytest.MonkeyPatch.context() as patch:
-        environ = {"NEUMANN_ADMIN": server.url}
+        environ = {"NEUMANN_ADMIN": server.admin_url}
         for number in range(10):
             assert run_admin(("put", "t", f"k{number}", number), environ, patch).code == 0
             if number == 4:
@@ -183,7 +128,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Server:
 @pytest.fixture
 def data(stopped: Server, tmp_path: Path) -> Path:
     """A copy of the stopped server's data directory, without shared hard links."""
-    return Path(shutil.copytree(stopped.data_dir, tmp_path / "data", symlinks=True))
+    return Path(shutil.copytree(stopped.data, tmp_path / "data", symlinks=True))
 
 
 @pytest.fixture

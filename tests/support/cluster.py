@@ -52,6 +52,17 @@ class Ended(NamedTuple):
     out: str
     err: str
 
+    @property
+    def json(self) -> Any:
+        """Its output as one JSON value."""
+        assert self.out, self.err
+        return json.loads(self.out)
+
+    @property
+    def error(self) -> Any:
+        """The error that it printed with --format json."""
+        return json.loads(self.err.splitlines()[-1])
+
 
 ONE_LEADER: Sections = {"raft": {"election_timeout_ms": 3000}}
 """For a test that an election would fail. A server then keeps leading through a stall of under 3 s."""
