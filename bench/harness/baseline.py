@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import compileall
 import json
 import os
 import subprocess
@@ -16,12 +15,8 @@ from tests.support.releases import ROOT, Release, check_out
 
 @cache
 def install(root: Path, version: str) -> Release:
-    """Unpack and compile a release below `root`, once for all benchmarks of a run."""
-    directory = root / version
-    directory.mkdir()
-    release = check_out(directory, version)
-    compileall.compile_dir(directory, quiet=1)
-    return release
+    """Install a release below `root`, once for all benchmarks of a run."""
+    return check_out(root / version, version)
 
 
 def run_module(release: Path, module: str, *arguments: object) -> dict[str, float]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import re
 import shutil
 import sys
@@ -30,6 +31,7 @@ RELEASED = {
 }
 """Version -> its commit and its feature level, oldest first."""
 VERSION_PATTERN = r'(?m)^__version__ = ".*"$'
+_CACHE = ROOT / ".cache/releases"
 _SERVER = "import sys; from neumann.cli.server import main; sys.exit(main())"
 
 
@@ -46,18 +48,35 @@ class Release(NamedTuple):
 
 
 def check_out(root: Path, version: str) -> Release:
-    """Unpack an earlier release below `root`. This needs the Git history, not a shallow clone."""
-    commit, level = RELEASED[version]
-    release = Release(version, level, root)
-    must(["git", "-C", ROOT, "archive", "--output", root / "source.tar", commit, "neumann"])
-    must(["tar", "-C", root, "-xf", root / "source.tar"])
-    change(root / "neumann/__init__.py", VERSION_PATTERN, f'__version__ = "{release.version}"')
-    return release
+    """Install an earlier release below `root`. This needs the Git history, not a shallow clone."""
+    _copy_package(_compiled(version), root)
+    return Release(version, RELEASED[version][1], root)
+
+
+def _compiled(version: str) -> Path:
+    """The directory of a release with its bytecode. Compiling takes seconds, so all tests share it."""
+    commit, _ = RELEASED[version]
+    directory = _CACHE / f"{version}-{commit}-{sys.implementation.cache_tag}"
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (directory / "complete").exists():
+            must(["git", "-C", ROOT, "archive", "--output", directory / "source.tar", commit, "neumann"])
+            must(["tar", "-C", directory, "-xf", directory / "source.tar"])
+            change(directory / "neumann/__init__.py", VERSION_PATTERN, f'__version__ = "{version}"')
+            must([sys.executable, "-m", "compileall", "-q", directory / "neumann"])
+            (directory / "complete").touch()
+    return directory
+
+
+def _copy_package(source: Path, target: Path) -> None:
+    """The files keep their times, so the bytecode stays valid. `*.pyc.*` is still being written."""
+    shutil.copytree(source / "neumann", target / "neumann", ignore=shutil.ignore_patterns("*.pyc.*"))
 
 
 def copy_this(root: Path, version: str = neumann.__version__) -> Release:
     """Copy this tree below `root`, as that version."""
-    shutil.copytree(ROOT / "neumann", root / "neumann", ignore=shutil.ignore_patterns("__pycache__"))
+    _copy_package(ROOT, root)
     change(root / "neumann/__init__.py", VERSION_PATTERN, f'__version__ = "{version}"')
     return Release(version, FEATURE_LEVEL, root)
 
@@ -72,7 +91,10 @@ def copy_as_next(root: Path, renamed: dict[str, str]) -> Release:
         for path in package.rglob("*.py"):
             text = path.read_text().replace(f"neumann.{old}", f"neumann.{new}")
             text = re.sub(from_parent, partial(_import_as, new.rpartition(".")[2], name), text)
-            path.write_text(text.replace(f'"{old}"', f'"{new}"') if path.name == "__init__.py" else text)
+            if path.name == "__init__.py":
+                text = text.replace(f'"{old}"', f'"{new}"')
+            if text != path.read_text():  # The other files keep their bytecode.
+                path.write_text(text)
     return release
 
 
