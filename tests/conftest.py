@@ -1,8 +1,4 @@
-"""The tiers of the tests, and the fixtures for all of them: directories, ports, a host and a bucket.
-
-A test is in the default tier unless it is marked `integration` or `release`. pytest has no marks for
-fixtures, so an expensive fixture requests the fixture `integration`, which marks every test that uses it.
-"""
+"""The options of the tests, and the fixtures for all of them: directories, ports, a host and a bucket."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ import pytest
 from botocore.loaders import JSONFileLoader
 from hypothesis import HealthCheck, settings
 
-from tests.support import ports, programs, remotes
+from tests.support import ports, programs, remotes, tiers
 from tests.support.environment import isolate
 from tests.support.stalls import clock_without_stalls, leaders_outlast_stalls, real_stall_limit
 
@@ -42,18 +38,9 @@ _directory_numbers = itertools.count()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--full", action="store_true", help="run the integration tier too")
     parser.addoption("--all", action="store_true", help="run the integration and release tiers too")
+    parser.addoption("--part", choices=tiers.PARTS, help="run only this part of the release tier")
     parser.addoption("--shuffle", type=int, metavar="SEED", help="run files and their tests in random order")
     parser.addoption("--rewrite", action="store_true", help="write down what the Raft scenarios do now")
-
-
-def _omitted_tiers(config: pytest.Config) -> set[str]:
-    """A selection by path or keyword includes the integration tier, and `-m` decides alone."""
-    if config.option.all or config.option.markexpr:
-        return set()
-    names_a_part = any(Path(__file__).parent in Path(path).resolve().parents for path in config.args)
-    if config.option.full or config.option.keyword or names_a_part:
-        return {"release"}
-    return {"integration", "release"}
 
 
 def _shuffle(items: list[pytest.Item], seed: int) -> None:
@@ -63,17 +50,17 @@ def _shuffle(items: list[pytest.Item], seed: int) -> None:
     items.sort(key=lambda item: position[item.path])
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Import no file that is wholly in an omitted tier. None leaves the decision to pytest."""
+    is_test_file = collection_path.match("test_*.py")
+    if is_test_file and tiers.tier_of_file(collection_path) in tiers.omitted_tiers(config):
+        return True
+    return None
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep the tests of the requested tiers."""
-    omitted_tiers, kept, omitted = _omitted_tiers(config), [], []
-    for item in items:
-        if "integration" in item.fixturenames:
-            item.add_marker("integration")
-        is_omitted = any(mark.name in omitted_tiers for mark in item.iter_markers())
-        (omitted if is_omitted else kept).append(item)
-    config.hook.pytest_deselected(items=omitted)
-    items[:] = kept
+    tiers.select(config, items)
     if config.option.shuffle is not None:
         _shuffle(items, config.option.shuffle)
 
@@ -107,7 +94,7 @@ def cached_s3_model() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def integration() -> None:
-    """A fixture requests this one to move all of its tests to the integration tier."""
+    """pytest has no marks for fixtures. One that requests this moves its tests to the integration tier."""
 
 
 @pytest.fixture(scope="session")

@@ -1,0 +1,68 @@
+"""Which tier a test is in, and which tiers a run of pytest includes. CONTRIBUTING.md says how to choose one.
+
+A test is in the default tier unless it is marked `integration` or `release`. With both marks, it is in the
+release tier. `release("planted")` also names its part of `.ci/release`, which is otherwise `long`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+PARTS = ("planted", "upgrades", "campaigns", "benchmarks", "containers", "long")
+
+_TESTS = Path(__file__).resolve().parents[1]
+_MARK_OF_A_FILE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(integration|release)\b", re.MULTILINE)
+
+
+def in_integration(values: Iterable[object]) -> list[object]:
+    """These values of a parameter, in the integration tier."""
+    return [pytest.param(value, marks=pytest.mark.integration) for value in values]
+
+
+def in_release(part: str, values: Iterable[object]) -> list[object]:
+    """These values of a parameter, in that part of the release tier."""
+    return [pytest.param(value, marks=pytest.mark.release(part)) for value in values]
+
+
+def tier_of_file(path: Path) -> str:
+    """The tier of the first mark in its `pytestmark`. This reads the text, because an import is slow."""
+    found = _MARK_OF_A_FILE.search(path.read_text(encoding="utf-8"))
+    return found[1] if found else "default"
+
+
+def omitted_tiers(config: pytest.Config) -> set[str]:
+    """A selection by path or keyword includes the integration tier. `-m` and `--part` decide alone."""
+    if config.option.all or config.option.markexpr or config.option.part:
+        return set()
+    has_paths = any(_TESTS in Path(path).resolve().parents for path in config.args)
+    if config.option.full or config.option.keyword or has_paths:
+        return {"release"}
+    return {"integration", "release"}
+
+
+def part_of(item: pytest.Item) -> str | None:
+    """Its part of the release tier, or None if it is in another tier."""
+    mark = item.get_closest_marker("release")
+    if mark is None:
+        return None
+    part = mark.args[0] if mark.args else "long"
+    if part not in PARTS:  # No run of .ci/release would include this test.
+        raise pytest.UsageError(f"{item.nodeid}: unknown part {part!r}; use one of {', '.join(PARTS)}")
+    return part
+
+
+def select(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep the tests of the requested tiers, or of the requested part."""
+    tiers, kept, omitted = omitted_tiers(config), [], []
+    for item in items:
+        if "integration" in item.fixturenames:
+            item.add_marker("integration")
+        is_in_part = config.option.part in (None, part_of(item))
+        is_in_tier = not any(mark.name in tiers for mark in item.iter_markers())
+        (kept if is_in_part and is_in_tier else omitted).append(item)
+    config.hook.pytest_deselected(items=omitted)
+    items[:] = kept
