@@ -297,7 +297,7 @@ def test_each_planted_bug_still_applies():
         assert (ROOT / "neumann" / name).read_text().count(correct) == 1, bug
 
 
-@pytest.mark.release
+@pytest.mark.release("planted")
 @pytest.mark.parametrize("bug", _PLANTED)
 def test_a_planted_bug_is_found(tmp_path, bug):
     name, correct, planted, scenario = _PLANTED[bug]

@@ -82,7 +82,7 @@ def test_transactions_are_strictly_serializable_while_the_node_is_killed(tmp_pat
     run_and_check(tmp_path)
 
 
-@pytest.mark.release
+@pytest.mark.release("planted")
 @pytest.mark.parametrize("bug", _PLANTED)
 def test_a_planted_bug_is_found(tmp_path, bug):
     with pytest.raises(NotSerializable):

@@ -24,14 +24,13 @@ def test_the_rules_hold_and_the_cluster_recovers(group: int) -> None:
     assert min(totals["leaders"], totals["commits"], totals["reads"]) > totals["seeds"], "too little happened"
 
 
+@pytest.mark.release("planted")
 @pytest.mark.parametrize(
     "bug",
     [
         STALE_READ,
         "the refusal of an earlier term's snapshot offer repeats its round",
-        pytest.param(
-            "a voter stops campaigning before its removal is committed", marks=pytest.mark.integration
-        ),
+        "a voter stops campaigning before its removal is committed",
         "a leader counts what it has written and not synced",
     ],
 )
@@ -42,7 +41,7 @@ def test_it_finds_a_planted_bug(bug: str) -> None:
         assert isinstance(play(seed, schedule_of(seed)).error, AssertionError)
 
 
-@pytest.mark.integration
+@pytest.mark.release("planted")
 def test_a_failure_comes_with_a_short_story_and_the_command_that_repeats_it() -> None:
     with planted(BUGS[STALE_READ]):
         seed = first_failing_seed()

@@ -11,7 +11,7 @@ import pytest
 
 from tests.campaigns.crash.enumerate import Bounds, Tally, go_through
 from tests.campaigns.crash.runs import witness
-from tests.campaigns.mutations.plant import Mutation, planted
+from tests.campaigns.mutations.plant import Mutation, applies, planted
 
 pytestmark = pytest.mark.integration
 
@@ -160,9 +160,14 @@ BUGS = (
 )
 
 
+@pytest.mark.release("planted")
 @pytest.mark.parametrize("case", BUGS, ids=lambda case: case.bug.name)
 def test_a_planted_bug_is_found(case: Planted) -> None:
     with planted(case.bug), pytest.raises((Exception, pytest.fail.Exception)) as found:
         for seed in range(1, RUNS_TRIED + 1):
             go_through(witness(case.run, seed), Bounds(path=case.path, subsets=24, torn=2), Tally())
     assert found.value.__notes__
+
+
+def test_each_patch_still_applies():
+    assert [case.bug.name for case in BUGS if not applies(case.bug)] == []

@@ -5,6 +5,7 @@ import pytest
 from tests.campaigns.instances.checker import Violation
 from tests.campaigns.instances.faults import FAULTS
 from tests.campaigns.instances.scenario import simulate
+from tests.campaigns.mutations.plant import applies
 
 pytestmark = pytest.mark.integration
 
@@ -29,6 +30,7 @@ def test_a_seed_repeats_exactly():
     assert simulate(2).events == simulate(2).events
 
 
+@pytest.mark.release("planted")
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_planted_fault_is_found(name):
     """Any change to the product's requests changes what a seed does, so this searches a range of seeds. A
@@ -47,3 +49,7 @@ def broken_rule(seed):
     except Violation as violation:
         return violation.rule
     return None
+
+
+def test_each_patch_still_applies():
+    assert [name for name, fault in FAULTS.items() if not all(map(applies, fault.patches))] == []

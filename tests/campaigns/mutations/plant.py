@@ -35,9 +35,7 @@ def planted(mutation: Mutation) -> Iterator[None]:
     source = Path(module.__file__).read_text()
     function = _function(module, mutation.function)
     text = inspect.getsource(function)
-    assert text.count(mutation.old) == 1, (
-        f"{mutation.name}: {mutation.function} has changed, so must the patch"
-    )
+    assert applies(mutation), f"{mutation.name}: {mutation.function} has changed, so must the patch"
     assert source.count(text) == 1
     patched = source.replace(text, text.replace(mutation.old, mutation.new))
     sound = function.__code__
@@ -46,6 +44,12 @@ def planted(mutation: Mutation) -> Iterator[None]:
         yield
     finally:
         function.__code__ = sound
+
+
+def applies(mutation: Mutation) -> bool:
+    """Whether its function still has the piece that it replaces, exactly once."""
+    function = _function(importlib.import_module(mutation.module), mutation.function)
+    return inspect.getsource(function).count(mutation.old) == 1
 
 
 def _function(module: Any, path: str) -> FunctionType:

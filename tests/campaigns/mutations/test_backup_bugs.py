@@ -25,6 +25,7 @@ def test_each_patch_still_applies_and_names_a_test():
     assert [bug.name for bug in BUGS if (ROOT / "neumann" / bug.file).read_text().count(bug.old) != 1] == []
 
 
+@pytest.mark.release("planted")
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_a_planted_bug_is_found(bug, tmp_path):
     for name in ("neumann", "tests"):

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.campaigns.mutations.plant import Mutation, planted
+from tests.campaigns.mutations.plant import Mutation, applies, planted
 from tests.campaigns.mutations.table import MUTATIONS
 
 pytestmark = pytest.mark.integration
@@ -43,6 +43,7 @@ def fails(node_id: str) -> bool:
     return False
 
 
+@pytest.mark.release("planted")
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_a_planted_bug_is_found_by_its_tests(mutation: Mutation) -> None:
     assert mutation.tests
@@ -51,3 +52,9 @@ def test_a_planted_bug_is_found_by_its_tests(mutation: Mutation) -> None:
             assert fails(test), f"{test} passes with the bug planted"
     for test in mutation.tests:
         assert not fails(test), f"{test} fails without the bug"
+
+
+def test_each_patch_still_applies_and_names_its_tests():
+    for mutation in MUTATIONS:
+        assert applies(mutation), mutation.name
+        assert mutation.tests and all(list(calls(test)) for test in mutation.tests), mutation.name

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.campaigns.mutations.plant import Mutation, planted
+from tests.campaigns.mutations.plant import Mutation, applies, planted
 from tests.campaigns.mutations.table import MUTATIONS
 from tests.campaigns.oracle import etcd
 from tests.campaigns.oracle.differences import ALLOWED
@@ -84,9 +84,14 @@ def test_every_known_bug_is_planted() -> None:
     assert len(BUGS) == len(KNOWN) + 4
 
 
+@pytest.mark.release("planted")
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_a_planted_bug_is_found(oracle: Etcd, bug: Mutation) -> None:
     """Our own checkers are off, so that the oracle has to find it."""
     with planted(bug), pytest.raises(Different):
         for seed in range(PLANTED_SCHEDULES):
             compare(oracle, seed, Report(), lenient=True)
+
+
+def test_each_patch_still_applies():
+    assert [bug.name for bug in BUGS if not applies(bug)] == []

@@ -22,6 +22,7 @@ def test_fixed_seeds(tmp_path: Path, seed: int) -> None:
     assert counted["targets"] == counted["reached"] + sum(n for k, n in counted.items() if k[:4] == "exit")
 
 
+@pytest.mark.release("planted")
 @pytest.mark.parametrize(
     "planted",
     [

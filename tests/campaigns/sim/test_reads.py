@@ -13,7 +13,7 @@ from neumann.node.replica.reader import Reader
 from tests.campaigns.sim.planted import found
 from tests.sim.checkers.violation import Violation
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release("planted")
 
 
 def test_a_read_from_a_state_below_its_index(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,6 +31,7 @@ def test_commands_are_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     assert checkers[0].repeats > 10
 
 
+@pytest.mark.release("planted")
 def test_a_table_that_a_restart_forgets(monkeypatch: pytest.MonkeyPatch) -> None:
     def forget(self: Sessions, records: Any = ()) -> None:
         self._table = {}
@@ -40,6 +41,7 @@ def test_a_table_that_a_restart_forgets(monkeypatch: pytest.MonkeyPatch) -> None
     assert isinstance(error, Violation) or "diverged" in str(error)  # the node may notice before the checker
 
 
+@pytest.mark.release("planted")
 def test_a_table_that_a_snapshot_does_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes that never restart behave well. One that did takes the others' repeats for expired."""
 
@@ -50,6 +52,7 @@ def test_a_table_that_a_snapshot_does_not_have(monkeypatch: pytest.MonkeyPatch) 
     found("crash")
 
 
+@pytest.mark.release("planted")
 def test_a_repeat_that_is_applied(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug 32, planted: a repeated command counts as a new one."""
     recall = Sessions.recall
@@ -62,6 +65,7 @@ def test_a_repeat_that_is_applied(monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(found("one-way"), Violation)
 
 
+@pytest.mark.release("planted")
 def test_another_that_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sessions are evicted in the order of their opening, and not of their last use."""
     recall = Sessions.recall
@@ -76,6 +80,7 @@ def test_another_that_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(found("one-way"), Violation)
 
 
+@pytest.mark.release("planted")
 def test_a_reply_in_a_pause_that_is_made_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """An answer from the leader's table, given instead of a refusal, is compared like every other answer."""
     response_to = Sessions.response_to

@@ -32,6 +32,7 @@ def test_a_store_takes_every_short_path_and_grows_into_a_cluster():
     assert all(counts[name] for name in (*SHORT_PATHS, "grows")), counts
 
 
+@pytest.mark.release("planted")
 @pytest.mark.timeout(1800)
 def test_a_lone_write_that_is_not_synced(monkeypatch):
     submit_lone = Replica.submit_lone
@@ -46,6 +47,7 @@ def test_a_lone_write_that_is_not_synced(monkeypatch):
         run_all("crash")
 
 
+@pytest.mark.release("planted")
 @pytest.mark.timeout(1800)
 def test_a_read_without_a_round_before_the_log_is_applied(monkeypatch):
     monkeypatch.setattr(Context, "reads_alone", property(lambda self: self.raft.is_alone))
@@ -85,6 +87,7 @@ def test_a_read_without_a_round_after_the_growth(monkeypatch, seed):
         simulate()
 
 
+@pytest.mark.release("planted")
 @pytest.mark.timeout(1800)
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # locks held at the end
 def test_a_restarted_store_that_is_ahead_of_its_faulty_clock(monkeypatch):
@@ -100,6 +103,7 @@ def test_a_restarted_store_that_is_ahead_of_its_faulty_clock(monkeypatch):
         run_all("crash", "clock")
 
 
+@pytest.mark.release("planted")
 @pytest.mark.timeout(1800)
 def test_a_cached_row_that_no_write_invalidates(monkeypatch):
     monkeypatch.setattr(ChangePage, "note", lambda self, *frame: None)

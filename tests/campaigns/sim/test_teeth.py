@@ -27,7 +27,7 @@ from tests.sim import faults, scenario
 from tests.sim.checkers.violation import Violation
 from tests.sim.disk import SimFile
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release("planted")
 
 
 def test_a_disk_that_does_not_sync(monkeypatch: pytest.MonkeyPatch) -> None:

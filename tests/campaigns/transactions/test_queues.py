@@ -51,6 +51,7 @@ def ignore_the_time_limit(patch):
     patch.setattr(TimeLimit, "enforce", lambda self, call: call)
 
 
+@pytest.mark.release("planted")
 @pytest.mark.parametrize(
     ("plant", "symptom"),
     [

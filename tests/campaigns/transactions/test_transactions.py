@@ -107,6 +107,7 @@ SEEDS_BY_BUG = {
 }
 
 
+@pytest.mark.release("planted")
 @pytest.mark.parametrize(
     ("plant", "symptom"),
     [

@@ -50,6 +50,7 @@ def test_a_fault_alone(fault):
     assert simulate(3, faults=[fault]).counts["restores checked"]
 
 
+@pytest.mark.release("planted")
 @pytest.mark.parametrize(
     ("fault", "owner", "name", "bug"),
     [
