@@ -29,12 +29,13 @@ from tests.support.releases import (
     run_in,
     version_of,
 )
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
 LEGACY = ["0.4.0", "0.5.0"]
 """The releases that have no check of their own, and whose backups wait for the restart."""
-EARLIER = list(RELEASED)[list(RELEASED).index(LEGACY[0]) :]
+*BETWEEN, LAST = list(RELEASED)[list(RELEASED).index(LEGACY[-1]) + 1 :]
 THIS = [neumann.__version__]
 RENAMED = {
     "storage.store.helper_jobs": "storage.store.table_jobs",
@@ -65,7 +66,7 @@ class Upgrade(NamedTuple):
         return [json.loads(line) for line in output.splitlines()]
 
 
-@pytest.fixture(params=[*EARLIER, *THIS])
+@pytest.fixture(params=[*LEGACY, *in_release("upgrades", BETWEEN), LAST, *THIS])
 def upgrade(request, tmp_path):
     installed, wheel = tmp_path / "site-packages", tmp_path / "wheel"
     installed.mkdir()

@@ -14,7 +14,8 @@ _IN_CI = ("0.1.0", "0.3.0")
 
 
 @pytest.mark.parametrize(
-    "version", [one if one in _IN_CI else pytest.param(one, marks=pytest.mark.release) for one in RELEASED]
+    "version",
+    [one if one in _IN_CI else pytest.param(one, marks=pytest.mark.release("upgrades")) for one in RELEASED],
 )
 def test_the_status_of_a_release_is_read(tmp_path, monkeypatch, version):
     release = check_out(tmp_path, version)

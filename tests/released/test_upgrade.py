@@ -41,7 +41,7 @@ BUILT = {"90.0": FEATURE_LEVEL, "91.0": FEATURE_LEVEL + 1}
 THIS, NEXT = BUILT
 WRITERS = 3
 UPGRADES = [
-    *(pytest.param(version, THIS, marks=pytest.mark.release) for version in list(RELEASED)[:-2]),
+    *(pytest.param(version, THIS, marks=pytest.mark.release("upgrades")) for version in list(RELEASED)[:-2]),
     *((version, THIS) for version in list(RELEASED)[-2:]),
     (THIS, NEXT),
 ]
