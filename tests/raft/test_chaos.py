@@ -8,6 +8,7 @@ from neumann.format.ids import LEARNER, VOTER, Configuration
 from tests.raft.disk import members
 from tests.raft.harness import World, report_unreachable
 from tests.raft.recovering import current_leaders, recover
+from tests.support.tiers import in_integration, in_release
 
 SEEDS_PER_TEST = 8
 STEPS = 600
@@ -138,7 +139,7 @@ def run_seed(seed: int, voters: str, blank: str) -> World:
     return world
 
 
-@pytest.mark.parametrize("group", [0, *(pytest.param(n, marks=pytest.mark.integration) for n in range(1, 8))])
+@pytest.mark.parametrize("group", [0, *in_integration([1, 2]), *in_release("campaigns", range(3, 8))])
 @pytest.mark.parametrize(("voters", "blank"), [("abc", "de"), ("abcde", ""), ("ab", "c"), ("a", "bc")])
 def test_random_schedules_keep_every_invariant_and_recover(voters: str, blank: str, group: int) -> None:
     """Figure 3."""

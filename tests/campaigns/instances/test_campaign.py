@@ -6,6 +6,7 @@ from tests.campaigns.instances.checker import Violation
 from tests.campaigns.instances.faults import FAULTS
 from tests.campaigns.instances.scenario import simulate
 from tests.campaigns.mutations.plant import applies
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -15,7 +16,7 @@ ONLY_A_KILLED_START_IS_LEFT = 137
 """Both sides of a conflict are retired. `latest` then means a first timeline that never uploaded any log."""
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [*range(3), *in_release("campaigns", range(3, 8))])
 def test_the_rule_holds(seed):
     simulate(seed)
 

@@ -12,11 +12,12 @@ from neumann.backup.archive.timelines import Position, Stretch
 from neumann.backup.restore import path
 from neumann.backup.restore.path import Stop
 from tests.campaigns.pitr.campaign import WrongResult, run_seed
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("seed", [3, 8, 21, 34, 55, 89])
+@pytest.mark.parametrize("seed", [3, 8, *in_release("campaigns", [21, 34, 55, 89])])
 def test_fixed_seeds(tmp_path: Path, seed: int) -> None:
     counted = run_seed(seed, str(tmp_path))
     assert counted["targets"] == counted["reached"] + sum(n for k, n in counted.items() if k[:4] == "exit")

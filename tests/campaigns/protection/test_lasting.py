@@ -4,11 +4,12 @@ import pytest
 
 from tests.campaigns.protection.lasting import FAULTS, Lasting
 from tests.campaigns.protection.scenario import new_key_file, simulate
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [*range(3), *in_release("campaigns", range(3, 8))])
 def test_a_seed(seed, tmp_path):
     counts = simulate(seed, new_key_file(tmp_path) if seed % 2 else "", kind=Lasting).counts
     assert counts["backups restored"] and counts["times restored"]

@@ -22,6 +22,7 @@ from tests.campaigns.sim import campaign
 from tests.sim import scenario
 from tests.sim.faults import KINDS, draw
 from tests.sim.scenario import Report
+from tests.support.tiers import in_integration, in_release
 
 
 def check(report: Report) -> None:
@@ -31,7 +32,7 @@ def check(report: Report) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [100, 101, 102, *(pytest.param(n, marks=pytest.mark.integration) for n in range(103, 110))]
+    "seed", [100, *in_integration([101, 102]), *in_release("campaigns", range(103, 110))]
 )
 def test_a_seed(seed: int) -> None:
     """These seeds are an arbitrary sample. Any change of timing changes what a seed does, so a seed that has

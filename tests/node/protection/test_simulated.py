@@ -15,11 +15,13 @@ from tests.campaigns.protection.world import DAY_S, Unversioned, World
 from tests.node.protection.simulated import BOTH, restore_in_place, simulated
 from tests.sim.disk import SimDisk
 from tests.support.memory_backend import FILE_SYSTEM
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("seed", [*range(6), 293])  # in 293, a backup finds the history file missing
+# In 293, a backup finds the history file missing.
+@pytest.mark.parametrize("seed", [0, 1, *in_release("campaigns", range(2, 6)), 293])
 def test_a_seed(seed):
     assert simulate(seed).counts["restores checked"]
 
