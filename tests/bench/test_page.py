@@ -23,7 +23,7 @@ def test_every_named_benchmark_exists() -> None:
     assert named and named <= benchmarks().keys()
 
 
-@pytest.mark.release
+@pytest.mark.release("benchmarks")
 def test_the_command(tmp_path: Path) -> None:
     programs.require("go")
     [block] = [block for block in blocks(PAGE) if block.language == "sh"]

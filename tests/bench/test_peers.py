@@ -33,7 +33,7 @@ def test_each_measured_ratio_has_a_line_with_its_median():
     assert lines == [["q", "2.00x", "first"], ["q", "20.00x", "third"]]
 
 
-@pytest.mark.release
+@pytest.mark.release("benchmarks")
 def test_shared(tmp_path_factory):
     root = tmp_path_factory.mktemp("b")  # short, for Valkey's socket
     result = shared.measure(Stage(root, rounds=1, seconds=0.2, warmup_s=0.0, quick=True))
@@ -43,7 +43,7 @@ def test_shared(tmp_path_factory):
     assert all(0 < value < math.inf for value in figures["ours"].values())
 
 
-@pytest.mark.release
+@pytest.mark.release("benchmarks")
 def test_litestream(tmp_path):
     """The benchmark itself compares every restored row."""
     result = litestream.measure(Stage(tmp_path, rounds=1, quick=True))
@@ -56,7 +56,7 @@ def test_litestream(tmp_path):
         assert result.ratio is None
 
 
-@pytest.mark.release
+@pytest.mark.release("benchmarks")
 def test_store_size(tmp_path_factory):
     """The benchmark itself compares the restored and the reverted rows."""
     root = tmp_path_factory.mktemp("b")
@@ -66,14 +66,14 @@ def test_store_size(tmp_path_factory):
     assert store_size.measure(Stage(root, large=True, megabytes=20)).ratio > 0
 
 
-@pytest.mark.release
+@pytest.mark.release("benchmarks")
 def test_ycsb(tmp_path_factory):
     """The benchmark itself compares what both sides read."""
     result = ycsb.measure(Stage(tmp_path_factory.mktemp("b"), rounds=1, quick=True))
     assert len(result.ratio_line().splitlines()) == 6
 
 
-@pytest.mark.release
+@pytest.mark.release("benchmarks")
 def test_aged_store(tmp_path):
     figures = aged_store.measure(Stage(tmp_path, quick=True, against="0.7.0")).to_json()
     assert figures["theirs"]["0.7.0_backup_worst"] > 3

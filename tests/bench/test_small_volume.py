@@ -9,7 +9,7 @@ import pytest
 from bench.harness.volume_workloads import WORKLOADS
 from bench.small_volume import formula_bytes, run_week
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.release("benchmarks"), pytest.mark.timeout(1200)]
 each_workload = pytest.mark.parametrize("workload", WORKLOADS)
 
 MB = 10**6

@@ -15,7 +15,7 @@ NOT_HERE = 2
 """The scripts' exit code if root, a package or the right to make namespaces is missing."""
 
 
-@pytest.mark.release
+@pytest.mark.release("containers")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("script", ["scripts/compose-test", "scripts/bare-install-test"])
 def test_script_passes(script: str) -> None:

@@ -9,7 +9,7 @@ from tests.support.programs import require
 from tests.support.releases import check_out
 
 
-@pytest.mark.integration
+@pytest.mark.release("campaigns")
 @pytest.mark.parametrize(
     ("balancer", "faults"), [("haproxy", [PAUSE, FREEZE, STOP]), ("nginx", [KILL, SUSPEND, KILL])]
 )

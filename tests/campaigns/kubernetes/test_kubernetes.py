@@ -24,7 +24,11 @@ BASE = DOCS.parent / "deploy/kubernetes"
 
 @pytest.mark.skipif(why_impossible() != "", reason=why_impossible())
 @pytest.mark.parametrize(
-    "flags", [[], pytest.param(["--all"], marks=[pytest.mark.release, pytest.mark.timeout(1500)])]
+    "flags",
+    [
+        pytest.param([], marks=pytest.mark.release("campaigns")),
+        pytest.param(["--all"], marks=[pytest.mark.release, pytest.mark.timeout(1500)]),
+    ],
 )
 def test_the_guide(tmp_path, flags):
     command = [sys.executable, "-m", "tests.campaigns.kubernetes", tmp_path, *flags]

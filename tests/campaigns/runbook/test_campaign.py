@@ -11,7 +11,7 @@ from tests.support import programs
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.mark.integration
+@pytest.mark.release("campaigns")
 def test_the_runbook_works_on_day_40(tmp_path):
     programs.require(*TOOLS)
     assert run(tmp_path, 0, SHORT) == {}

@@ -30,6 +30,7 @@ def soak(tmp_path: Path, *words: str, timeout_s: float) -> dict[str, Any]:
     return report
 
 
+@pytest.mark.release("campaigns")
 def test_a_short_run(tmp_path: Path) -> None:
     """Bug 37: split brain and total loss appeared as soon as real processes were killed and cut off."""
     report = soak(tmp_path, "--minutes", "0.15", timeout_s=270)
