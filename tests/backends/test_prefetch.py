@@ -88,6 +88,7 @@ def test_large_files_are_held_one_at_a_time(
     fetching.close()
 
 
+@pytest.mark.integration
 def test_files_that_are_larger_than_announced_stay_within_the_limit(wanted: list[tuple[str, int]]) -> None:
     size = prefetch.BYTES_MAX // 4
     for path, _ in wanted:

@@ -22,6 +22,8 @@ from neumann.env.files import read_file
 from neumann.errors import AccessDenied, ColdObject, ConfigError
 from tests.support import programs, remotes
 
+pytestmark = pytest.mark.integration
+
 THERE = f"s3://{remotes.BUCKET}/objects"
 STATUS = {"NotImplemented": 501, "AccessDenied": 403, "PreconditionFailed": 412}
 

@@ -229,6 +229,7 @@ def test_the_expired_end_of_an_abandoned_branch_refuses_nothing(months):
     assert any(segment.exists() for segment in log) and not log[-1].exists()
 
 
+@pytest.mark.integration
 def test_the_listing_is_not_searched_name_by_name(tmp_path, monkeypatch):
     """Bug: one search for each recorded segment made a restore quadratic in the age of the repository."""
     mismatches = []

@@ -3,6 +3,8 @@
 import asyncio
 from unittest import mock
 
+import pytest
+
 from neumann import Repository
 from tests.node.protection.simulated import simulated
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
@@ -20,6 +22,7 @@ def test_the_attribute_files_of_macos_are_ignored(tmp_path):
     assert not repository.expire(confirm=True).held
 
 
+@pytest.mark.integration
 @simulated
 async def test_moved_files_are_checked_and_not_called_unrestorable(it):
     await it.start(FILE_SYSTEM)

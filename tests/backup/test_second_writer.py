@@ -206,6 +206,7 @@ def test_retiring_a_staging_timeline_restores_latest(staged, tmp_path, productio
     assert standing_of(repository, own).problem
 
 
+@pytest.mark.integration
 def test_retiring_a_staging_timeline_resumes_retention(staged):
     months, staging = staged
     own, other = (str(one.manifest.history.timeline) for one in (months.cluster, staging))

@@ -7,10 +7,11 @@ from bench.harness.shop_repositories import LONGEST, MISTAKES, RECORDED, prepare
 from neumann.format.command import EXPIRY_TABLE
 from tests.support import shop
 
+pytestmark = pytest.mark.release("benchmarks")
+
 ROWS, VISITS = 200, 40
 
 
-@pytest.mark.release("benchmarks")
 def test_every_condition_has_the_outcome_of_the_recording(tmp_path):
     made = prepare(tmp_path / "shop", ROWS, VISITS, backup_log_bytes=5_000_000)
     log = made.logs[LONGEST]

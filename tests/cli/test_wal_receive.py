@@ -7,8 +7,9 @@ import pytest
 from tests.support.cluster import BIN, Cluster
 from tests.support.process import Process
 
+pytestmark = pytest.mark.integration
 
-@pytest.mark.integration
+
 def test_it_warns_without_a_leader_and_then_continues(tmp_path):
     archive = tmp_path / "wal"
     archive.mkdir()

@@ -145,6 +145,7 @@ def test_the_filters_for_changed_fields_and_deleted_rows(log):
     assert keys(repo.history("t", only="inserted", where={"active": False})) == "bc"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "words",
     [

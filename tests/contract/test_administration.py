@@ -38,6 +38,7 @@ def test_a_snapshot_and_a_restore_point(db):
         db.restore_point("")
 
 
+@pytest.mark.integration
 @covers("Store.compact")
 def test_compact_frees_the_space_of_a_replaced_value(db, name):
     db.put(name, "k", os.urandom(100_000))

@@ -30,6 +30,7 @@ def test_find_and_count_follow_writes(db, name):
     assert db.count(name) == 3
 
 
+@pytest.mark.integration
 def test_find_continues_over_pages(db, name):
     db.batch([Put(name, f"{n:04}", {"n": n}) for n in range(1100)])
     for order_by in (None, "n"):

@@ -59,6 +59,7 @@ def test_a_job_without_a_lease_is_waiting(db, name):
     assert queue.counts() == EMPTY
 
 
+@pytest.mark.integration
 def test_a_queue_of_several_pages(db, name):
     def put_some(tx):
         return [tx.queue(name).put(number) for number in range(PAGE_ROWS // 2 + 1)]

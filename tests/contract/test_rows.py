@@ -42,6 +42,7 @@ def test_a_batch_is_all_or_nothing(db):
     assert [row.key for row in db.scan("batch")] == ["a", "b"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mib", [5, 20, 40])
 def test_what_is_above_the_limit_is_refused_at_once(db, variant, mib):
     """A client sent 40 MiB again and again, and its other calls waited meanwhile."""

@@ -49,6 +49,7 @@ def test_the_cache_holds_any_value(cache):
     assert cache.get_many(values) == {}
 
 
+@pytest.mark.integration
 def test_increments_are_atomic_and_keep_the_timeout(cache):
     cache.set("hits", 0, timeout=None)
     with ThreadPoolExecutor(4) as threads:

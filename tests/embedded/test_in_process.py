@@ -29,6 +29,7 @@ from tests.support.cluster import Cluster
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.integration
 def test_helpers_find_a_vendored_package(tmp_path):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "bare"], check=True)
     code = """
@@ -48,6 +49,7 @@ with neumann.sync.open("data") as db:
     )
 
 
+@pytest.mark.integration
 def test_stores_in_one_program_spawn_at_the_same_time(tmp_path):
     barrier = threading.Barrier(4)
 
@@ -80,6 +82,7 @@ def test_callbacks_of_the_sync_store_run_in_the_calling_thread(tmp_path):
     assert threads == [threading.current_thread()] * 4
 
 
+@pytest.mark.integration
 async def test_open_deletes_overdue_rows(tmp_path, monkeypatch):
     clock = Clock()
     monkeypatch.setattr("neumann.embedded.in_process.real_env", lambda: replace(real_env(), clock=clock))
@@ -101,6 +104,7 @@ async def test_a_paused_store_with_overdue_rows_opens(tmp_path):
         assert await db.get("t", "other") is None
 
 
+@pytest.mark.integration
 def test_the_directory_of_a_cluster_member_needs_its_peers(tmp_path):
     with Cluster(tmp_path) as cluster:
         cluster.start("--bootstrap")
@@ -116,6 +120,7 @@ def test_the_directory_of_a_cluster_member_needs_its_peers(tmp_path):
         assert before == {path: path.read_bytes() for path in before}
 
 
+@pytest.mark.integration
 def test_a_server_on_an_embedded_directory_announces_its_address(tmp_path):
     """The store had none, and a node that is added later could not join."""
     with Cluster(tmp_path, ids=("n1",)) as cluster:
@@ -146,6 +151,7 @@ child.python_command = lambda code: command(f"exec({LIKE_MACOS!r}, {{'LIKE_MACOS
 """
 
 
+@pytest.mark.integration
 def test_without_the_calls_that_macos_lacks(tmp_path):
     code = f"""
 exec({LIKE_MACOS!r}, {{"LIKE_MACOS": {LIKE_MACOS!r}}})
@@ -163,6 +169,7 @@ print(neumann.Repository("backups").restore("restored", until="latest").rows)
     assert run(code, cwd=tmp_path).stdout == "1\n2\n2\n"
 
 
+@pytest.mark.integration
 def test_a_shared_store_has_a_long_path_on_macos(tmp_path):
     """Bug: without /proc, the path was limited to 90 bytes, which pytest's tmp_path exceeds on a Mac."""
     long = tmp_path / ("x" * 120)

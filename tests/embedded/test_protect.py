@@ -19,6 +19,8 @@ from tests.support.apps import cluster_settings, node_pid
 from tests.support.polling import wait_until
 from tests.support.process import open_files
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_short_program_gets_its_rows_back_on_each_new_disk(tmp_path):
     code = """
@@ -91,7 +93,6 @@ def test_after_two_instances_overlapped_the_next_start_names_the_remedy(tmp_path
         assert keys(db) == ["before", "old"]  # the first command keeps the older timeline
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("end", ["db.close()", "# the program ends"])
 def test_the_last_writes_are_uploaded_if_the_node_process_has_just_died(tmp_path, end):
     code = f"""

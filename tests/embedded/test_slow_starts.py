@@ -35,6 +35,7 @@ def after_runs_on_two_machines(script):
                     machine.exit()
 
 
+@pytest.mark.integration
 def test_a_slow_link_does_not_revive_an_outdated_directory():
     async def script(world, outdated, current, empty):
         instance = world.start(outdated)
@@ -55,6 +56,7 @@ def test_a_current_directory_and_a_silent_repository_get_no_more_time(is_current
     after_runs_on_two_machines(script)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("end", ["close", "upload_before_exit"])
 def test_overtime_covers_the_first_look_for_rivals(end, monkeypatch):
     decide = Rivals._decide
@@ -73,6 +75,7 @@ def test_overtime_covers_the_first_look_for_rivals(end, monkeypatch):
     after_runs_on_two_machines(script)
 
 
+@pytest.mark.integration
 def test_a_repository_that_hangs_from_the_start_gets_no_overtime():
     async def script(world, outdated, current, empty):
         instance = world.start(current)

@@ -56,6 +56,7 @@ def test_a_command_has_ended_when_its_shell_has(
     assert end == CommandEnd("ok", 0, "done")
 
 
+@pytest.mark.integration
 def test_a_command_closes_no_file_of_another_thread(tmp_path: Path) -> None:
     """Bug: the pipe for standard error was closed twice. The second time, its number belonged to a file that
     another thread had just opened. So a node wrote a snapshot into nothing, or read another file instead of a

@@ -57,6 +57,7 @@ assert growth_mib(2**20, then=allocator.trim) < 16
 """
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is tuned")
 def test_freed_buffers_between_cached_rows_return_to_the_kernel() -> None:
     subprocess.run([sys.executable, "-c", _FREED_BUFFERS], check=True)

@@ -52,6 +52,7 @@ if sys.orig_argv[-1].isdigit():  # a helper, with the descriptor of its channel
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mechanism", ["kernel", "thread"])
 @pytest.mark.parametrize("moment", ["start", "job"])
 def test_the_helper_of_a_killed_node_writes_nothing(tmp_path, moment, mechanism):

@@ -18,6 +18,7 @@ def output_of(script, **options):
     return subprocess.check_output([sys.executable, "-c", script], text=True, timeout=100, **options).strip()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("job", "nice"),
     [

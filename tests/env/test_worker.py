@@ -42,6 +42,7 @@ async def test_output_at_start_up_does_not_reach_the_channel(tmp_path, monkeypat
         await jobs.close()
 
 
+@pytest.mark.integration
 async def test_closing_survives_a_job_that_starts_meanwhile(tmp_path) -> None:
     """Bug: a follower's close failed if the leader asked it to count a snapshot just then."""
     jobs = RealJobs()

@@ -46,6 +46,7 @@ def is_taken(data: bytes) -> bool:
 # --- there and back -----------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=30)
 @given(table=names, key=names, value=stored, condition=conditions)
 def test_single_rows(table: str, key: str, value: bytes, condition: tuple[object, ...] | None) -> None:
@@ -65,6 +66,7 @@ def test_batches(ops: list[Any]) -> None:
     assert checked == (command.BATCH, "", "", None, 0, 0, tuple(ops))
 
 
+@pytest.mark.integration
 @given(rows=st.lists(st.tuples(names, names), max_size=8))
 def test_the_order_of_addresses_is_that_of_table_and_key(rows: list[tuple[str, str]]) -> None:
     assert sorted(rows) == sorted(rows, key=lambda row: command.row_key(*row))
@@ -87,6 +89,7 @@ def test_any_bytes_are_a_refusal(data: bytes) -> None:
     assert not is_taken(data)
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=60)
 @given(data=st.data())
 def test_a_field_of_anything_else(data: st.DataObject) -> None:
@@ -97,6 +100,7 @@ def test_a_field_of_anything_else(data: st.DataObject) -> None:
         assert command.decode_body(b"\xdd\x00\x00\x00\x01" + packed(fields)) is not None
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=60)
 @given(data=st.data())
 def test_an_operation_of_anything_else(data: st.DataObject) -> None:
@@ -192,6 +196,7 @@ def test_half_of_a_surrogate_pair(name: str) -> None:
         command.encode_batch(batch)
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=60)
 @given(body=strategies.rubbish)
 def test_the_body_of_a_frame_is_decoded_or_none(body: bytes) -> None:
@@ -220,6 +225,7 @@ _FIELDS = st.tuples(
 )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("in_batch", [False, True])
 @given(_FIELDS, st.sampled_from([Limits(), Limits(value_bytes_max=9), Limits(key_bytes_max=1)]))
 def test_the_short_check_of_a_usual_row_accepts_only_what_the_rules_accept(

@@ -21,17 +21,20 @@ def check_order(kind, values, stored):
             assert (sort_key(kind, stored(one)) < sort_key(kind, stored(other))) == (one < other)
 
 
+@pytest.mark.integration
 @given(st.lists(NUMBERS) | st.lists(st.text()) | st.lists(st.binary()))
 @example([2**63, 2**63 + 1, 2.0**63, -(2**62) - 1, -(2**62), 0, -0.0])
 def test_plain_values(values):
     check_order(PLAIN, values, lambda value: value)
 
 
+@pytest.mark.integration
 @given(st.lists(st.decimals(allow_nan=False), max_size=6))
 def test_decimals(values):
     check_order(DECIMAL, values, str)
 
 
+@pytest.mark.integration
 @given(st.lists(st.datetimes(timezones=ZONES), max_size=6) | st.lists(st.datetimes(), max_size=6))
 def test_datetimes(values):
     check_order(DATETIME, values, lambda value: value.isoformat())
@@ -55,6 +58,7 @@ def test_the_first_stored_name_wins_and_the_default_comes_last():
 SCALARS = st.none() | st.booleans() | NUMBERS | st.text("a\0\xff") | st.binary(max_size=3)
 
 
+@pytest.mark.integration
 @given(st.dictionaries(st.sampled_from("abc"), SCALARS), st.sampled_from([None, "d"]))
 def test_the_text_equality_of_a_query_holds_for_its_rows(where, order_by):
     query = make_query("t", where, order_by=order_by)

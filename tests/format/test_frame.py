@@ -31,6 +31,7 @@ def forged(change: dict[int, bytes]) -> bytes:
     return bytes(data)
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=30)
 @given(
     first=st.integers(1, 2**48),

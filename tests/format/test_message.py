@@ -80,6 +80,7 @@ def test_any_bytes(data: bytes) -> None:
     assert decoded(data) is None
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=100)
 @given(data=st.data())
 def test_a_field_of_anything_else(data: st.DataObject) -> None:
@@ -147,6 +148,7 @@ def test_errors_there_and_back(code: str) -> None:
     assert (restored.message, restored.remedy, restored.detail) == (error.message, error.remedy, error.detail)
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=60)
 @given(plain=strategies.plain)
 def test_a_wire_error_of_another_shape(plain: Any) -> None:
@@ -166,6 +168,7 @@ def test_an_error_that_is_nested_deeply(depth: int) -> None:
     assert isinstance(rpc.error_from_wire(("not_found", "text", {"x": deep})), NotFound)
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=40)
 @given(sent=st.lists(strategies.plain, max_size=4), cut=st.integers(1, 9))
 def test_a_stream_in_pieces(sent: list[Any], cut: int) -> None:

@@ -113,6 +113,7 @@ def test_a_segment_s_header_cut_short(size: int) -> None:
         segment.decode_header(segment.encode_header(SEGMENT_HEADER)[:size], WHERE)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", SLOTS)
 def test_every_flipped_byte_of_a_slot_leaves_the_other(name: str) -> None:
     """Both slots are equal. The value comes from the undamaged one; if both are damaged, from none."""

@@ -136,6 +136,7 @@ def test_no_index_under_a_good_checksum(content: bytes) -> None:
         assert {*map(type, decoded.first_keys)} == {str}, "an index all the same"
 
 
+@pytest.mark.integration
 def test_each_fingerprint_is_one_character_at_the_position_of_its_row():
     """So many rows have nearly every print, and pairs that UTF-16 would join."""
     rows = [f"t\0{number}" for number in range(200_000)]

@@ -34,6 +34,7 @@ _VALUES = st.recursive(
 )
 
 
+@pytest.mark.integration
 @given(_VALUES)
 def test_there_and_back(value: Any) -> None:
     packed = pack_value(value)

@@ -15,6 +15,8 @@ import pytest
 from tests.procedures.drill.__main__ import execute
 from tests.procedures.drill.stage import Stage
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).resolve().parents[2]
 PROCEDURES = [
     "snapshot",
@@ -55,7 +57,6 @@ def drill(where: Path, *words: str, **environ: str) -> subprocess.CompletedProce
     )
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(600)
 def test_every_procedure_brings_everything_back(tmp_path: Path) -> None:
     table = tmp_path / "table.json"
@@ -81,7 +82,6 @@ def test_every_procedure_brings_everything_back(tmp_path: Path) -> None:
     assert done.stderr.count(str(where)) == 1, "paths are relative to the directory in the first line"
 
 
-@pytest.mark.integration
 def test_it_imports_no_tool_of_the_tests() -> None:
     program = "import sys, tests.procedures.drill.__main__; print(*sys.modules)"
     imported = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True).split()
@@ -89,7 +89,6 @@ def test_it_imports_no_tool_of_the_tests() -> None:
     assert not {"pytest", "hypothesis", "botocore", "apsw", "yaml"} & set(imported)
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(180)
 def test_an_archive_command_that_drops_files_is_found_out(tmp_path: Path, program_dir: Path) -> None:
     """consul#4738: every backup reported success, but none could be restored. A drill restores them."""
@@ -105,7 +104,6 @@ def test_an_archive_command_that_drops_files_is_found_out(tmp_path: Path, progra
     assert re.search(f"WRONG: the archive has a gap.*({gap})", done.stdout), done.stdout
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("step", ["stage.Stage.begin", "archive.check_end"])
 def test_a_crash_outside_the_procedures_prints_the_nodes_log(tmp_path, monkeypatch, capsys, step) -> None:
     def crash(stage: Stage) -> None:

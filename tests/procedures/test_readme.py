@@ -16,8 +16,6 @@ from tests.support import programs
 from tests.support.cluster import Cluster, run
 from tests.support.environment import user_proxies
 
-pytestmark = pytest.mark.integration
-
 SMALL = {
     "scripts/drill": ("--only", "snapshot", "--rows", "300"),
     "scripts/test": ("tests/config/test_config.py",),
@@ -77,6 +75,7 @@ def test_the_script_executes_the_section(section: str) -> None:
     assert f'readme --print "{section}"' in (ROOT / ELSEWHERE[section]).read_text()
 
 
+@pytest.mark.integration
 def test_curl_prints_what_the_readme_shows(tmp_path: Path) -> None:
     programs.require("curl")
     with Cluster(tmp_path, ids=("n1",)) as cluster:
@@ -85,6 +84,7 @@ def test_curl_prints_what_the_readme_shows(tmp_path: Path) -> None:
         assert readme.check("Start a node", {"http://127.0.0.1:9090": own}) == 2
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("command", commands())
 def test_command_runs(command: str, tmp_path: Path) -> None:

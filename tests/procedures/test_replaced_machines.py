@@ -18,7 +18,7 @@ import pytest
 from tests.support.cluster import Cluster, Member
 from tests.support.polling import wait_until
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 PEERS_LINE = re.compile(r"peers = \[.*?\]")
 
 
@@ -89,7 +89,6 @@ def wait_noted(cluster: Cluster, *node_ids: str) -> None:
     cluster.wait_for(holds, f"SAFE, with a note about {node_ids}")
 
 
-@pytest.mark.integration
 def test_a_restore(cluster: Cluster) -> None:
     n1, n4, n5 = cluster.members
     restore = "restore", "--until-name", "good"
@@ -136,7 +135,6 @@ def test_an_added_node_loses_its_disk_under_an_added_leader(cluster: Cluster) ->
     wait_safe(cluster, "after")
 
 
-@pytest.mark.integration
 def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) -> None:
     n1, n4, n5 = cluster.members
     wait_noted(cluster, "n1", "n4", "n5")
@@ -158,7 +156,7 @@ def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) ->
 
 @pytest.mark.parametrize(
     "node_id",
-    [pytest.param("n1", marks=pytest.mark.integration), pytest.param("n4", marks=pytest.mark.release)],
+    ["n1", pytest.param("n4", marks=pytest.mark.release)],
 )
 def test_a_majority_is_lost(cluster: Cluster, node_id: str) -> None:
     survivor = cluster[node_id]

@@ -43,6 +43,7 @@ def test_each_stop_has_an_excerpt_and_something_to_run():
         assert any(f"def test_{keyword}" in file.read_text() for file in files), path
 
 
+@pytest.mark.integration
 def test_the_commands_run(tmp_path):
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / "docs").symlink_to(DOCS)
@@ -57,6 +58,7 @@ def test_the_commands_run(tmp_path):
     assert "leader" in elected
 
 
+@pytest.mark.integration
 def test_the_first_change_adds_its_route(tmp_path):
     (addition,) = (block.text for block in blocks(TOUR) if block.language == "python")
     changed = copy_this(tmp_path / "clone")

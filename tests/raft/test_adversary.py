@@ -8,6 +8,8 @@ from tests.campaigns.adversary.schedules import MOVE_COUNT, explore, play, sched
 from tests.campaigns.mutations.plant import planted
 from tests.campaigns.mutations.table import MUTATIONS
 
+pytestmark = pytest.mark.integration
+
 SEEDS = range(120)
 GROUPS = 8
 BUGS = {mutation.name: mutation for mutation in MUTATIONS}

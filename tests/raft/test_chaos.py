@@ -8,7 +8,9 @@ from neumann.format.ids import LEARNER, VOTER, Configuration
 from tests.raft.disk import members
 from tests.raft.harness import World, report_unreachable
 from tests.raft.recovering import current_leaders, recover
-from tests.support.tiers import in_integration, in_release
+from tests.support.tiers import in_release
+
+pytestmark = pytest.mark.integration
 
 SEEDS_PER_TEST = 8
 STEPS = 600
@@ -139,7 +141,7 @@ def run_seed(seed: int, voters: str, blank: str) -> World:
     return world
 
 
-@pytest.mark.parametrize("group", [0, *in_integration([1, 2]), *in_release("campaigns", range(3, 8))])
+@pytest.mark.parametrize("group", [*range(3), *in_release("campaigns", range(3, 8))])
 @pytest.mark.parametrize(("voters", "blank"), [("abc", "de"), ("abcde", ""), ("ab", "c"), ("a", "bc")])
 def test_random_schedules_keep_every_invariant_and_recover(voters: str, blank: str, group: int) -> None:
     """Figure 3."""

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 import neumann.raft
 from neumann.format import frame as frame_format
 from neumann.format import special
@@ -181,6 +183,7 @@ def test_replies_go_before_the_core_hears_that_its_disk_is_done() -> None:
     assert calls == ["send 1", "send 2", "vote", "frames", "ready"]
 
 
+@pytest.mark.integration
 def test_a_cluster_runs_on_the_driver_of_the_docstring() -> None:
     for seed in range(5):
         cluster = Cluster(seed)

@@ -52,6 +52,7 @@ def test_five_voters_do_not_split_the_vote(order):
     assert world[leader].term == term + 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("behind", ["", "b", "c"])
 def test_two_survivors_never_split_the_vote(behind):
     """Bug: pre-votes that crossed both succeeded, and the election then took a whole timeout."""

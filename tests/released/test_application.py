@@ -17,6 +17,8 @@ import pytest
 import neumann.sync
 from tests.support.cluster import must
 
+pytestmark = pytest.mark.integration
+
 AT = datetime(2024, 1, 15, 10, 30, 0, 250, tzinfo=UTC)
 
 

@@ -52,6 +52,7 @@ def test_an_encrypted_repository_has_its_backup_and_restore_point(stored):
             assert_rows(past, 600)
 
 
+@pytest.mark.integration
 def test_a_protected_store_continues_its_repository(stored):
     protected = {"protect": stored / "repo", "encryption_key_file": stored / "key"}
     with neumann.sync.open(stored / "service", **protected) as db:

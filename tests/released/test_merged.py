@@ -13,6 +13,8 @@ import neumann.sync
 from tests.released.stores import rows
 from tests.support.cluster import must
 
+pytestmark = pytest.mark.integration
+
 WRITERS = {"u10": "profiles.sh", "u11": "http/curl@127.0.0.1", "u12": "site ☃"}
 BEFORE = {f"u{n:02}": {"role": "viewer", "phone": n, "score": 1.0} for n in range(20)}
 AFTER = {key: user | {"role": "editor"} for key, user in BEFORE.items() if key >= "u05"}

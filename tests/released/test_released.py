@@ -34,6 +34,7 @@ def test_the_files_of_every_release_are_there() -> None:
     ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("layout", ["repo", "bucket"])
 @pytest.mark.parametrize("release", ["v2", "v3"])
 def test_a_protected_repository_is_intact_and_restores(release: str, layout: str, tmp_path: Path) -> None:
@@ -50,11 +51,8 @@ def test_a_protected_repository_is_intact_and_restores(release: str, layout: str
         assert {"total_entries": restored.rows, "content_digest": restored.content_digest} == expected[name]
 
 
-@pytest.mark.parametrize(
-    "tarball",
-    [*(pytest.param(path, marks=pytest.mark.integration) for path in STORED[:-1]), STORED[-1]],
-    ids=lambda path: path.name,
-)
+@pytest.mark.integration
+@pytest.mark.parametrize("tarball", STORED, ids=lambda path: path.name)
 def test_a_cluster_goes_on_with_the_stored_data(tarball: Path, tmp_path: Path) -> None:
     must(["tar", "-xzf", tarball, "-C", tmp_path])
     expected = json.loads((tmp_path / "expected.json").read_text())["latest"]
@@ -92,6 +90,7 @@ def test_rows_do_not_expire_before_all_nodes_are_upgraded(tmp_path: Path) -> Non
                 db.batch([held.check, Put("t", "k", 1)])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("tarball", STORED, ids=lambda path: path.name)
 def test_its_archive_gives_back_the_restore_point_and_the_end(tarball: Path, tmp_path: Path) -> None:
     must(["tar", "-xzf", tarball, "-C", tmp_path])

@@ -27,6 +27,7 @@ def rows(db, table):
     return {row.key: row.value for row in db.scan(table)}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_the_reverted_row_and_the_unique_job_are_intact(stored, is_restored):
     directory = stored / ("new" if is_restored else "data")
@@ -50,6 +51,7 @@ def test_the_copy_with_backups_only_has_the_rows(stored):
         assert rows(past, "orders") == DAMAGED
 
 
+@pytest.mark.integration
 def test_the_file_of_changes_reverts_the_damage(stored, monkeypatch):
     monkeypatch.chdir(stored)  # revert saves its undo file in the working directory
     with neumann.sync.open("data", protect="repo") as db:

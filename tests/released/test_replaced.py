@@ -18,6 +18,8 @@ from tests.support.cluster import BIN, Cluster, must
 from tests.support.polling import wait_until
 from tests.support.ports import RESERVED_PORTS
 
+pytestmark = pytest.mark.integration
+
 HOSTS = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(RESERVED_PORTS, 1)}
 OLD_MEMBERS, MEMBERS = ("n1", "n2", "n3"), ("n1", "n2", "n4")
 LIMITS = {"keep_full_days": 180, "keep_snapshot_days": 14, "keep_weekly_days": 3650, "keep_min": 3}

@@ -44,6 +44,7 @@ def test_the_pickled_changes_are_those_of_the_repository(stored):
     assert pickled == list(neumann.Repository("repo").history("sessions", since="whole"))
 
 
+@pytest.mark.integration
 def test_the_cursors_of_find_continue(stored):
     typed, plain = json.loads((stored / "cursors.json").read_text())
     with neumann.sync.open("data", protect="repo") as db:
@@ -54,6 +55,7 @@ def test_the_cursors_of_find_continue(stored):
         assert [[row.key for row in page] for page in pages] == [["i100"], ["i100"]]
 
 
+@pytest.mark.integration
 def test_the_restore_that_never_started_opens_and_can_be_repaired(stored):
     note = stored / "restored/scratch/downloaded"  # It has a placeholder for the path of its repository.
     text = note.read_bytes().partition(b"\0")[2].replace(b"/ROOT", bytes(stored))
@@ -67,6 +69,7 @@ def test_the_restore_that_never_started_opens_and_can_be_repaired(stored):
     assert repository.verify().ok
 
 
+@pytest.mark.integration
 def test_the_files_of_changes_and_the_undo_files_revert(stored):
     with neumann.sync.open("data", protect="repo") as db:
         revert("zeroed.jsonl", "--field", "total")

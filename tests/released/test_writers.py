@@ -40,6 +40,7 @@ def test_the_pickled_changes_of_a_run_revert_in_a_restored_store(stored):
         assert rows(db, "orders") == GOOD
 
 
+@pytest.mark.integration
 def test_the_cursor_the_file_of_changes_and_the_undo_file_work(stored):
     with neumann.sync.open("data", protect="repo") as db:
         cursor = (stored / "cursor").read_text()
@@ -52,5 +53,6 @@ def test_the_cursor_the_file_of_changes_and_the_undo_file_work(stored):
     assert neumann.Repository("repo").verify().ok
 
 
+@pytest.mark.integration
 def test_the_recorded_corruption_is_still_reported(stored):
     assert "corrupt" in must([BIN / "neumann-admin", "backup-list", "--repo", "damaged"])

@@ -176,6 +176,7 @@ async def test_every_method_as_every_role(closed: Closed) -> None:
         wire.writer.close()
 
 
+@pytest.mark.integration
 async def test_a_gathered_write_needs_its_role(closed: Closed, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("neumann.server.rpc._MANY_CONNECTIONS", 1)
     for token, may in [(None, frozenset()), *((closed.tokens[role], may) for role, may in ROLES.items())]:
@@ -209,6 +210,7 @@ async def test_a_plain_connection_gets_nothing(closed: Closed) -> None:
         writer.close()
 
 
+@pytest.mark.integration
 async def test_a_certificate_of_another_authority(closed: Closed, tmp_path: Path) -> None:
     other = trustme.CA()
     context = closed.context()
@@ -333,6 +335,7 @@ async def test_a_tokens_file_without_tokens_keeps_http_closed(node_config, tmp_p
         assert (await put(token), await put()) == (401, 401)
 
 
+@pytest.mark.integration
 async def test_a_revoked_token_ends_a_stream(closed):
     """Bug: a watcher over HTTP got every later change."""
     url = f"https://{closed.config.node.admin_listen}/kv/t"
@@ -349,6 +352,7 @@ async def test_a_revoked_token_ends_a_stream(closed):
             await revoked.content.readuntil(b"secret")
 
 
+@pytest.mark.integration
 async def test_a_replaced_authority_ends_the_connections_of_its_nodes(closed):
     """Bug: a stolen key went on working on the connections that it had opened."""
     url = f"https://{closed.config.node.admin_listen}/metrics"
@@ -539,6 +543,7 @@ async def test_a_slow_request_does_not_outlive_its_token(closed):
     writer.close()
 
 
+@pytest.mark.integration
 async def test_an_expired_token_loses_its_connections_and_streams(closed, monkeypatch):
     access, path = closed.reload.access, str(closed.files / "tokens")
     token = run("token-create", "temporary", "read", "--expires", "1d", "--tokens-file", path).split()[1]

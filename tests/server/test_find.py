@@ -1,5 +1,7 @@
 """POST /find and POST /count, against a real node."""
 
+import pytest
+
 from neumann.format.command import pack_value
 from neumann.format.find import make_query
 from tests.server.conftest import Web
@@ -61,6 +63,7 @@ async def test_a_cursor_is_also_a_position_as_release_0_5_reads_it(web: Web) -> 
         assert (await web.request("POST", "/find/orders", {**body, "cursor": cursor[:-2]})).status == 400
 
 
+@pytest.mark.integration
 async def test_mistakes_are_refused(web: Web) -> None:
     await web.request("PUT", "/kv/orders/a", {"at": "2026-01-02T12:00:00Z"})
     naive = {"order_by": "at", "stop": "2027-01-01T00:00:00", "kinds": {"at": "datetime"}}

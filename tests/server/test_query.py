@@ -84,6 +84,7 @@ async def test_refusals(cities: Web, body: Any, expected: str) -> None:
     assert expected in json.dumps(reply.body)
 
 
+@pytest.mark.integration
 async def test_an_abandoned_query_ends(cities: Web) -> None:
     """It ran until query_timeout_s, and every other query of the node waited for it."""
     endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"

@@ -15,6 +15,8 @@ from tests.server.conftest import Web
 from tests.support.nodes import configs_of, is_formed, leads
 from tests.support.polling import until
 
+pytestmark = pytest.mark.integration
+
 READ_ROUTES = [route for route in routes_of(*HANDLERS) if route.role == "read"]
 REQUIRED_INPUTS = {"sql": "SELECT count(*) FROM t"}
 VARIANTS = [{}, {"stale": True}, {"watch": True}, {"where": {"field": 1}}, {"queue": "mail"}]
@@ -39,7 +41,6 @@ async def status_of(web, route, inputs):
         return response.status
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("was_leader", [True, False])
 async def test_without_a_quorum_only_stale_reads_are_served(tmp_path, free_ports, monkeypatch, was_leader):
     async with AsyncExitStack() as stack:

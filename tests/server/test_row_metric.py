@@ -5,10 +5,11 @@ import pytest
 from neumann.client.backup import back_up
 from tests.support.cluster import ONE_LEADER, Cluster
 
+pytestmark = pytest.mark.integration
+
 ROWS, TIME = "total_entries", "rows_counted_timestamp_seconds"
 
 
-@pytest.mark.integration
 async def test_the_count_of_the_newest_state_is_exported(web, tmp_path):
     node, repository = web.node, tmp_path / "repository"
     repository.mkdir()
@@ -33,7 +34,6 @@ async def test_the_count_of_the_newest_state_is_exported(web, tmp_path):
     assert (node.gauges()[ROWS], node.gauges()[TIME]) == (0, backed_up[TIME])
 
 
-@pytest.mark.integration
 def test_the_member_with_the_newest_count_has_the_rows_of_the_backup(tmp_path):
     def sample(member):
         lines = member.must_request("GET", "/metrics").splitlines()

@@ -161,6 +161,7 @@ async def test_a_message_that_does_not_end_is_refused_at_the_limit(dial: Dial) -
     assert response is None or str(limits.RPC_MESSAGE_BYTES_MAX) in response[2][1]
 
 
+@pytest.mark.integration
 async def test_requests_at_the_same_time_are_limited(dial: Dial) -> None:
     """Bug: a connection could begin any number of scans, each of them a task."""
     wire = await dial()

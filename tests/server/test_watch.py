@@ -101,6 +101,7 @@ async def test_a_row_twice_in_a_batch_is_one_change(tmp_path: Path) -> None:
         assert plain(await take(changes, 2)) == [("k", 2), ("end", 0)]
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("clock_without_stalls")
 async def test_a_quiet_table_is_watched_while_others_are_busy(tmp_path: Path) -> None:
     """Bug: who waited for a change of a quiet table lost its position when the log that it waited in was

@@ -107,6 +107,7 @@ async def test_an_invalid_request_opens_no_session(web):
         assert len(web.node.replica.state.sessions) == 0, (method, path, headers)
 
 
+@pytest.mark.integration
 async def test_a_write_that_a_session_would_make_too_large_stays_unnamed(node_config):
     def size_of(values):
         return len(

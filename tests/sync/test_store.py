@@ -17,6 +17,7 @@ from neumann.errors import ConfigError, InUse, TooLarge, Unavailable
 from tests.support.cluster import Cluster
 
 
+@pytest.mark.integration
 async def test_updates_of_several_programs_lose_nothing(tmp_path: Path) -> None:
     with Cluster(tmp_path, ids=("n1",)) as cluster:
         cluster.start("--bootstrap")
@@ -116,6 +117,7 @@ with make[kind]() as db:
 """
 
 
+@pytest.mark.integration
 def test_a_client_works_in_a_forked_child(tmp_path: Path) -> None:
     """Bug: each call in the child hung, past its timeout_s."""
     with Cluster(tmp_path, ids=("n1",)) as cluster:
@@ -129,6 +131,7 @@ def test_a_client_works_in_a_forked_child(tmp_path: Path) -> None:
     assert (ran.stdout, ran.stderr) == ("written\n['child', 'parent']\n", "")
 
 
+@pytest.mark.integration
 def test_an_embedded_store_reports_that_it_belongs_to_the_parent(tmp_path: Path) -> None:
     """Bug: each call in the child hung, and the child kept the directory's lock after the parent's end."""
     command = [sys.executable, "-c", IN_A_CHILD, "open", str(tmp_path / "data")]
@@ -140,6 +143,7 @@ def test_an_embedded_store_reports_that_it_belongs_to_the_parent(tmp_path: Path)
             assert [row.key for row in db.scan("t")] == ["parent"]
 
 
+@pytest.mark.integration
 def test_a_client_works_in_another_event_loop(tmp_path: Path) -> None:
     """Bug: the second asyncio.run used connections of the first one, whose loop was closed."""
     with Cluster(tmp_path, ids=("n1",)) as cluster:

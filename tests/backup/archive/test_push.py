@@ -345,6 +345,7 @@ def test_a_push_whose_temporary_copy_was_taken_fails_cleanly() -> None:
 # --- the real program ----------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_sigkill_at_random_moments_and_the_same_command_again(tmp_path: Path) -> None:
     disk = RealDisk()
     node = make_node(disk, str(tmp_path / "node"), segments=0)

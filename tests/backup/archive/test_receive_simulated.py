@@ -70,6 +70,7 @@ def test_it_leaves_a_node_that_is_cut_off(simulate, once):
     simulate(script)
 
 
+@pytest.mark.integration
 def test_it_outlasts_a_lost_quorum_and_reports_no_lag_meanwhile(simulate):
     async def script(outage):
         receiver = outage.receive()

@@ -64,6 +64,7 @@ def bytes_read():
     return int(Path("/proc/self/io").read_text().split()[1])
 
 
+@pytest.mark.integration
 def test_conditions_read_a_block_once_even_if_the_cache_is_too_small(tmp_path, monkeypatch):
     monkeypatch.setattr(replay, "_CACHE_BYTES", 128 * 1024)
     cluster, keys = backed_up(tmp_path, [random.Random(n).randbytes(8) for n in range(5000)])
@@ -76,6 +77,7 @@ def test_conditions_read_a_block_once_even_if_the_cache_is_too_small(tmp_path, m
         assert [row.key for row in past.scan("rows")] == keys[-1:]
 
 
+@pytest.mark.integration
 def test_a_short_log_does_not_load_all_its_large_rows(tmp_path):
     cluster, keys = backed_up(tmp_path, [bytes(MIB // 4)] * 500)
     delete_all_but_the_last(cluster, keys)

@@ -120,6 +120,7 @@ def test_frames_before_the_cut_of_a_short_file_can_be_reached(cluster: Cluster) 
     refusal(cluster, Corrupt, 5, at(cluster.frames[10].time_ns + 1))
 
 
+@pytest.mark.integration
 def test_every_flipped_byte_of_a_needed_segment_is_noticed(cluster: Cluster, tmp_path: Path) -> None:
     path = segment_files(cluster.archive)[1]
     good = path.read_bytes()
@@ -370,6 +371,7 @@ def test_a_full_data_directory_is_reported_and_unchanged(cluster: Cluster) -> No
     assert not list(Path(cluster.root, "scratch").iterdir())
 
 
+@pytest.mark.integration
 def test_a_swap_that_fails_midway_is_finished_by_the_same_command(cluster: Cluster) -> None:
     """The clean-up after a failure must keep the new state if the swap has begun."""
     failures = 0

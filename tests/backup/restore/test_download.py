@@ -65,6 +65,7 @@ def restore_automatically(location: str, root: Path) -> list[str]:
     return restore_latest(file_env(), config)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("how", ["restore", "open_at", "automatic"])
 def test_the_backup_is_downloaded_once(bucket, repo, backed_up, tmp_path, how):
     location = f"{buckets.LOCATION}/repo"
@@ -92,6 +93,7 @@ def test_adjacent_ranges_are_not_read_ahead(bucket, repo, backed_up, tmp_path):
     assert bucket.table_bytes == table.stat().st_size
 
 
+@pytest.mark.integration
 def test_the_next_expiry_does_not_download_the_replayed_log_again(bucket, repo, backed_up, tmp_path):
     location = f"{buckets.LOCATION}/repo"
     for backup in (repo / "snapshots").iterdir():
@@ -103,6 +105,7 @@ def test_the_next_expiry_does_not_download_the_replayed_log_again(bucket, repo, 
     assert bucket.downloads[str(largest.relative_to(bucket.root))] == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("offset", [3, 1_000_000, -200, -1])
 def test_a_corrupt_backup_is_replaced_by_an_older_one(repo, backed_up, tmp_path, offset):
     _, newer = backed_up[1]
@@ -143,6 +146,7 @@ def check_as_leader(repo: Path, root: Path, backup: str) -> str:
     return run_here("verify_backup", {"config": config, "location": str(repo), "backup": backup})["problems"]
 
 
+@pytest.mark.integration
 def test_only_the_first_check_after_a_restore_reads_the_nodes_copies(repo, tmp_path):
     root = tmp_path / "r"
     restore_automatically(str(repo), root)

@@ -74,6 +74,7 @@ def plain_puts(tmp_path: Path) -> Cluster:
     return cluster
 
 
+@pytest.mark.integration
 def test_no_helper_gets_the_frame_of_the_cut(tmp_path: Path) -> None:
     """It would write the entries behind the cut too. No condition keeps this frame from the helpers."""
     cluster = plain_puts(tmp_path)
@@ -83,6 +84,7 @@ def test_no_helper_gets_the_frame_of_the_cut(tmp_path: Path) -> None:
     assert [key for table, key in rows_in(DISK, f"{tmp_path}/to") if table == "cut"] == list("0123456")
 
 
+@pytest.mark.integration
 def test_a_helper_that_dies_changes_nothing(tmp_path: Path) -> None:
     cluster = plain_puts(tmp_path)
     wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/to")
@@ -113,6 +115,7 @@ def test_a_bad_table_is_found(tmp_path: Path, keys: str, cause: str) -> None:
         content.read_content(DISK, str(tmp_path), manifest)
 
 
+@pytest.mark.integration
 def test_a_helper_dies_with_its_command() -> None:
     """Its input stays open here, as a busy helper doesn't see it end. It holds stderr while it lives."""
     script = f"""

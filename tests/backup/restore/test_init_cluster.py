@@ -256,6 +256,7 @@ def test_no_empty_cluster_begins_beside_a_peer_with_data(cluster: Cluster, tmp_p
     assert begin(root, env, peers={"n1": "h1:7878"}).outcome is InitOutcome.ADOPTED
 
 
+@pytest.mark.integration
 def test_every_crash_point_of_an_adoption_leaves_data_that_can_be_adopted() -> None:
     model = SimDisk()
     cluster = Cluster.fresh(model, "/world", 1)
@@ -294,6 +295,7 @@ def run_adopt(disk: SimDisk, root: str, env: Env) -> None:
     adopt(replace(env, disk=disk), Paths(root), SoleVoter("n9", "h9:7878", SEGMENT_BYTES), Fork("test"))
 
 
+@pytest.mark.integration
 def test_every_crash_point_of_a_formation_leaves_no_member_or_a_complete_one() -> None:
     model = SimDisk()
     model.make_dirs("/n1")

@@ -22,6 +22,8 @@ from neumann.format.names import Paths
 from neumann.storage.store.manifests import load_newest
 from tests.support.histories import Cluster, Rows, rows_in
 
+pytestmark = pytest.mark.integration
+
 DISK = RealDisk()
 _CALL = "import sys; from neumann.cli.admin import main; sys.argv[0] = 'neumann-admin'; main()"
 
@@ -92,7 +94,6 @@ def kept_aside(data: Path) -> bytes:
     return (kept / "raft/vote").read_bytes()
 
 
-@pytest.mark.integration
 def test_a_few_kill_times(tmp_path: Path) -> None:
     rounds(6, tmp_path)
 

@@ -306,6 +306,7 @@ def test_foundationdb_1740_what_another_tool_aged_out_is_not_promised(tmp_path: 
                 plan(cluster, parse_target(until_index=before))
 
 
+@pytest.mark.integration
 def test_rqlite_1551_a_restore_holds_a_segment_and_not_the_archive(tmp_path: Path) -> None:
     """A whole backup of medium size was held in memory, and the program ran out of it."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)

@@ -103,6 +103,7 @@ print(page_faults_of_copies())
 """
 
 
+@pytest.mark.integration
 def test_a_restore_leaves_the_allocator_of_its_caller_alone(tmp_path):
     """Bug: after a remote restore, glibc gave each large buffer to the kernel, and faulted it in again."""
     write_starts(tmp_path / "repo", 1)

@@ -48,6 +48,7 @@ def problems(cluster: Cluster) -> set[type[NeumannError]]:
     return {type(error) for error in check_log(Catalog(DISK, cluster.archive), bodies=False).problems}
 
 
+@pytest.mark.integration
 def test_every_flipped_byte_of_a_part_is_noticed(tmp_path: Path) -> None:
     """Bug: `latest` ended silently before the corruption, and no check reported it."""
     cluster = written(tmp_path, 3)

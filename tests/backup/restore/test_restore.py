@@ -443,6 +443,7 @@ def test_a_delta_restore_copies_only_what_is_missing_or_corrupt(tmp_path: Path) 
     assert copies == {"intact": 0, "intact, not asked for": size, "corrupt": size, "missing": size}
 
 
+@pytest.mark.integration
 def test_a_long_replay_holds_few_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: each flush of a replay left two files open, its own and the table's. After some hundred flushes,
     it had too many open files."""

@@ -124,6 +124,7 @@ def test_what_was_set_aside_is_moved_back_when_the_new_state_is_gone() -> None:
     assert undone >= 2
 
 
+@pytest.mark.integration
 def test_a_killed_process_leaves_a_swap_that_the_next_finishes(tmp_path: Path) -> None:
     """A real process is killed with SIGKILL before each rename in turn."""
     program = textwrap.dedent(
@@ -230,6 +231,7 @@ def test_a_running_server_and_what_is_no_state_are_refused() -> None:
     assert state_of(disk, ROOT) == NEW
 
 
+@pytest.mark.integration
 def test_every_crash_point_of_a_return() -> None:
     disk, old_id = with_old_aside()
     begin = disk.operations

@@ -130,6 +130,7 @@ async def test_a_closed_port_and_a_suspended_process_are_silent(tls, mode, monke
             assert (replies.silent, replies.denying) == (("n1",), ())
 
 
+@pytest.mark.integration
 async def test_a_stopped_member_keeps_its_state_if_it_cannot_talk_to_its_running_peers(tmp_path, tls):
     """Bug: it concluded that the whole cluster was stopped, and needed no consent."""
     async with cluster(tmp_path) as running:

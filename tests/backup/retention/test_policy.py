@@ -246,6 +246,7 @@ def test_every_promised_time_can_be_restored_and_nothing_else_stays_for_long(ste
     world.check_size()
 
 
+@pytest.mark.integration
 @settings(max_examples=20, deadline=None)
 @given(st.lists(st.one_of(STEPS, CLOCKS), min_size=1, max_size=8))
 def test_a_wrong_clock_costs_a_week_at_the_most(steps):
@@ -282,6 +283,7 @@ def test_the_first_timeline_is_not_dated_1970():
     assert str(other) in held and "1970" not in held
 
 
+@pytest.mark.integration
 def test_nothing_goes_without_a_verified_backup():
     world = World()
     live(world, "unverified", 400)
@@ -298,6 +300,7 @@ def test_a_backup_of_unknown_age_stays():
     assert "unknown" in world.expire().stays["snapshots/odd"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("hours", [1, 6])
 def test_a_timeline_for_each_run_keeps_what_one_timeline_keeps(hours):
     job, service = World(), World()
@@ -315,6 +318,7 @@ def test_a_timeline_for_each_run_keeps_what_one_timeline_keeps(hours):
         assert kept[1] <= kept[0] <= kept[1] + 1  # the oldest backup, from which the log reaches the others
 
 
+@pytest.mark.integration
 def test_the_oldest_backup_of_a_restored_timeline_expires_too():
     world = World()
     live(world, "days", 3)

@@ -8,6 +8,8 @@ from tests.campaigns.http.scenario import FREEZE, KILL, PAUSE, STOP, SUSPEND, ru
 from tests.support.programs import require
 from tests.support.releases import check_out
 
+pytestmark = pytest.mark.release
+
 
 @pytest.mark.release("campaigns")
 @pytest.mark.parametrize(
@@ -20,7 +22,6 @@ def test_counters_are_exact_and_copies_equal_the_table(tmp_path, balancer, fault
     assert all(one.increments and one.copies for one in rounds)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("release", "fault", "symptoms"),
     [

@@ -8,7 +8,7 @@ from tests.campaigns.runbook.__main__ import TOOLS, run
 from tests.campaigns.runbook.scenario import SHORT
 from tests.support import programs
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
 
 @pytest.mark.release("campaigns")
@@ -17,7 +17,6 @@ def test_the_runbook_works_on_day_40(tmp_path):
     assert run(tmp_path, 0, SHORT) == {}
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("release", "steps"),
     [

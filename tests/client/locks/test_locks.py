@@ -78,6 +78,7 @@ async def test_a_client_renews_and_releases_while_its_own_writes_are_stuck(tmp_p
         await writes
 
 
+@pytest.mark.integration
 async def test_an_embedded_store_releases_ahead_of_its_own_writes(tmp_path):
     async with neumann.open(str(tmp_path)) as db:
         changes = db.watch("locks")

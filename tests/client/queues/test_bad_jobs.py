@@ -65,6 +65,7 @@ async def test_a_handler_that_blocks_its_loop_beyond_the_lease_runs_once_and_so_
     assert any(job_id in message and "blocked" in message for message in caplog.messages)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seen", ["nothing", "is_lost", "LockLost"])
 def test_a_job_without_its_lease_is_completed_unless_its_handler_has_seen_that(seen):
     async def script(db, queue):

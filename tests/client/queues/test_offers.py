@@ -156,6 +156,7 @@ async def test_a_worker_scans_if_the_node_makes_no_offers(connect):
     assert len(refused) == 1
 
 
+@pytest.mark.integration
 async def test_rows_that_cannot_be_claimed_are_reported_once_and_kept(tmp_path, caplog):
     async with neumann.open(tmp_path, value_bytes_max="4 MiB") as db:
         await db.queue("q").put(bytes(2_000_000))

@@ -46,6 +46,7 @@ def test_a_job_that_outlasts_the_grace_period_keeps_its_attempts_and_goes_last(e
     simulate(script)
 
 
+@pytest.mark.integration
 def test_work_outlasts_an_outage_and_ends_on_a_permanent_error():
     async def script(db, queue):
         handled = asyncio.Queue()
@@ -62,6 +63,7 @@ def test_work_outlasts_an_outage_and_ends_on_a_permanent_error():
     simulate(script)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("in_transaction", [False, True])
 def test_a_lapsed_lease_completes_no_job_although_its_row_exists(in_transaction):
     async def script(db, queue):
@@ -115,6 +117,7 @@ def test_a_job_whose_handler_returns_during_an_outage_is_completed_afterwards():
     simulate(script)
 
 
+@pytest.mark.integration
 def test_until_empty_keeps_its_concurrency_and_takes_no_outage_for_an_empty_queue():
     async def script(db, queue):
         async def handle(job):

@@ -202,6 +202,7 @@ def test_an_expired_session_is_replaced(node):
         assert db.transport.runner.link._session > session
 
 
+@pytest.mark.integration
 def test_threads_share_a_store_without_losing_an_update(node):
     with connected(node) as db, ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda n: db.update("threads", f"{n % 5}", lambda count: (count or 0) + 1), range(200)))

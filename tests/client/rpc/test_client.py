@@ -379,6 +379,7 @@ async def test_connecting_waits_for_a_server_that_starts() -> None:
         await db.close()
 
 
+@pytest.mark.integration
 async def test_waiting_in_the_client_is_not_the_servers_silence() -> None:
     """Bug: of 20,000 puts under one gather, those at the end of the client's queue failed after timeout_s."""
 
@@ -392,6 +393,7 @@ async def test_waiting_in_the_client_is_not_the_servers_silence() -> None:
         assert await asyncio.gather(*(db.put("t", "k", n) for n in range(count))) == [7] * count
 
 
+@pytest.mark.integration
 async def test_many_calls_at_once_take_turns() -> None:
     """Bug: the server refused scans above 1000 at a time, and large values came again before they were
     answered."""

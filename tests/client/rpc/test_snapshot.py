@@ -8,6 +8,8 @@ from tests.support.cluster import ONE_LEADER, Cluster
 from tests.support.nodes import cluster, leads
 from tests.support.releases import check_out
 
+pytestmark = pytest.mark.integration
+
 
 async def test_the_node_retries_although_it_was_the_leader(tmp_path, monkeypatch):
     wait, terms = leader_operations.wait_for_snapshot, []
@@ -25,7 +27,6 @@ async def test_the_node_retries_although_it_was_the_leader(tmp_path, monkeypatch
             assert (await db.snapshot())["term"] > terms[0]
 
 
-@pytest.mark.integration
 async def test_a_leader_of_the_first_release_still_takes_it(tmp_path):
     with Cluster(tmp_path, ids=["n1"], sections=ONE_LEADER, is_closed=False) as old:
         old.start("--bootstrap", launcher=check_out(tmp_path, "0.1.0").launcher)

@@ -199,6 +199,7 @@ async def test_find_then_put_keeps_a_field_unique_through_a_follower(tmp_path):
         assert len(await keys(db)) == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_pinned", [False, True])
 async def test_find_merges_own_writes_across_pages(db, is_pinned):
     stored = {f"{n:04}": n % 7 for n in range(5500)}
@@ -293,6 +294,7 @@ async def test_a_write_that_is_queued_but_not_applied_conflicts(db):
     await asyncio.gather(*writes)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("writes", [True, False])
 @pytest.mark.parametrize(("kept", "runs"), [(64 * 1024, 2), (16 * 1024 * 1024, 1)])
 async def test_long_history_is_searched_and_missing_history_is_a_conflict(tmp_path, kept, runs, writes):

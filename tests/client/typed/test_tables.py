@@ -119,6 +119,7 @@ def test_only_an_expiry_that_the_row_still_has_is_kept(db):
     assert [row.key for row in db.scan("expiring")] == ["extended", "permanent", "rewritten", "updated"]
 
 
+@pytest.mark.integration
 async def test_continuous_writes_do_not_postpone_the_expiry(tmp_path):
     async with neumann.open(tmp_path) as db, asyncio.timeout(60):
         started_s, count = time.monotonic(), await db.increment("rates", "ann", expires_in=0.5)

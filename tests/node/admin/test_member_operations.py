@@ -100,6 +100,7 @@ async def test_a_fourth_node_is_added_stays_learner_is_promoted_and_removed(tmp_
         assert await keys_of(running[-1].node) == [f"{n:05d}" for n in range(30)]
 
 
+@pytest.mark.integration
 async def test_a_leader_that_is_removed_hands_over_and_reports_why_it_does_not_serve(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         leader = _leader(running)
@@ -117,6 +118,7 @@ async def test_a_leader_that_is_removed_hands_over_and_reports_why_it_does_not_s
         assert rest[0].node.replica.raft.term == term  # type: ignore[union-attr]
 
 
+@pytest.mark.integration
 async def test_leader_transfer_makes_the_wanted_voter_the_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         suspend_election_timeouts(running)
@@ -142,6 +144,7 @@ async def test_a_transfer_continues_at_the_node_that_won_the_election(tmp_path: 
         assert result["leader"] == _id(wanted)
 
 
+@pytest.mark.integration
 async def test_a_transfer_without_a_known_end_is_unknown(tmp_path: Path) -> None:
     """Bug: the answer said that nothing was done, while the wanted node was being elected."""
     async with cluster(tmp_path) as running:
@@ -182,6 +185,7 @@ async def test_one_change_at_a_time(tmp_path: Path) -> None:
             await leader.node.call("admin.member_add", [{"id": "n9", "address": "127.0.0.1:9"}])
 
 
+@pytest.mark.integration
 async def test_a_removal_that_would_leave_no_majority_is_refused(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         leader = _leader(running)

@@ -150,6 +150,7 @@ def test_the_request_ends_with_an_unknown_outcome_when_its_node_stops(world, att
     world.loop.run(script())
 
 
+@pytest.mark.integration
 def test_the_next_leader_may_take_most_of_the_timeout_to_appear(world, attempts):
     async def script():
         asked, request = await request_at(world, "leader")

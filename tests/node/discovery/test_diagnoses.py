@@ -170,6 +170,7 @@ async def test_every_empty_node_names_the_restore(tmp_path, caplog):
         await until(lambda: len(logged(caplog, f"remedy: {remedy}")) == 3, "all have logged it")
 
 
+@pytest.mark.integration
 async def test_a_silent_member_outside_peers_may_be_retired(tmp_path):
     async with cluster(tmp_path) as nodes:
         await until(lambda: any(leads(one.node) for one in nodes), "a leader")

@@ -83,6 +83,7 @@ def test_a_cluster_was_active_until_its_clean_stop_and_no_longer(nodes, has_peer
     simulate(script, nodes, has_peers=has_peers)
 
 
+@pytest.mark.integration
 def test_a_cluster_was_active_although_its_leader_has_stopped():
     async def script(world):
         running_ns, leading = await idle(world), world.leading()
@@ -125,6 +126,7 @@ def test_a_suspended_node_does_not_claim_to_have_been_active(has_peers, runs_aga
     simulate(script, 1, has_peers=has_peers)
 
 
+@pytest.mark.integration
 def test_a_cluster_was_active_until_a_leader_transfer():
     async def script(world):
         running_ns, leading = await idle(world), world.leading()

@@ -72,6 +72,7 @@ def test_the_simulation_finds_a_node_that_ignores_reported_members(monkeypatch: 
         simulate(miss_an_addition)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("wrong_target", [0, 1], ids=["follower", "itself"])
 def test_a_join_outlasts_a_stale_name_of_the_added_leader(wrong_target: int) -> None:
     """Only connections to `peers` were checked, so the node kept announcing itself to the wrong one."""

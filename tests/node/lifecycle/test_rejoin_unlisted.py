@@ -13,8 +13,9 @@ from neumann.runtime import real_env
 from tests.support.nodes import cluster, leads, suspend_election_timeouts
 from tests.support.polling import until
 
+pytestmark = pytest.mark.integration
 
-@pytest.mark.integration
+
 async def test_the_leader_is_asked_although_peers_lacks_it(tmp_path):
     async with cluster(tmp_path) as running:
         suspend_election_timeouts(running)

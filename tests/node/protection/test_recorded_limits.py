@@ -3,6 +3,8 @@
 import asyncio
 from dataclasses import replace
 
+import pytest
+
 from neumann.backup.files.repository import CLUSTER
 from neumann.backup.retention import limits
 from neumann.config import changes
@@ -22,6 +24,7 @@ async def test_the_leader_corrects_the_limits_after_a_backup(it):
     assert limits.for_listing(repository, {}).full_days == 180
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_reload_lowers_a_limit_only_if_it_names_the_key(it):
     await it.start(backup_every=0, keep_full_days=180)

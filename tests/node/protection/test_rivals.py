@@ -37,6 +37,7 @@ def restored_disk(world):
     return disk
 
 
+@pytest.mark.integration
 @BOTH
 @pytest.mark.parametrize("writes_again", [False, True])
 @simulated
@@ -96,6 +97,7 @@ async def test_concurrent_callers_share_one_listing(it):
     assert storage.requests["list"] == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("lost", [None, "manifest", ".wal", ".part"])
 @simulated
 async def test_protection_without_a_backup_needs_the_whole_path_through_the_parent(it, lost):
@@ -114,6 +116,7 @@ async def test_protection_without_a_backup_needs_the_whole_path_through_the_pare
     assert bool(await missing_at_close(new)) == bool(lost)
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_part_that_is_lost_before_the_first_backup_is_uploaded_again(it):
     storage = await it.start(backend=NoBackupsAfterRestore)
@@ -166,6 +169,7 @@ async def test_a_conflict_that_an_operator_has_just_ended_is_not_reported(it):
     assert "remedy" in await step(new)
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_known_conflict_is_not_reported_during_an_outage(it):
     old, _ = await overlap(it, OBJECT_STORE)

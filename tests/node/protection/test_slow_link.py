@@ -17,6 +17,7 @@ from tests.support.relay import MBIT
 SIZE = 1_000_000
 
 
+@pytest.mark.integration
 @BOTH
 @simulated
 async def test_the_log_is_sent_at_most_twice(it, kind):
@@ -46,6 +47,7 @@ async def boot(host):
     await host.world.write()
 
 
+@pytest.mark.integration
 @BOTH
 @pytest.mark.parametrize("is_new", [True, False], ids=["new", "restarted"])
 @pytest.mark.parametrize("pause_s", [0.02, 0.1, 0.2])
@@ -71,6 +73,7 @@ async def test_an_import_just_after_a_start_is_protected_by_its_first_upload(it,
     assert (await it.ask()).protection.last_verification is not None
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_link_that_is_always_busy_delays_the_first_backup_only_until_it_is_overdue(it):
     await boot(new_host(it, backup_every=30.0))
@@ -80,6 +83,7 @@ async def test_a_link_that_is_always_busy_delays_the_first_backup_only_until_it_
     assert it.keys("manifest")
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_backlog_does_not_hide_a_first_backup_that_fails(it):
     host = new_host(it)
@@ -93,6 +97,7 @@ async def test_a_backlog_does_not_hide_a_first_backup_that_fails(it):
             await asyncio.sleep(1)
 
 
+@pytest.mark.integration
 @simulated
 async def test_restarts_during_an_outage_leave_one_segment_to_upload(it):
     storage = await it.start()
@@ -122,6 +127,7 @@ async def test_a_restart_on_a_full_disk_keeps_its_leader_during_an_outage(it):
         await host.stop()
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_new_leader_does_not_seal_before_a_distant_voter_can_outvote_a_wrong_clock(it, monkeypatch):
     await it.start(nodes=3)
@@ -172,6 +178,7 @@ async def seal_during_an_upload(it):
     return host, index
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_segment_does_not_slow_down_the_first_upload_of_its_rows(it):
     host, index = await seal_during_an_upload(it)
@@ -181,6 +188,7 @@ async def test_a_segment_does_not_slow_down_the_first_upload_of_its_rows(it):
     assert host.node.replica.state.archiving.through > index
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_segment_does_not_wait_for_the_stream_to_a_former_repository(it):
     host, index = await seal_during_an_upload(it)

@@ -46,6 +46,7 @@ async def test_a_part_of_another_size_is_replaced_by_its_segment(
     assert storage.objects.get(key, data).startswith(data) and b"x" * 99 not in storage.objects.get(key, b"")
 
 
+@pytest.mark.integration
 @BOTH
 @simulated
 async def test_intact_encrypted_parts_cause_no_seal(it, kind, tmp_path):
@@ -57,6 +58,7 @@ async def test_intact_encrypted_parts_cause_no_seal(it, kind, tmp_path):
     assert it.keys(".wal") == segments and (await it.ask()).verdict == "SAFE"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("end", ["stop", "crash"])
 @pytest.mark.parametrize("stored", [".history", ".part"])
 @simulated
@@ -138,6 +140,7 @@ async def test_a_listed_part_that_is_not_found_is_never_the_end_of_the_log(it, t
         assert storage.objects == before
 
 
+@pytest.mark.integration
 @BOTH
 @simulated
 async def test_a_backup_without_any_log_is_not_safe(it, kind):
@@ -159,6 +162,7 @@ async def test_a_backup_without_any_log_is_not_safe(it, kind):
     await it.heals()
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_bucket_with_room_for_parts_but_not_for_their_segment_is_reported_as_full(it):
     storage = await it.start()

@@ -110,6 +110,7 @@ async def test_bad_commands_leave_nothing_behind(tmp_path: Path) -> None:
         assert node.replica is not None and node.replica.proposer._unanswered_bytes == 0
 
 
+@pytest.mark.integration
 async def test_a_follower_limits_the_writes_that_it_forwards(tmp_path: Path, stalled: Stalled) -> None:
     """Bug: writes that came over HTTP were forwarded without a limit."""
     async with cluster(tmp_path) as running:

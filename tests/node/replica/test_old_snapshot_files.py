@@ -46,6 +46,7 @@ async def node(tmp_path):
         yield node
 
 
+@pytest.mark.integration
 async def test_the_nodes_own_files_are_refreshed_after_six_days(node, tmp_path):
     notes = tmp_path / "n1/raft/snapshots/notes.txt"
     notes.write_text("a user's file")
@@ -72,6 +73,7 @@ async def test_a_start_refreshes_all_but_corrupt_files(tmp_path, monkeypatch, ca
         assert node.scrub()["begun"] is None
 
 
+@pytest.mark.integration
 async def test_a_requested_pass_refreshes_files_although_the_scrub_is_off(tmp_path):
     config = config_of(tmp_path)
     async with one_node(replace(config, store=replace(config.store, scrub_bytes_per_s=0))) as node:
@@ -81,6 +83,7 @@ async def test_a_requested_pass_refreshes_files_although_the_scrub_is_off(tmp_pa
         assert not old(tmp_path)
 
 
+@pytest.mark.integration
 async def test_nothing_is_touched_during_a_pause(node, tmp_path):
     await node.pause_writes()
     age(tmp_path, 9)
@@ -91,6 +94,7 @@ async def test_nothing_is_touched_during_a_pause(node, tmp_path):
     assert not old(tmp_path)
 
 
+@pytest.mark.integration
 async def test_a_failure_is_only_a_warning(node, tmp_path, monkeypatch, caplog):
     def denied(_, path):
         raise PermissionError(errno.EPERM, os.strerror(errno.EPERM), path)

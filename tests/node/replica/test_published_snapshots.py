@@ -16,6 +16,8 @@ from tests.sim.formed import write as write_keys
 from tests.sim.small_store import RESERVE, ROWS, ask, leave_free, simulated, write
 from tests.sim.world import World
 
+pytestmark = pytest.mark.integration
+
 INTERVAL_S = 4.0
 
 

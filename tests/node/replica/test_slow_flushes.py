@@ -44,6 +44,7 @@ def stall_flushes(machine):
     return released
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_leader_holds_writes_and_keeps_applying(world):
     replica, released = world.replica(world.leading()), stall_flushes(world.leading())
@@ -76,6 +77,7 @@ async def test_a_memtable_above_the_limit_fills_and_its_flush_holds_no_writes(wo
     await writing
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_leader_that_holds_writes_for_long_steps_down(world):
     leader, released = world.leading(), stall_flushes(world.leading())

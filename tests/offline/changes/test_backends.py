@@ -1,9 +1,13 @@
 """`diff` and `history` read an encrypted repository on each backend."""
 
+import pytest
+
 import neumann
 from neumann.env.disk import RealDisk
 from tests.embedded.driving import admin
 from tests.support.histories import Cluster
+
+pytestmark = pytest.mark.integration
 
 
 def test_an_encrypted_repository(location, tmp_path):

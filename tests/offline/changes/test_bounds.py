@@ -83,6 +83,7 @@ def test_damage_between_two_restorable_states(repo, cluster, error):
         repo.history("t", "a")
 
 
+@pytest.mark.integration
 def test_only_the_default_start_of_a_table_moves_past_a_gap(tmp_path):
     """Bug: for a day after a forced recovery, `history TABLE` failed, and named no start that works."""
     data, repo = tmp_path / "data", neumann.Repository(tmp_path / "backups")
@@ -142,6 +143,7 @@ def encrypted_copy(repo, location, key_file):
     return neumann.Repository(location, encryption_key_file=key_file)
 
 
+@pytest.mark.integration
 def test_a_conflict_shows_the_diff_of_each_side_first(repo, cluster, tmp_path):
     child = restored(repo, cluster, tmp_path / "new", until="latest")
     cluster.wall_ns = child.wall_ns + SECOND

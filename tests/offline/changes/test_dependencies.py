@@ -183,6 +183,7 @@ def test_plain_writes_of_other_rows_are_not_taken_apart(tmp_path):
     assert 0 < steps_of.call_count < 10
 
 
+@pytest.mark.integration
 def test_a_small_question_downloads_little_of_the_backup(tmp_path, monkeypatch):
     """Its entry shares a frame with transactions on other rows, whose leftover records expire later."""
     traffic = Traffic(tmp_path)

@@ -1,8 +1,12 @@
 """A long history stops looking up expiry records only while the store has none."""
 
+import pytest
+
 import neumann
 import neumann.sync
 from neumann import Put
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_long_history_has_the_expiries_from_before_and_inside_its_window(tmp_path):

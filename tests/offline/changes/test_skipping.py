@@ -10,6 +10,8 @@ import neumann.sync
 from tests.support.aged_repository import OLD_KEY, TABLE, write_month
 from tests.support.bucket import LOCATION, serving
 
+pytestmark = pytest.mark.integration
+
 
 def history_and_entries(repo, *arguments):
     totals = []
@@ -29,7 +31,6 @@ def test_a_month_costs_the_day_of_the_change_and_the_last_one(tmp_path, monkeypa
     assert sum(count for key, count in bucket.downloads.items() if key.endswith(".wal")) <= 3 * segments_a_day
 
 
-@pytest.mark.integration
 def test_backups_change_no_answer(tmp_path):
     """Each step is followed by a backup. The same repository without its backups gives the truth."""
     (tmp_path / "repo").mkdir()

@@ -6,6 +6,8 @@ import neumann
 import neumann.sync
 from neumann.errors import BadInput
 
+pytestmark = pytest.mark.integration
+
 
 def test_an_index_a_name_and_a_bound_on_a_timeline_that_a_restore_replaced(tmp_path):
     data, repo = tmp_path / "data", neumann.Repository(tmp_path / "backups")

@@ -182,6 +182,7 @@ def test_a_body_that_is_no_array_of_commands_changes_nothing(body: bytes) -> Non
     assert result == Result([Outcome.UNDECODABLE] * 2, [1, 2]) and rows == {}
 
 
+@pytest.mark.integration
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(ENTRIES, min_size=1, max_size=6), max_size=6))
 def test_a_flush_derives_what_apply_wrote(frames: list[list[bytes]]) -> None:
@@ -195,6 +196,7 @@ def test_a_flush_derives_what_apply_wrote(frames: list[list[bytes]]) -> None:
     assert derived == memtable
 
 
+@pytest.mark.integration
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(ENTRIES, min_size=1, max_size=6), max_size=6))
 def test_without_a_memtable_the_results_are_the_same(frames: list[list[bytes]]) -> None:

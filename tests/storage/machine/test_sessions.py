@@ -220,6 +220,7 @@ def test_a_manifest_carries_the_table_and_its_digest_covers_it() -> None:
     assert len(digests) == 4
 
 
+@pytest.mark.integration
 def test_a_replica_that_begins_from_a_manifest_stays_equal() -> None:
     """Random commands. In each turn, one replica restarts from the table in a manifest."""
     rng = random.Random(11)

@@ -140,6 +140,7 @@ def test_a_field_that_using_misses_is_pointed_out(tmp_path):
     assert (meant.rows, warnings_of(meant)) == ([(1,)], [])
 
 
+@pytest.mark.integration
 def test_a_join_needs_no_temporary_file(tmp_path):
     state = State()
     for n in range(2000):  # more than SQLite's cache holds

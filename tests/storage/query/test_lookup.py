@@ -63,10 +63,12 @@ def test_a_common_value_is_scanned(shop):
     assert reads_of(shop, "SELECT count(*) FROM orders WHERE state = 'new'")[1] == 0
 
 
+@pytest.mark.integration
 def test_a_large_join_gives_up_its_lookups(shop):
     assert reads_of(shop, "SELECT o.key FROM users u LEFT JOIN orders o ON o.user = u.id")[1] < ROWS / 5
 
 
+@pytest.mark.integration
 def test_a_join_with_several_chosen_rows_keeps_its_order(shop):
     reads_of(shop, "SELECT o.key FROM users u JOIN orders o ON o.text = u.key WHERE u.team = 7")
 

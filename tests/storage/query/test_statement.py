@@ -382,6 +382,7 @@ def test_a_corrupt_table_file_is_reported(tmp_path: Path) -> None:
         run_query(view, "SELECT COUNT(*) FROM t")
 
 
+@pytest.mark.integration
 def test_without_apsw_the_error_names_the_extra() -> None:
     program = (
         "import sys; sys.modules['apsw'] = None\n"

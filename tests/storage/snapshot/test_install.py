@@ -144,6 +144,7 @@ def test_a_joiner_gets_tables_segments_and_a_log_after_them(leader: Leader) -> N
     assert open_view(disk, JOINER.store, manifest).count() == 60
 
 
+@pytest.mark.integration
 def test_every_crash_point_of_placing(leader: Leader) -> None:
     """Bug 9: the log was dropped before its replacement was durable, and the node never started again. Figure
     13, InstallSnapshot 5."""
@@ -253,6 +254,7 @@ class FailingDisk(SimDisk):
         super().sync_file(node, path)
 
 
+@pytest.mark.integration
 def test_an_fsync_that_failed_leaves_no_hole(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: after a failed fsync, the fetch continued after bytes that never reached the disk. The next fsync
     took them for clean, and the check read them from memory. A power failure then left a gap in the installed
@@ -271,6 +273,7 @@ def test_an_fsync_that_failed_leaves_no_hole(leader: Leader, monkeypatch: pytest
     assert number > 10
 
 
+@pytest.mark.integration
 def test_a_process_that_was_killed_before_an_fsync_leaves_no_hole(leader: Leader) -> None:
     """Bug: the process was killed after it had written the last bytes of a file, but before the fsync. The
     next run found the file whole, and never synced it."""

@@ -127,6 +127,7 @@ def test_an_incomplete_one_never_displaces_a_complete_one() -> None:
     assert gone([published(9, 10 * DAY, complete=False)]) == []
 
 
+@pytest.mark.integration
 def test_random_policies_always_leave_the_newest_complete_one() -> None:
     """wal-g#230, #1152: keeping the last N deleted everything, or failed if there were fewer."""
     rng = random.Random(1)

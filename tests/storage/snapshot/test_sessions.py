@@ -49,6 +49,7 @@ def peak_bytes(reader: Reader, paths: Paths, count: int) -> int:
         tracemalloc.stop()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", READERS)
 def test_memory_does_not_grow_with_the_number_of_snapshots(tmp_path: Path, name: str) -> None:
     few, many = (peak_bytes(READERS[name], Paths(f"{tmp_path}/{count}"), count) for count in (2, 12))

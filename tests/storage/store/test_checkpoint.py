@@ -220,6 +220,7 @@ def check_state(node: Node, truth: Truth) -> None:
     assert node.store.view().scan() == live(truth.rows)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(4))
 def test_the_layout_does_not_depend_on_the_pace(seed: int) -> None:
     truth = made_truth(seed)
@@ -233,6 +234,7 @@ def test_the_layout_does_not_depend_on_the_pace(seed: int) -> None:
             assert node.made == truth.made
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(4))
 def test_the_layout_does_not_depend_on_restarts(seed: int) -> None:
     """The process is killed again and again, at any moment. What was written is not lost."""
@@ -280,6 +282,7 @@ def test_the_layout_does_not_depend_on_a_loss_of_power_at_any_change_of_the_disk
     assert named <= left and len(left - named) <= 1, "only the output of a merge may wait for its marker"
 
 
+@pytest.mark.integration
 def test_one_loss_of_power_at_each_change_of_the_disk() -> None:
     """Bug 6: a crash while the store was rewritten left data and applied index that did not fit. This tries
     every point of a run that flushes, merges, installs and unlinks; the next start finishes the log."""

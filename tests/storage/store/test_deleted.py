@@ -16,6 +16,8 @@ from neumann.storage.store.table_reader import Table
 from tests.support.rows import in_order, live, manifest_of
 from tests.support.tables import write_table
 
+pytestmark = pytest.mark.integration
+
 DISK = RealDisk()
 
 
@@ -65,7 +67,6 @@ def keys(table, numbers):
     return [f"{table}\0{number:05}" for number in numbers]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize("seed", range(8))
 def test_scans_equal_the_model_while_ranges_are_deleted_and_refilled(tmp_path, monkeypatch, seed, level):

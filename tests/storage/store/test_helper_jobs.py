@@ -168,6 +168,7 @@ async def test_a_merge_refuses_corruption_and_leaves_no_table(tmp_path: Path, jo
     assert {path.name for path in tmp_path.iterdir()} == before
 
 
+@pytest.mark.integration
 async def test_a_helper_that_died_fails_its_job_and_the_next_one_has_a_new_helper(
     tmp_path: Path, jobs: RealJobs
 ) -> None:

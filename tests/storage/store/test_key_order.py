@@ -26,6 +26,7 @@ def check_scans(view, model, seed):
     assert view.scan() == rows
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("threads", [1, 3])
 def test_old_and_new_views_against_a_dictionary(store, threads):
     rng, model, views, checks = random.Random(threads), {}, [], []

@@ -27,6 +27,8 @@ from neumann.storage.store.store import LsmTree
 from tests.storage.store.log import Log, some_command
 from tests.support.rows import HISTORY, manifest_of
 
+pytestmark = pytest.mark.integration
+
 MARKERS = FAN + 3
 
 

@@ -162,6 +162,7 @@ def test_the_format_is_frozen(tmp_path: Path) -> None:
     assert (ref.rows, ref.tombstones, ref.raw_bytes) == (50, 8, 2666)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("read", [Table.verify, Table.check])
 def test_every_corrupt_byte_is_found(tmp_path: Path, read: Callable[[Table], None]) -> None:
     ref, path = write(tmp_path, some_rows(random.Random(4), 12), 100)

@@ -97,6 +97,7 @@ def restarted(bench: Bench, disk: SimDisk) -> Bench:
     return again
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_crash_at_every_change_of_the_disk(name: str) -> None:
     """Bug 8: a crash between writing, naming and syncing a segment was not considered. Here each step is once
@@ -124,6 +125,7 @@ def test_a_crash_at_every_change_of_the_disk(name: str) -> None:
     assert crash_at > 10
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["seals", "truncations"])
 def test_a_crash_at_every_change_of_a_recovery(name: str) -> None:
     """Recovery cuts, sets aside and creates files. A crash in it must not lose what it was about to keep."""

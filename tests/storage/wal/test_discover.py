@@ -39,6 +39,7 @@ def test_a_corrupt_segment_before_the_manifests_is_left_out(
     assert [segment.path for segment in bench.log.segments()] == [third]
 
 
+@pytest.mark.integration
 def test_the_log_resumes_at_the_manifests_point_after_corruption_in_the_same_segment(bench: Bench) -> None:
     """Flips each byte before the manifest's point in its file, except in bodies, which the scrub reads."""
     bench.recover()

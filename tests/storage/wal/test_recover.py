@@ -45,6 +45,7 @@ def test_an_intact_log(bench: Bench) -> None:
     bench.recover()
 
 
+@pytest.mark.integration
 def test_every_flipped_byte_at_or_below_the_mark_is_corruption_and_above_it_a_torn_batch() -> None:
     bench = Bench(SimDisk()).create()
     bench.append(".S2")

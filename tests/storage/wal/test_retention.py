@@ -49,6 +49,7 @@ MIB = 1024 * 1024
 INDEXES = st.integers(0, 130)
 
 
+@pytest.mark.integration
 @given(
     sizes=st.lists(st.tuples(st.integers(1, 10), st.integers(1, 70 * MIB)), min_size=1, max_size=12),
     snapshot=INDEXES,

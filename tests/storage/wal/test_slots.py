@@ -40,6 +40,7 @@ def test_round_trip() -> None:
     assert slots_on(disk).read() == (4, Vote(3, "c"))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_repaired", [False, True])
 def test_a_crash_at_every_change(is_repaired: bool) -> None:
     """Bugs 12 and 13: term and vote were written separately, and a crash came in between. A vote that was

@@ -20,6 +20,7 @@ def test_summaries() -> None:
     assert [info.bytes for info in bench.log.segments()] == [sealed.bytes, opened.bytes]
 
 
+@pytest.mark.integration
 def test_every_flipped_bit_of_a_sealed_segment_is_found() -> None:
     bench = Bench(SimDisk()).create()
     bench.append(".3S")
