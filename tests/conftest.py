@@ -51,10 +51,12 @@ def _shuffle(items: list[pytest.Item], seed: int) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Import no file that is wholly in an omitted tier. None leaves the decision to pytest."""
-    is_test_file = collection_path.match("test_*.py")
-    if is_test_file and tiers.tier_of_file(collection_path) in tiers.omitted_tiers(config):
-        return True
+    """The default tier imports no file that is wholly in another one. None leaves the decision to pytest.
+
+    The gate imports every file, and so notices when a change breaks the imports of the release tier.
+    """
+    if collection_path.match("test_*.py") and "integration" in tiers.omitted_tiers(config):
+        return None if tiers.is_needed_by_default(collection_path) else True
     return None
 
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import must
+from tests.support import tiers
+from tests.support.cluster import must, run
 
 ROOT = Path(__file__).parents[1]
 SAMPLE = """
@@ -26,7 +27,24 @@ def test_marked(): ...
 
 @pytest.mark.release
 def test_long(expensive): ...
+
+@pytest.mark.release("planted")
+def test_bug(): ...
 """
+
+
+@pytest.fixture
+def project(tmp_path):
+    """A project with our settings, and the tests of SAMPLE."""
+    shutil.copytree(ROOT / "tests/support", tmp_path / "tests/support")
+    for name in ("pyproject.toml", "tests/__init__.py", "tests/conftest.py"):
+        shutil.copy(ROOT / name, tmp_path / name)
+    (tmp_path / "tests/test_sample.py").write_text(SAMPLE)
+    return tmp_path
+
+
+def collect_command(root, *arguments):
+    return ["env", "-C", root, sys.executable, "-m", "pytest", "-q", "--collect-only", *arguments]
 
 
 @pytest.mark.integration
@@ -38,16 +56,35 @@ def test_long(expensive): ...
         (["--full", "--shuffle", "1"], {"new", "fixture", "marked"}),
         (["tests/test_sample.py"], {"new", "fixture", "marked"}),
         (["-m", "integration and not release"], {"fixture", "marked"}),
-        (["--all"], {"new", "fixture", "marked", "long"}),
+        (["--all"], {"new", "fixture", "marked", "long", "bug"}),
+        (["--part", "long"], {"long"}),
+        (["--part", "planted"], {"bug"}),
     ],
 )
-def test_the_tiers(tmp_path, arguments, expected):
-    shutil.copytree(ROOT / "tests/support", tmp_path / "tests/support")
-    for name in ("pyproject.toml", "tests/__init__.py", "tests/conftest.py"):
-        shutil.copy(ROOT / name, tmp_path / name)
-    (tmp_path / "tests/test_sample.py").write_text(SAMPLE)
-    listed = must(["env", "-C", tmp_path, sys.executable, "-m", "pytest", "-q", "--collect-only", *arguments])
+def test_the_tiers(project, arguments, expected):
+    listed = must(collect_command(project, *arguments))
     assert set(re.findall(r"::test_(\w+)", listed)) == expected
+
+
+@pytest.mark.integration
+def test_a_mark_with_an_unknown_part_fails_every_run(project):
+    (project / "tests/test_sample.py").write_text(SAMPLE.replace("planted", "plants"))
+    assert run(collect_command(project)).code == pytest.ExitCode.USAGE_ERROR
+
+
+@pytest.mark.integration
+def test_a_file_is_imported_only_with_its_tier(project):
+    (project / "tests/test_broken.py").write_text("import missing\npytestmark = pytest.mark.integration\n")
+    assert run(collect_command(project)).code == pytest.ExitCode.OK
+    assert run(collect_command(project, "--full")).code == pytest.ExitCode.INTERRUPTED
+
+
+@pytest.mark.integration
+def test_the_default_tier_imports_only_files_that_have_one_of_its_tests():
+    listed = must(collect_command(ROOT), {"PYTEST_ADDOPTS": ""}, timeout_s=280)
+    with_tests = {ROOT / name for name in re.findall(r"^(tests/\S+?\.py)::", listed, re.MULTILINE)}
+    imported = {path for path in ROOT.glob("tests/**/test_*.py") if tiers.is_needed_by_default(path)}
+    assert imported == with_tests, "give the other files `pytestmark = pytest.mark.integration`"
 
 
 def test_a_warning_within_a_dependency_is_only_shown():

@@ -28,10 +28,9 @@ def in_release(part: str, values: Iterable[object]) -> list[object]:
     return [pytest.param(value, marks=pytest.mark.release(part)) for value in values]
 
 
-def tier_of_file(path: Path) -> str:
-    """The tier of the first mark in its `pytestmark`. This reads the text, because an import is slow."""
-    found = _MARK_OF_A_FILE.search(path.read_text(encoding="utf-8"))
-    return found[1] if found else "default"
+def is_needed_by_default(path: Path) -> bool:
+    """False if its `pytestmark` begins with a tier. It reads the text, because imports are slow."""
+    return not _MARK_OF_A_FILE.search(path.read_text(encoding="utf-8"))
 
 
 def omitted_tiers(config: pytest.Config) -> set[str]:
