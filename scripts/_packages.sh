@@ -4,6 +4,9 @@
 #                              packages and returns 1, and the caller decides whether to go on.
 #   missing_packages TOOL...   prints the packages of the missing tools
 #   install_packages NAME...   installs packages; returns 1 if it can't
+#   provide_from_conda COMMAND [PACKAGE]
+#                              installs .cache/COMMAND/bin/COMMAND from conda-forge, for what Debian lacks; returns 1
+#                              if it can't
 #
 # A tool is a command, or the absolute path of a directory.
 # shellcheck shell=bash disable=SC2034
@@ -21,6 +24,7 @@ declare -A package_of=( # only where the package has another name than the tool
     [aws]=awscli
     [chromedriver]=chromium-driver
     [dockerd]=docker.io
+    [etcd]=etcd-server
     ["$etcd_raft"]=golang-etcd-server-dev
     [go]=golang-go
     [ip]=iproute2
@@ -58,8 +62,9 @@ provide() {
     return 1
 }
 
-# MinIO is the second S3 implementation of the tests. Debian does not package it, but conda-forge does.
-provide_minio() {
-    command -v minio >/dev/null || [[ -x .cache/minio/bin/minio ]] ||
-        micromamba create --quiet --yes --prefix "$PWD/.cache/minio" --channel conda-forge minio-server >&2
+provide_from_conda() {
+    local prefix="$PWD/.cache/$1" package="${2:-$1}"
+    [[ -x "$prefix/bin/$1" ]] ||
+        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$package" >&2 ||
+        { echo "$0: micromamba could not install $package from conda-forge" >&2 && return 1; }
 }

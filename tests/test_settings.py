@@ -87,6 +87,17 @@ def test_the_default_tier_imports_only_files_that_have_one_of_its_tests():
     assert imported == with_tests, "give the other files `pytestmark = pytest.mark.integration`"
 
 
+def test_the_release_check_has_every_part_of_the_release_tier():
+    usage = must([ROOT / ".ci/release", "--help"])
+    assert set(re.findall(r"^  (\S+)", usage, re.MULTILINE)) >= set(tiers.PARTS)
+
+
+@pytest.mark.parametrize("part", ["plants", "", "planted upgrades", "--all"])
+def test_the_release_check_refuses_an_unknown_part_before_it_runs_any(part):
+    ended = run([ROOT / ".ci/release", "planted", part])
+    assert (ended.code, ended.out, len(ended.err.splitlines())) == (2, "", 1)
+
+
 def test_a_warning_within_a_dependency_is_only_shown():
     with warnings.catch_warnings(record=True) as shown:
         warnings.warn_explicit("outdated", DeprecationWarning, "core.py", 1, "hypothesis.core")

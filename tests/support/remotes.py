@@ -172,7 +172,7 @@ def minio_program() -> str:
 
 @contextlib.contextmanager
 def minio(root: Path, secret: str = "test-secret") -> Iterator[Minio]:
-    """A MinIO server with its files in `root`. `provide_minio` in scripts/_packages.sh installs it."""
+    """A MinIO server with its files in `root`. .ci/run installs it."""
     program = minio_program()
     programs.require(program)
     server = Minio(free_ports(1)[0], secret)
