@@ -1,1 +1,1 @@
-"""Simulations and fault campaigns. `scripts/campaign NAME` runs one at length; its tests run a slice."""
+"""Searches for bugs. `scripts/campaign NAME` runs one at length; its tests run a slice, and plant bugs."""

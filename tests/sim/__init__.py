@@ -1,1 +1,1 @@
-"""The simulated world: a second full implementation of each door of env/, and the rules that check a run."""
+"""The simulator: a second full implementation of each interface of env/, and the rules that check a run."""

@@ -7,6 +7,6 @@ expire, one node gets an empty disk, one night has no quorum, and the oldest log
 After a quiet week on one node, `rsync -av` may copy at most 15 times the rows, and each replay must start at
 the nearest snapshot.
 
-CI runs `--short`, which steps a week at a time. With `--release 0.8.0` or `0.9.0`, the campaign must find the
-bugs of that release.
+`.ci/release campaigns` runs `--short`, which steps a week at a time. With `--release 0.8.0` or `0.9.0`, the
+campaign must find the bugs of that release.
 """
