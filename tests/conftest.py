@@ -16,7 +16,7 @@ from botocore.loaders import JSONFileLoader
 from hypothesis import HealthCheck, settings
 
 from tests.support import ports, programs, remotes, tiers
-from tests.support.environment import isolate
+from tests.support.environment import hide_system_certificates, isolate
 from tests.support.stalls import clock_without_stalls, leaders_outlast_stalls, real_stall_limit
 
 __all__ = ["clock_without_stalls", "leaders_outlast_stalls", "real_stall_limit"]
@@ -31,6 +31,7 @@ settings.load_profile("fixed")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 isolate()
+hide_system_certificates()
 
 _directory_numbers = itertools.count()
 

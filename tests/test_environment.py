@@ -16,10 +16,11 @@ ROOT = Path(__file__).parents[1]
 PROXIES = {"http_proxy": "http://127.0.0.1:1", "ALL_PROXY": "socks5://127.0.0.1:1", "no_proxy": "mirror"}
 ISOLATED = """
 import json, os, shutil
-from tests.support.environment import isolate, user_proxies
+from tests.support.environment import download_settings, hide_system_certificates, isolate
 isolate()
+hide_system_certificates()
 state = {"environ": dict(os.environ), "umask": os.umask(0), "columns": shutil.get_terminal_size().columns}
-print(json.dumps(state | {"proxies": user_proxies()}))
+print(json.dumps(state | {"downloads": download_settings()}))
 """
 
 
@@ -37,10 +38,13 @@ def test_the_settings_of_the_shell_are_removed():
     assert (state["umask"], state["columns"], state["environ"]["AWS_ACCESS_KEY_ID"]) == (0o022, 80, "test")
 
 
-def test_an_installation_keeps_the_proxy_and_the_index_in_a_worker_too():
-    controller = isolated(PROXIES | {"PIP_INDEX_URL": "http://mirror/simple"})
+def test_an_installation_keeps_the_proxy_and_the_index_in_a_worker_too(tmp_path):
+    (tmp_path / "bundle.pem").touch()
+    settings = PROXIES | {"SSL_CERT_FILE": str(tmp_path / "bundle.pem")}
+    controller = isolated(settings | {"PIP_INDEX_URL": "http://mirror/simple"})
     worker = isolated(controller["environ"])
-    assert (worker["proxies"], worker["environ"]["PIP_INDEX_URL"]) == (PROXIES, "http://mirror/simple")
+    assert (worker["downloads"], worker["environ"]["PIP_INDEX_URL"]) == (settings, "http://mirror/simple")
+    assert worker["environ"]["SSL_CERT_FILE"] == os.devnull
 
 
 def test_every_entry_point_isolates_itself_first():

@@ -20,7 +20,7 @@ from tests.procedures import readme
 from tests.support import programs, remotes
 from tests.support.apps import run_example_cluster
 from tests.support.cluster import Cluster
-from tests.support.environment import user_proxies
+from tests.support.environment import download_settings
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -62,7 +62,7 @@ def built(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     log = directory / "build.log"
     with log.open("w") as output:
         done = subprocess.run(
-            command, cwd=directory, env=os.environ | user_proxies(), stdout=output, stderr=output
+            command, cwd=directory, env=os.environ | download_settings(), stdout=output, stderr=output
         )
     assert done.returncode == 0, log.read_text()
     return directory
@@ -72,7 +72,7 @@ def install(requirement: str | Path, root: Path) -> Path:
     """Install it in a new virtual environment below `root`. Returns the directory of its programs."""
     must(sys.executable, "-m", "venv", "--without-pip", "venv", cwd=root)
     pip = (sys.executable, "-m", "pip", "--python", "venv")
-    must(*pip, "install", "--no-compile", requirement, cwd=root, env=os.environ | user_proxies())
+    must(*pip, "install", "--no-compile", requirement, cwd=root, env=os.environ | download_settings())
     return root / "venv/bin"
 
 

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from tests.procedures.readme import ROOT
-from tests.support.environment import user_proxies
+from tests.support.environment import download_settings
 
 NOT_HERE = 2
 """The scripts' exit code if root, a package or the right to make namespaces is missing."""
@@ -19,7 +19,7 @@ NOT_HERE = 2
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("script", ["scripts/compose-test", "scripts/bare-install-test"])
 def test_script_passes(script: str) -> None:
-    environ = os.environ | user_proxies()  # The script downloads its base image and its wheels first.
+    environ = os.environ | download_settings()  # The script downloads its base image and its wheels first.
     done = subprocess.run(
         [ROOT / script], env=environ, stdin=subprocess.DEVNULL, capture_output=True, text=True
     )

@@ -14,7 +14,7 @@ from tests.procedures import readme
 from tests.procedures.readme import ROOT
 from tests.support import programs
 from tests.support.cluster import Cluster, run
-from tests.support.environment import user_proxies
+from tests.support.environment import download_settings
 
 SMALL = {
     "scripts/drill": ("--only", "snapshot", "--rows", "300"),
@@ -89,7 +89,7 @@ def test_curl_prints_what_the_readme_shows(tmp_path: Path) -> None:
 @pytest.mark.parametrize("command", commands())
 def test_command_runs(command: str, tmp_path: Path) -> None:
     program, *given = command.split()
-    environ = os.environ | user_proxies()  # The script may have to install packages first.
+    environ = os.environ | download_settings()  # The script may have to install packages first.
     done = subprocess.run(
         [ROOT / program, *given, *SMALL[program]], cwd=tmp_path, env=environ, capture_output=True, text=True
     )

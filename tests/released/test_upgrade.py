@@ -24,7 +24,7 @@ from neumann.format.limits import AUTOMATIC_LEVEL_MAX, FEATURE_LEVEL
 from tests.procedures.disks import compare_disks
 from tests.procedures.writer import Writer, scan
 from tests.support.cluster import Cluster, Member, must
-from tests.support.environment import user_proxies
+from tests.support.environment import download_settings
 from tests.support.releases import (
     RELEASED,
     ROOT,
@@ -60,7 +60,11 @@ def build(root: Path, version: str) -> Release:
     change(source / "neumann/format/limits.py", r"(?m)^FEATURE_LEVEL = \d+$", f"FEATURE_LEVEL = {level}")
     if version == NEXT:
         change(source / "neumann/format/limits.py", r"(?m)(?<=^AUTOMATIC_LEVEL_MAX = )\d+$", str(level))
-    must([sys.executable, "-m", "build", "--wheel", "--outdir", root, source], user_proxies(), timeout_s=600)
+    must(
+        [sys.executable, "-m", "build", "--wheel", "--outdir", root, source],
+        download_settings(),
+        timeout_s=600,
+    )
     (wheel,) = root.glob("*.whl")
     assert release.version in wheel.name
     must([sys.executable, "-m", "pip", "install", "--no-deps", "--target", release.directory, wheel])

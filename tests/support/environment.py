@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import ssl
 from collections.abc import Iterator, Mapping
 
-_SAVED_PROXIES = "TESTS_SAVED_PROXIES"
+_DOWNLOAD_SETTINGS = "TESTS_DOWNLOAD_SETTINGS"
 """A variable, because the workers of pytest start from an environment that is already isolated."""
 
 
@@ -18,7 +19,7 @@ def isolate() -> None:
     their child processes on purpose.
     """
     proxies = {name: value for name, value in os.environ.items() if name.lower().endswith("_proxy")}
-    os.environ.setdefault(_SAVED_PROXIES, json.dumps(proxies))
+    os.environ.setdefault(_DOWNLOAD_SETTINGS, json.dumps(proxies))
     for name in list(os.environ):
         if name in proxies or name.upper().startswith(("NEUMANN_", "AWS_")):
             del os.environ[name]
@@ -36,9 +37,17 @@ def isolate() -> None:
     os.umask(0o022)
 
 
-def user_proxies() -> dict[str, str]:
-    """The proxy variables that `isolate` has removed. An installation needs them to reach its index."""
-    return dict(json.loads(os.environ[_SAVED_PROXIES]))
+def hide_system_certificates() -> None:
+    """Call after `isolate`. No test needs a public authority, but every server would parse them all when
+    it imports aiohttp. The drill and the benchmarks keep that cost, because they report times."""
+    if bundle := ssl.get_default_verify_paths().cafile:
+        os.environ[_DOWNLOAD_SETTINGS] = json.dumps(download_settings() | {"SSL_CERT_FILE": bundle})
+        os.environ["SSL_CERT_FILE"] = os.devnull
+
+
+def download_settings() -> dict[str, str]:
+    """The user's variables for proxies and certificates. An installation needs them to reach its index."""
+    return dict(json.loads(os.environ[_DOWNLOAD_SETTINGS]))
 
 
 @contextlib.contextmanager
