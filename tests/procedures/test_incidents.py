@@ -11,6 +11,7 @@ import neumann
 import neumann.sync
 from tests.support.cli import run_admin
 from tests.support.ports import free_ports
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -171,7 +172,7 @@ def store(tmp_path_factory):
         yield db, address, root / "data"
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", [1, *in_release("campaigns", [2, 3])])
 @pytest.mark.parametrize(
     "incident",
     [

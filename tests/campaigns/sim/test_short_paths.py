@@ -75,6 +75,7 @@ async def read_from_a_deposed_leader(world):
     await world.client(2, is_reader=True).run(lambda: world.clients.reads >= reads)
 
 
+@pytest.mark.release("planted")
 @pytest.mark.parametrize("seed", range(3))
 def test_a_read_without_a_round_after_the_growth(monkeypatch, seed):
     def simulate():

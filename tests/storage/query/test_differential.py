@@ -22,6 +22,7 @@ from neumann.storage.query.statement import warnings_of
 from neumann.storage.store.view import View
 from tests.storage.query.counting import Counting
 from tests.support.query_state import SECOND_NS, State, index_of, rows_of, run_query, run_with
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -155,7 +156,7 @@ def statement(rng: random.Random) -> tuple[str, bool]:
     return f"SELECT key, c, revision FROM {table} x WHERE {where} ORDER BY {order} {direction} {page}", True
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [*range(3), *in_release("campaigns", range(3, 8))])
 def test_statements(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     view, peer = both(rng, tmp_path)
@@ -252,7 +253,7 @@ def join(rng):
     return f"{start} x.key, y.key, y.c, y.time FROM {tables} ORDER BY x.key {direction}, y.key {page}"
 
 
-@pytest.mark.parametrize("seed", [*range(4), 13])
+@pytest.mark.parametrize("seed", [0, *in_release("campaigns", range(1, 4)), 13])
 def test_joins_and_subqueries(tmp_path, seed):
     rng = random.Random(seed)
     view, peer = both(rng, tmp_path, rows=18, indexed=False)
@@ -391,7 +392,7 @@ def search(rng, params):
     return form.format(*(constant() for _ in range(form.count("{}"))), f=field)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, *in_release("campaigns", [1])])
 def test_filters_on_text(tmp_path, seed):
     rng = random.Random(seed)
     view, peer = searched_tables(rng, tmp_path)
