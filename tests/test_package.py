@@ -21,6 +21,7 @@ from tests.support import programs, remotes
 from tests.support.apps import run_example_cluster
 from tests.support.cluster import Cluster
 from tests.support.environment import download_settings
+from tests.support.tiers import in_release
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -146,7 +147,7 @@ with neumann.sync.open("other", shared=True):
 
 
 @pytest.mark.usefixtures("s3")
-@pytest.mark.parametrize("origin", ["wheel", "git"])
+@pytest.mark.parametrize("origin", ["wheel", *in_release("procedures", ["git"])])
 def test_with_its_extras_it_runs_the_readme(
     origin: str, source: Path, built: Path, tmp_path: Path, program_dir: Path
 ) -> None:

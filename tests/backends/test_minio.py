@@ -66,6 +66,7 @@ def test_the_lifecycle_rule_is_accepted(minio):
     assert rule["NoncurrentVersionExpiration"] == rules["Rules"][0]["NoncurrentVersionExpiration"]
 
 
+@pytest.mark.release("procedures")
 def test_an_encrypted_cluster_is_protected_destroyed_and_restored(
     minio, policy, location, key_file, tmp_path
 ):

@@ -67,6 +67,7 @@ def first_index(member: Member) -> int:
     return int(min((member.data / "raft/wal").glob("*.wal")).stem.rpartition("-")[2])
 
 
+@pytest.mark.release("procedures")
 def test_disks_after_failover_and_restart(cluster: Cluster) -> None:
     load(cluster.contact, 1)
     leader = cluster.leader()

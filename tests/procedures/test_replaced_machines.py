@@ -17,6 +17,7 @@ import pytest
 
 from tests.support.cluster import Cluster, Member
 from tests.support.polling import wait_until
+from tests.support.tiers import in_release
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 PEERS_LINE = re.compile(r"peers = \[.*?\]")
@@ -135,6 +136,7 @@ def test_an_added_node_loses_its_disk_under_an_added_leader(cluster: Cluster) ->
     wait_safe(cluster, "after")
 
 
+@pytest.mark.release("procedures")
 def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) -> None:
     n1, n4, n5 = cluster.members
     wait_noted(cluster, "n1", "n4", "n5")
@@ -156,7 +158,7 @@ def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) ->
 
 @pytest.mark.parametrize(
     "node_id",
-    ["n1", pytest.param("n4", marks=pytest.mark.release)],
+    in_release("procedures", ["n1", "n4"]),
 )
 def test_a_majority_is_lost(cluster: Cluster, node_id: str) -> None:
     survivor = cluster[node_id]

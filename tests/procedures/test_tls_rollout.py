@@ -22,7 +22,7 @@ from neumann.errors import Unavailable
 from tests.support.cluster import BIN, Cluster, Member, must, run
 from tests.support.pages import DOCS
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release("procedures")
 
 PAGE = (DOCS / "guides/security.md").read_text()
 

@@ -40,10 +40,11 @@ BUILT = {"90.0": FEATURE_LEVEL, "91.0": FEATURE_LEVEL + 1}
 """This release and the next one: a made-up version, which /metrics shows -> its feature level."""
 THIS, NEXT = BUILT
 WRITERS = 3
+*EARLIER, LAST = RELEASED
 UPGRADES = [
-    *(pytest.param(version, THIS, marks=pytest.mark.release("upgrades")) for version in list(RELEASED)[:-2]),
-    *((version, THIS) for version in list(RELEASED)[-2:]),
-    (THIS, NEXT),
+    *(pytest.param(version, THIS, marks=pytest.mark.release("upgrades")) for version in EARLIER),
+    (LAST, THIS),
+    pytest.param(THIS, NEXT, marks=pytest.mark.release("upgrades")),
 ]
 
 pytestmark = pytest.mark.integration
