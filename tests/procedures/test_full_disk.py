@@ -17,7 +17,7 @@ from tests.support.pages import DOCS, blocks
 from tests.support.polling import wait_until
 from tests.support.site import Site, dialogue
 
-pytestmark = pytest.mark.release("procedures")
+pytestmark = pytest.mark.integration
 SECTION = "A disk is full"
 RESERVE = StoreConfig().disk_free_bytes_min
 USABLE_BYTES = 96 << 20

@@ -109,7 +109,7 @@ def test_a_restore(cluster: Cluster) -> None:
     assert not PEERS_LINE.search(wait_safe(cluster, "before"))
 
 
-@pytest.mark.release
+@pytest.mark.release("procedures")
 def test_a_restore_fences_the_members_that_return_without_a_rejoin(cluster: Cluster) -> None:
     """The operator also corrects `peers` only on the node that has refused."""
     n1, n4, n5 = cluster.members
@@ -128,7 +128,7 @@ def test_a_restore_fences_the_members_that_return_without_a_rejoin(cluster: Clus
     assert line_of(cluster) in wait_safe(cluster, "before")
 
 
-@pytest.mark.release
+@pytest.mark.release("procedures")
 def test_an_added_node_loses_its_disk_under_an_added_leader(cluster: Cluster) -> None:
     cluster["n1"].must_admin("leader-transfer", "--to", "n4")
     lose_disks(cluster["n5"])
@@ -136,7 +136,6 @@ def test_an_added_node_loses_its_disk_under_an_added_leader(cluster: Cluster) ->
     wait_safe(cluster, "after")
 
 
-@pytest.mark.release("procedures")
 def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) -> None:
     n1, n4, n5 = cluster.members
     wait_noted(cluster, "n1", "n4", "n5")
@@ -158,7 +157,7 @@ def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) ->
 
 @pytest.mark.parametrize(
     "node_id",
-    in_release("procedures", ["n1", "n4"]),
+    ["n1", *in_release("procedures", ["n4"])],
 )
 def test_a_majority_is_lost(cluster: Cluster, node_id: str) -> None:
     survivor = cluster[node_id]
