@@ -260,6 +260,8 @@ BUGS = {
         "Twenty-one at once: split brain, total loss on failover, and more.",
         "Jepsen, Redis-Raft 1b3fbf6",
         (
+            "procedures/test_cluster.py::test_killed_leader_loses_no_acknowledged_write_and_disks_end_equal",
+            "campaigns/sim/test_sim.py::test_a_seed",
             "campaigns/sim/test_sim.py::test_each_kind_of_fault_alone",
             "campaigns/soak/test_soak.py::test_a_short_run",
         ),

@@ -16,6 +16,7 @@ from tests.sim.disk import SimFile
 from tests.sim.formed import LIMIT_S
 from tests.sim.keeping import form
 from tests.sim.world import World
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -75,8 +76,7 @@ async def read_from_a_deposed_leader(world):
     await world.client(2, is_reader=True).run(lambda: world.clients.reads >= reads)
 
 
-@pytest.mark.release("planted")
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *in_release("planted", [1, 2])])
 def test_a_read_without_a_round_after_the_growth(monkeypatch, seed):
     def simulate():
         with World(f"deposed/{seed}") as world:
