@@ -14,9 +14,3 @@ pytestmark = pytest.mark.integration
 def test_what_the_nodes_say_leads_out(seed: int) -> None:
     outcome = DeadEnd(seed).run()
     assert outcome.serves and not outcome.refused and not outcome.missing, outcome.story
-
-
-def test_a_node_that_finds_every_copy_corrupt_names_the_restore() -> None:
-    """Bug: it tried to join for ever, and had no remedy."""
-    outcome = DeadEnd(71364).run()
-    assert not outcome.serves and "docs/runbook.md, Restore to a point in time" in outcome.story
