@@ -36,7 +36,7 @@ def check(report: Report) -> None:
 )
 def test_a_seed(seed: int) -> None:
     """These seeds are an arbitrary sample. Any change of timing changes what a seed does, so a seed that has
-    found a bug is no regression test for it."""
+    found a bug also needs a test that stages its situation."""
     check(scenario.run(seed))
 
 
