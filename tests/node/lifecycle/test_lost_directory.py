@@ -5,6 +5,7 @@ import errno
 import fcntl
 import os
 import shutil
+import threading
 import time
 
 import pytest
@@ -33,9 +34,20 @@ async def idle_node(tmp_path):
     return node
 
 
+def finish_the_running_check(node):
+    """It would create the lock file again in the middle of a deletion, which then fails.
+
+    This blocks the loop, so no further check begins before the caller's next `await`."""
+    for io_thread in (node.host.io_thread, node.replica.io_threads.wal):
+        finished = threading.Event()
+        io_thread.submit(finished.set, lambda result, error: None)
+        assert finished.wait(60)
+
+
 @pytest.mark.parametrize("loss", LOSSES)
 async def test_the_node_stops(tmp_path, loss):
     node, data = await idle_node(tmp_path), tmp_path / "n1"
+    finish_the_running_check(node)
     LOSSES[loss](data)
     left = files_in(data).keys()
     await until(node.failed.done, "the node has failed")
@@ -65,6 +77,7 @@ async def test_an_application_that_blocks_the_loop_gets_no_acknowledgement(tmp_p
     db = await neumann.open(tmp_path / "data")
     for number in range(50):  # writes become inline
         await db.put("t", "k", number)
+    finish_the_running_check(db.node)
     shutil.rmtree(tmp_path / "data")
     time.sleep(1.6)
     with pytest.raises(Unavailable):
