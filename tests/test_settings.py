@@ -57,6 +57,7 @@ def collect_command(root, *arguments):
         (["tests/test_sample.py"], {"new", "fixture", "marked"}),
         (["-m", "integration and not release"], {"fixture", "marked"}),
         (["--all"], {"new", "fixture", "marked", "long", "bug"}),
+        (["tests/test_sample.py::test_bug"], {"bug"}),
         (["--part", "long"], {"long"}),
         (["--part", "planted"], {"bug"}),
     ],

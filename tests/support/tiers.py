@@ -34,8 +34,9 @@ def is_needed_by_default(path: Path) -> bool:
 
 
 def omitted_tiers(config: pytest.Config) -> set[str]:
-    """A selection by path or keyword includes the integration tier. `-m` and `--part` decide alone."""
-    if config.option.all or config.option.markexpr or config.option.part:
+    """A path or a keyword includes the integration tier. Node ids, `-m` and `--part` omit none."""
+    has_only_node_ids = all("::" in argument for argument in config.args)
+    if has_only_node_ids or config.option.all or config.option.markexpr or config.option.part:
         return set()
     has_paths = any(_TESTS in Path(path).resolve().parents for path in config.args)
     if config.option.full or config.option.keyword or has_paths:
