@@ -17,7 +17,7 @@ def seed_range(text: str) -> range:
     """FROM..TO, or one number. An empty range is refused, because its campaign would always pass."""
     first, _, last = text.partition("..")
     if not (seeds := range(int(first), int(last or first) + 1)):
-        raise ValueError(text)
+        raise argparse.ArgumentTypeError(f"the range {text} is empty; give the lower seed first")
     return seeds
 
 

@@ -219,20 +219,23 @@ def _arguments(words: list[str] | None) -> argparse.Namespace:
     arguments.kinds = tuple(filter(None, arguments.kinds.split(",")))
     if unknown := sorted(set(arguments.kinds) - set(KINDS)):
         parser.error(f"no such kind of fault: {', '.join(unknown)}")
+    try:
+        seeds = seed_range(arguments.seeds)
+    except (ValueError, argparse.ArgumentTypeError) as error:
+        parser.error(f"argument --seeds: {error}")
+    is_endless = arguments.minutes and not arguments.seeds.partition("..")[2]
+    arguments.seeds = itertools.count(seeds.start) if is_endless else seeds
     return arguments
 
 
 def main(words: list[str] | None = None) -> int:
     """scripts/campaign sim."""
     arguments = _arguments(words)
-    first, _, last = arguments.seeds.partition("..")
-    endless = arguments.minutes and not last
-    seeds = itertools.count(int(first)) if endless else seed_range(arguments.seeds)
     summary = Summary()
     work = partial(run_one, kinds=arguments.kinds, keep_trace=arguments.trace, is_liveness=arguments.liveness)
     with Stop(arguments.minutes) as stop:
         begun = itertools.takewhile(
-            lambda _: not stop.has_come(), itertools.islice(seeds, 0, None, arguments.step)
+            lambda _: not stop.has_come(), itertools.islice(arguments.seeds, 0, None, arguments.step)
         )
         for count, outcome in enumerate(_outcomes(begun, work, arguments.jobs), 1):
             summary.add(outcome)

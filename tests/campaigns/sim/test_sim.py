@@ -105,6 +105,14 @@ def test_a_failing_seed_prints_the_command_that_repeats_it(
     assert "repeat it with: scripts/campaign sim --seeds 5 --kinds clock,crash\n" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("seeds", ["5..3", "x", ""])
+def test_bad_seeds_are_a_usage_error(seeds):
+    """Bug: an empty range passed."""
+    with pytest.raises(SystemExit) as ended:
+        campaign.main(["--seeds", seeds])
+    assert ended.value.code == 2
+
+
 def _count(seed: int, kinds: tuple[str, ...], keep_trace: bool, is_liveness: bool) -> campaign.Outcome:
     """Takes the place of a seed: the number of operations is its number."""
     report = Report(seed, ("clock",), "", 1, 1.0, seed, {})
