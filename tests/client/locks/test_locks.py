@@ -112,9 +112,15 @@ def fork():
     os.waitpid(child, 0)
 
 async def main():
-    async with neumann.connect(sys.argv[1]) as db, db.lock("async", ttl=600) as held:
-        fork()
-        await db.batch([held.check])
+    async with neumann.connect(sys.argv[1]) as db:
+        try:
+            async with db.lock("async", ttl=600) as held:
+                fork()
+                await db.batch([held.check])
+        except SystemExit:  # The child has left the lock's block.
+            if sys.version_info >= (3, 14):  # There, a forked child cannot resume any task of this loop.
+                os._exit(0)
+            raise
 
 if sys.argv[2] == "async":
     asyncio.run(main())
