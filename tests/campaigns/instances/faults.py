@@ -95,7 +95,7 @@ FAULTS = {
         [
             _patch(
                 "backup.restore.destination:_refuse_slow_clock",
-                " and _has_several_members(catalog, path)",
+                " and has_several_members(catalog, path)",
                 "",
             )
         ],
