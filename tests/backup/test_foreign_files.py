@@ -21,7 +21,10 @@ from neumann.errors import Corrupt, NotFound, RefusedByState
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend, Storage
 from tests.support.months import DAY, Months, files_in
 
-FOREIGN = {"@eaDir/manifest@SynoEAStream", ".DS_Store", "._manifest.1f.tmp", "report.tmp", "notes.txt"}
+FOREIGN = {
+    *("@eaDir/manifest@SynoEAStream", ".DS_Store", "._manifest.1f.tmp", "report.tmp", "notes.txt.gz"),
+    *("SHA256SUMS", "manifest.sha256", "manifest.gz.md5", "manifest.asc", "._manifest.gz", "1-1.par2"),
+}
 
 
 def add_files(directory, names=FOREIGN):
@@ -70,6 +73,18 @@ def test_a_lost_backup_is_still_reported(months, oldest, trace):
     elif trace == "empty directory":
         shutil.rmtree(directory)
         directory.mkdir()
+    assert [error.detail["path"] for error in check_backups(repository).problems] == [str(directory)]
+
+
+@pytest.mark.parametrize(
+    "name", ["manifest.gz", "{table}.zst", "manifest.xz.gpg", "{id}.tar.gz", "{id}.ZIP", "{id}/manifest"]
+)
+def test_a_packed_or_nested_backup_without_records_is_reported_and_kept(months, oldest, name):
+    repository, (backup, directory) = months.repository(), oldest
+    packed = name.format(id=backup.id, table=min(backup.tables))
+    add_files(directory, [packed])
+    delete_backup(repository, backup)
+    assert files_in(directory) == {*FOREIGN, packed}
     assert [error.detail["path"] for error in check_backups(repository).problems] == [str(directory)]
 
 
