@@ -67,6 +67,19 @@ def test_each_trace_refuses_latest_until_a_restore_accepts_the_loss(tmp_path, mo
     assert repository.restore(tmp_path / "later", until="latest").rows == 2
 
 
+def test_a_drill_claims_only_a_restore_that_it_has_run(tmp_path, monkeypatch):
+    def claims_restore():
+        return (
+            "as a restore gives" in run_admin(["drill", "--repo", repository.location], {}, monkeypatch).out
+        )
+
+    monkeypatch.setattr(verify, "_RECHECK_S", 0)
+    repository = partial_copy(tmp_path, "extent")
+    assert not claims_restore()
+    (tmp_path / "copy" / TRACES["extent"]).unlink()
+    assert claims_restore()
+
+
 def refusal(repository, root):
     with pytest.raises(ArchiveGap) as refused:
         repository.restore(root / "restored", until="latest", dry_run=True)
