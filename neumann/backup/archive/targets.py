@@ -124,7 +124,7 @@ def parse_time(text: str, now_ns: int = 0) -> int:
         why = f"the zone {zone} has no fixed offset" if zone else "it has no time zone"
         raise BadInput(
             f"ambiguous time {text!r}: {why}",
-            remedy=f"write {exact}Z if that is UTC, or {exact}+01:00 with the offset of your zone",
+            remedy=f"write {exact}Z if that is UTC, or {exact}+HH:MM with your offset from UTC on that day",
         )
     try:
         parsed = datetime.fromisoformat(f"{written}{offset_h or '+00'}:{offset_min or '00'}")

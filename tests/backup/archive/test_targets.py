@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -69,6 +71,7 @@ def test_without_a_zone_the_right_form_is_shown(text: str) -> None:
     with pytest.raises(BadInput, match="ambiguous time") as refused:
         parse_time(text)
     assert "2024-01-15T10:30:00Z" in refused.value.remedy and refused.value.exit_code == 2
+    assert not re.search(r":00[+-]\d", refused.value.remedy)  # a guessed offset would name another time
 
 
 @pytest.mark.parametrize(
