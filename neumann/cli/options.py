@@ -23,7 +23,7 @@ from neumann.cli.call import Call, key_option
 from neumann.config import Config, NodeConfig
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
-from neumann.env.owner import check_links, give_to_owner
+from neumann.env.owner import check_links, giving_leftovers_to_owner
 from neumann.errors import BadInput, ConfigError, Corrupt, NeumannError, Unavailable
 from neumann.format.names import Paths
 
@@ -288,7 +288,8 @@ def changing(root: str) -> Iterator[None]:
     check_links(root)
     before = _member_in(root)
     try:
-        yield
+        with giving_leftovers_to_owner(root):
+            yield
     except KeyboardInterrupt:
         paths, now = Paths(root), _member_in(root)
         if RealDisk().exists(paths.journal):
@@ -298,7 +299,6 @@ def changing(root: str) -> Iterator[None]:
         else:
             text = f"it was done: raft/ and store/ of {root} are replaced"
             remedy = "start the node to continue; neumann-admin aside-list shows what was there before"
-            give_to_owner(root)
         raise NeumannError(f"interrupted; {text}", remedy=remedy) from None
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import re
 import shlex
+from collections.abc import Iterator
 
 from neumann.env import local
 from neumann.env.disk import link_out_of, raise_unless_gone
@@ -13,6 +15,8 @@ from neumann.errors import BadInput, RefusedByState
 from neumann.format import names
 
 PathLike = str | os.PathLike[str]
+
+_log = logging.getLogger("neumann.restore")
 
 
 def path_text(path: PathLike) -> str:
@@ -53,6 +57,43 @@ def give_to_owner(root: str) -> None:
             files[:] = [name for name in files if name.removesuffix(names.TEMPORARY) in names.OURS]
         for name in [".", *files]:
             os.chown(os.path.join(directory, name), owner.st_uid, owner.st_gid, follow_symlinks=False)
+
+
+@contextlib.contextmanager
+def giving_leftovers_to_owner(root: str) -> Iterator[None]:
+    """Around root's work on a data directory. If it fails or is interrupted, nothing that it leaves may lock
+    out the directory's owner. Before a swap has begun, the state keeps its owners: a node may be using it."""
+    paths = names.Paths(root)
+    before = _signs_of_swap(paths)
+    try:
+        yield
+    except BaseException:
+        try:
+            if _signs_of_swap(paths) != before:
+                give_to_owner(root)
+            else:
+                _give_scratch_to_owner(paths)
+        except OSError as error:  # It must not replace the error of the work.
+            _log.warning("root's files in %s may lock out its owner, so run chown on them: %s", root, error)
+        raise
+
+
+def _signs_of_swap(paths: names.Paths) -> tuple[int | None, list[str]]:
+    """The inode of raft/, which a swap replaces, and the entries that a swap by root creates before that."""
+    inode = None
+    with contextlib.suppress(OSError):  # The work reports a path that can't be used.
+        inode = os.stat(paths.raft).st_ino
+    return inode, [path for path in (paths.journal, paths.aside) if _owners(path) == [0]]
+
+
+def _give_scratch_to_owner(paths: names.Paths) -> None:
+    """The owner of the directories can delete their files, which may be hard links to those of a node."""
+    if os.geteuid() != 0:
+        return
+    for path in (paths.lock, *(directory for directory, _, _ in os.walk(paths.scratch))):
+        if _owners(path) == [0]:
+            owner = os.stat(paths.root)
+            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 def refusal_of_root(root: str) -> RefusedByState | None:

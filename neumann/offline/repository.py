@@ -21,7 +21,14 @@ from neumann.backup.restore.prepare import planned, planned_restore
 from neumann.backup.retention import limits
 from neumann.config import Config, NodeConfig
 from neumann.env.interfaces import Env
-from neumann.env.owner import PathLike, absolute_path, check_links, give_to_owner, path_text
+from neumann.env.owner import (
+    PathLike,
+    absolute_path,
+    check_links,
+    give_to_owner,
+    giving_leftovers_to_owner,
+    path_text,
+)
 from neumann.errors import BadInput, BeyondArchive
 from neumann.offline.changes.bounds import Bound, BoundLike, target_of
 from neumann.progress import Progress
@@ -160,8 +167,9 @@ class Repository:
             ):
                 if dry_run:
                     return RestoreResult(*_reached(plan), dry_run=True)
-                report = execute_plan(env, plan, progress)
-            give_to_owner(root)
+                with giving_leftovers_to_owner(root):
+                    report = execute_plan(env, plan, progress)
+                    give_to_owner(root)
         return RestoreResult(
             *_reached(report.plan),
             rows=report.restored.rows,

@@ -1,0 +1,80 @@
+"""A restore by root that does not finish leaves nothing that locks out the service's user."""
+
+import errno
+import os
+import shutil
+
+import pytest
+
+from neumann import Repository
+from neumann.backup.restore import execute
+from neumann.env.disk import RealDisk
+from neumann.errors import NeumannError
+from neumann.storage.snapshot import renames
+from tests.support.cli import run_admin
+from tests.support.months import Months
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root changes owners"),
+]
+
+SERVICE = 1234
+
+
+@pytest.fixture
+def data(tmp_path):
+    """The service's data directory, without a lock or scratch/."""
+    Months(tmp_path).pass_days(1)
+    Repository(tmp_path / "repo").restore(data := tmp_path / "service", until="latest")
+    shutil.rmtree(data / "scratch")
+    (data / "lock").unlink()
+    for path in (data, *data.rglob("*")):
+        os.chown(path, SERVICE, SERVICE)
+    return data
+
+
+@pytest.fixture(params=["command", "library"])
+def restore_in_vain(request, data, tmp_path, monkeypatch):
+    def by_command():
+        words = ["restore", "--repo", tmp_path / "repo", "--until", "latest", "--data-dir", data, "--again"]
+        assert run_admin(words, {}, monkeypatch).code != 0
+
+    def by_library():
+        with pytest.raises((KeyboardInterrupt, NeumannError)):
+            Repository(tmp_path / "repo").restore(data, until="latest", again=True)
+
+    return by_command if request.param == "command" else by_library
+
+
+def owners(data):
+    return {path: path.stat().st_uid for path in data.rglob("*")}
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), OSError(errno.EIO, "Input/output error")])
+@pytest.mark.parametrize(
+    ("module", "step"), [(execute, "replay_into"), (renames, "_swap"), (execute, "_remember")]
+)
+def test_the_service_owns_what_is_left(data, restore_in_vain, monkeypatch, module, step, error):
+    def fail(*arguments):
+        raise error
+
+    monkeypatch.setattr(module, step, fail)
+    restore_in_vain()
+    assert (data / "lock").exists() and (data / "scratch").exists()
+    of_root = [path for path, owner in owners(data).items() if owner != SERVICE]
+    if step == "replay_into":  # The service only deletes the staged files.
+        of_root = [path for path in of_root if path.is_dir() or not path.is_relative_to(data / "scratch")]
+    assert of_root == []
+
+
+def test_a_refused_restore_keeps_the_owners_of_a_running_node(data, restore_in_vain):
+    release = RealDisk().lock(str(data / "lock"))
+    try:
+        os.chown(data / "lock", SERVICE, SERVICE)
+        os.chown(data, 54_321, 54_321)  # as with a container's volume
+        before = owners(data)
+        restore_in_vain()
+        assert owners(data) == before
+    finally:
+        release()
