@@ -59,6 +59,9 @@ async def read_log(
     if reached > after:
         last = _run_end(replica, LogPoint(after, 0, chain), reached, bytes_max)
         data = await io_thread.run(lambda: replica.wal.read(after, last))
+    elif reached == after >= replica.wal.base.index:
+        # After a rollback, other entries can lead to the very index at which the archive ends.
+        _check_same_log(replica, LogPoint(after, 0, chain))
     return [reached, replica.env.clock.wall_ns(), data]
 
 
@@ -69,16 +72,19 @@ def _reached(replica: Replica) -> int:
 
 def _run_end(replica: Replica, after: LogPoint, reached: int, bytes_max: int) -> int:
     """The end of a run of whole frames after `after` that does not go beyond `reached`."""
-    log = replica.raft.log
     if after.index < replica.wal.base.index:
         raise NotFound(
             f"the log starts at {replica.wal.base.index + 1}, and {after.index + 1} was requested",
             remedy="it was dropped: start a new archive, with a snapshot",
         )
-    end = log.end_at(after.index)
+    _check_same_log(replica, after)
+    return min(replica.raft.log.run_after(after.index, bytes_max, _FRAMES_MAX).last_index, reached)
+
+
+def _check_same_log(replica: Replica, after: LogPoint) -> None:
+    end = replica.raft.log.end_at(after.index)
     if end is None or end.chain != after.chain:
         raise WrongHistory(f"the log here does not continue what is archived through {after.index}")
-    return min(log.run_after(after.index, bytes_max, _FRAMES_MAX).last_index, reached)
 
 
 class RestorePoints:
