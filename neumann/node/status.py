@@ -156,6 +156,7 @@ def verdict(
     unexplained = [v for v in full if all(p.step != "disk-space" for p in replica.peers.problems.get(v, ()))]
     wanted = voters_configured(replica)
     problems = list(protection.problems) if protection is not None else []
+    problems += _other_cluster_problems(replica, lost, lacks_voters=len(voters) < wanted)
     problems += [_contact_problem(replica, lost)] if lost else []
     problems += map(diagnosis.of_rollback, rolled_back)
     problems += [
@@ -192,6 +193,20 @@ def _rolled_back(replica: Replica, silent: list[str]) -> list[str]:
     peers = replica.peers
     heard = {state.storage_id for node_id, state in peers.states.items() if node_id not in silent}
     return sorted(n for n, incarnation in peers.rolled_back.items() if incarnation.storage_id in heard)
+
+
+def _other_cluster_problems(replica: Replica, lost: list[str], *, lacks_voters: bool) -> list[Problem]:
+    """Peers of another cluster are named only if they explain a lost member or too few voters. They change
+    no verdict, because a machine that this cluster does not need may serve another one."""
+    foreign = {
+        node_id: cluster_id
+        for node_id, cluster_id in replica.peers.foreign.items()
+        if node_id not in replica.raft.configuration.removed
+    }
+    if not any(lacks_voters or node_id in lost for node_id in foreign):
+        return []
+    own = dict.fromkeys(heard_lately(replica), replica.identity.cluster_id)
+    return [diagnosis.of_other_cluster(own, foreign)]
 
 
 def _contact_problem(replica: Replica, lost: list[str]) -> Problem:

@@ -383,5 +383,6 @@ def _check_own_cluster(env: Env, paths: Paths, plan: RestorePlan) -> None:
         raise WrongHistory(
             f"{paths.root} is a member of cluster {own.cluster_id.hex()}, and the archive is of "
             f"{cluster_id.hex()}",
-            remedy=f"{rejoin} sets its state aside; or use --to DIR",
+            remedy="find out which of them has your rows, for example by restoring with --to DIR; if it "
+            f"is the archive, {rejoin} sets the state of this directory aside",
         )

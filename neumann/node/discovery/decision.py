@@ -26,6 +26,7 @@ from neumann.format.limits import FENCING_LEVEL
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
 from neumann.format.status import Problem
+from neumann.node.discovery.other_cluster import choose_a_cluster
 from neumann.node.discovery.quorum_loss import UNKNOWN, NodeState, begin, only_here, recovery_steps, rejoin
 from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
@@ -228,9 +229,10 @@ def decide(
     leading = [a for a in leading if not a.ended]
     if len({a.history.cluster_id for a in leading if a.history}) > 1:
         both = " and ".join(f"{a.node_id} ({_name(a.history)})" for a in leading)
-        return Decision(Action.WAIT, f"peers serve two clusters: {both}", "take one out of `peers`")
+        remedy = remedy_for_two_clusters(on_disk.history, node_id, reports)
+        return Decision(Action.WAIT, f"peers serve two clusters: {both}", remedy)
     if leading:
-        return _join(on_disk, leading)
+        return _join(on_disk, node_id, reports, leading)
     remedy = remedy_without_leader(on_disk, node_id, peers, reports, repo)
     if on_disk.unreadable:
         return Decision(
@@ -247,10 +249,18 @@ def decide(
     return Decision(Action.WAIT, "no data, and no peer leads a cluster that lists this node", remedy)
 
 
+def remedy_for_two_clusters(own: History | None, node_id: str, reports: Mapping[str, PeerReport]) -> str:
+    """What to do if this node and its peers have the data of more than one cluster, and otherwise ""."""
+    histories = {node_id: own, **{peer: report.history for peer, report in reports.items()}}
+    return choose_a_cluster({n: history.cluster_id for n, history in histories.items() if history})
+
+
 def remedy_without_leader(
     on_disk: DiskState, node_id: str, peers: Mapping[str, str], reports: Mapping[str, PeerReport], repo: str
 ) -> str:
     """What to do where a member runs and there is no leader."""
+    if choice := remedy_for_two_clusters(on_disk.history, node_id, reports):
+        return choice
     silent = {peer: address for peer, address in peers.items() if peer not in reports}
     return recovery_steps(_node_states(on_disk, node_id, reports), silent, repo)
 
@@ -312,7 +322,8 @@ def _as_member(
                 Action.WAIT,
                 f"{report.node_id} serves {_name(report.history)}, and this node is of "
                 f"{_name(own)}{_fork(own, report.history, kin)}",
-                rejoin(node_id, only_here(own, on_disk.last_index, report.history)),
+                remedy_for_two_clusters(own, node_id, reports)
+                or rejoin(node_id, only_here(own, on_disk.last_index, report.history)),
             )
     return Decision(Action.RUN, "this node has a vote")
 
@@ -323,6 +334,8 @@ def _moved(
     """The others dial a member where the configuration has it. A copy of a member's disk has its vote too,
     and could win an election that the member does not know of."""
     reason = f"this is the disk of member {node_id}, which has moved {on_disk.moved}"
+    if choice := remedy_for_two_clusters(on_disk.history, node_id, reports):
+        return Decision(Action.WAIT, reason, choice)
     remedy = remedy_for_corruption(on_disk, node_id, peers, reports, repo)
     if any(a.leader for a in reports.values()):
         return Decision(Action.WAIT, reason, f"{remedy}; if this is a copy of its disk: delete it")
@@ -333,6 +346,8 @@ def remedy_for_corruption(
     on_disk: DiskState, node_id: str, peers: Mapping[str, str], reports: Mapping[str, PeerReport], repo: str
 ) -> str:
     """What to do with a member that can't run as it is."""
+    if choice := remedy_for_two_clusters(on_disk.history, node_id, reports):
+        return choice
     for report in reports.values():
         if report.leader and report.history is not None:
             return rejoin(node_id, _only_here(on_disk, report.history))
@@ -376,7 +391,9 @@ def _fork(own: History, other: History, kin: str) -> str:
     return f"; the younger forked at index {younger[len(older)].fork_index}"
 
 
-def _join(on_disk: DiskState, leading: list[PeerReport]) -> Decision:
+def _join(
+    on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport], leading: list[PeerReport]
+) -> Decision:
     inviting = [a for a in leading if a.lists_us]
     if not inviting:
         return Decision(
@@ -390,7 +407,7 @@ def _join(on_disk: DiskState, leading: list[PeerReport]) -> Decision:
             Action.WAIT,
             f"this directory belongs to {_name(on_disk.history)},"
             f" but the peers serve {_name(chosen.history)}",
-            "move the data away, or point `peers` at the other cluster",
+            remedy_for_two_clusters(on_disk.history, node_id, reports),
         )
     lost = _only_here(on_disk, chosen.history) if chosen.history else ""
     without = f"; joining discards {lost} of this node" if lost else ""

@@ -9,7 +9,8 @@ from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.status import Problem
 from neumann.node.discovery import quorum_loss
-from neumann.node.discovery.decision import PeerReport
+from neumann.node.discovery.decision import PeerReport, remedy_for_two_clusters
+from neumann.node.discovery.other_cluster import choose_a_cluster
 from neumann.remedy import admin_command
 
 SILENT, UNRESOLVED = "silent", "unresolved"
@@ -53,6 +54,12 @@ def of_restored_member(member: str, timeline: Timeline, own: str) -> Problem:
         f'add "{own}" to `peers` on {member} and run {admin_command("reload")} there, so that one of the '
         f"timelines is fenced; or stop {member} if it was restored by mistake",
     )
+
+
+def of_other_cluster(own: Mapping[str, bytes], foreign: Mapping[str, bytes]) -> Problem:
+    """The problem of missing nodes that are members of another cluster. Both map node ids to cluster ids."""
+    cause = f"another cluster runs on {', '.join(sorted(foreign))}"
+    return Problem("other-cluster", cause, choose_a_cluster({**own, **foreign}))
 
 
 def of_unreachable_leader(node_id: str, leader: str, address: str, failure: Problem) -> Problem:
@@ -102,6 +109,8 @@ def revise(
     reason = "; ".join(filter(None, [reason, *(problem.cause for problem in problems)]))
     if running := [problem for problem in problems if problem.step != UNRESOLVED]:
         return reason, running[0].remedy
+    if choice := remedy_for_two_clusters(own, "this node", reports):
+        return reason, choice
     for peer, report in sorted(reports.items()):
         if report.serves and report.history == own:
             return reason, f"check the network between this node and {report.leader}, which is the leader"

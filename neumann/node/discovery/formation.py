@@ -346,14 +346,25 @@ class Formation:
 
 async def remedy_elsewhere(env: Env, config: Config) -> str:
     """What the other nodes allow if the state of this stopped one is corrupt; "" if none of them responds."""
-    formation = Formation(env, config, Paths(config.node.data_dir), 0)
+    paths = Paths(config.node.data_dir)
+    formation = Formation(env, config, paths, 0)
     try:
-        remedy = decision.remedy_elsewhere(formation.peers, await formation.probe(), config.backup.repo)
-        if any(report.serves for report in formation.responding.values()):
+        reports = await formation.probe()
+        if choice := decision.remedy_for_two_clusters(_own_history(env, paths), config.node.id, reports):
+            return choice
+        remedy = decision.remedy_elsewhere(formation.peers, reports, config.backup.repo)
+        if any(report.serves for report in reports.values()):
             return quorum_loss.rejoin(config.node.id)
         return formation.revise("", remedy, None)[1]
     finally:
         formation.close()
+
+
+def _own_history(env: Env, paths: Paths) -> History | None:
+    try:
+        return decision.look(env.disk, paths).history
+    except (Corrupt, FileNotFoundError):
+        return None  # Neither a manifest nor the identity is readable. The caller reports the corruption.
 
 
 def _is_of(own: Identity, history: History | None) -> bool:

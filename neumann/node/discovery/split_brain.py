@@ -125,6 +125,7 @@ class TimelineGuard:
             callers = self._callers
             self._callers = {}
             reports = await self._formation.probe(self._unheard(replica))
+            replica.peers.foreign = _foreign_members(replica.identity.cluster_id, reports)
             members = replica.raft.configuration
             reports |= {n: a for n, a in callers.items() if members.member(n) is None and n not in reports}
             await self._check_refusals(replica, reports)
@@ -254,6 +255,15 @@ class TimelineGuard:
         heard.add(replica.identity.node_id)
         members = {member.node_id: member.address for member in replica.raft.configuration.members}
         return {n: at for n, at in {**members, **self._formation.peers}.items() if at and n not in heard}
+
+
+def _foreign_members(cluster_id: bytes, reports: Mapping[str, PeerReport]) -> dict[str, bytes]:
+    """The peers that are members of another cluster than this one, each with the id of its cluster."""
+    return {
+        node_id: report.history.cluster_id
+        for node_id, report in reports.items()
+        if report.has_member_state and report.history and report.history.cluster_id != cluster_id
+    }
 
 
 async def _served_timeline(replica: Replica, node_id: str, address: str) -> Timeline | None:

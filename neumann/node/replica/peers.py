@@ -50,6 +50,7 @@ class Peers:
     `problems`: node id -> the problems that this member reports; only the leader asks.
     `configured`: node id -> the `peers` in the configuration file of this member, from the same report.
     `rolled_back`: node id -> its incarnation, if this leader has proof that it runs on an old disk image.
+    `foreign`: node id -> its cluster, if this leader's last probe found it to be a member of another one.
     `unreachable`: node id -> why the node's last probe of that peer failed.
     """
 
@@ -59,6 +60,7 @@ class Peers:
         self.problems: dict[str, list[Problem]] = {}
         self.configured: dict[str, Mapping[str, str]] = {}
         self.rolled_back: dict[str, Incarnation] = {}
+        self.foreign: dict[str, bytes] = {}
         self._follower_problem: tuple[int, Problem | None] = (0, None)
         self.unreachable: Mapping[str, Problem] = {}
         self.leader_traffic = LeaderTraffic(context.config.raft.election_timeout_ms)
@@ -253,6 +255,7 @@ class Peers:
         self.problems.clear()
         self.configured.clear()
         self.rolled_back.clear()
+        self.foreign.clear()
         self._leads_since_ns = self._clock.monotonic_ns()
 
     @property

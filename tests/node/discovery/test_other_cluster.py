@@ -1,0 +1,118 @@
+"""Two clusters on one set of machines. Bug: the node with the only rows was told to join an empty cluster."""
+
+import asyncio
+
+import pytest
+
+from neumann.node import status
+from neumann.node.discovery import diagnosis
+from neumann.node.discovery.decision import Action, DiskState, remedy_without_leader
+from neumann.node.discovery.formation import remedy_elsewhere
+from neumann.node.discovery.other_cluster import choose_a_cluster
+from neumann.node.discovery.quorum_loss import NodeState, begin
+from tests.node.discovery.reports import CLUSTER, FOREIGN, OLD, OTHER, choose, leader
+from tests.sim.formed import LIMIT_S, formed, write
+from tests.sim.world import World
+from tests.support.nodes import keys_of
+
+MEMBER = DiskState(has_member_state=True, history=OLD, end=(1, 5))
+CHOICE = choose_a_cluster({"n1": CLUSTER, "n2": OTHER})
+
+
+def test_the_remedy_names_the_nodes_of_each_cluster():
+    remedy = choose_a_cluster({"n3": CLUSTER, "n2": OTHER, "n1": CLUSTER})
+    assert "on n1, n3 " in remedy and "on n2 " in remedy and "rejoin" not in remedy
+    assert choose_a_cluster({"n1": CLUSTER, "n2": CLUSTER}) == ""
+
+
+@pytest.mark.parametrize(
+    "on_disk",
+    [
+        MEMBER._replace(sole_voter=True),
+        MEMBER._replace(corruption="a corrupt segment"),
+        MEMBER._replace(diverged="another digest"),
+        MEMBER._replace(moved="from a:1 to b:1"),
+        MEMBER._replace(unreadable="a corrupt vote"),
+        MEMBER._replace(has_member_state=False),
+    ],
+    ids=["sole voter", "corrupt", "diverged", "moved", "unreadable vote", "no vote"],
+)
+def test_a_waiting_node_is_not_told_to_give_up_its_state(on_disk):
+    decision = choose(on_disk, leader(history=FOREIGN))
+    assert (decision.action, decision.remedy) == (Action.WAIT, CHOICE)
+
+
+def test_a_longer_log_of_another_cluster_is_not_the_newest_state():
+    other = leader(history=FOREIGN)._replace(leader="", end=(9, 99))
+    peers = {node_id: f"{node_id}:1" for node_id in ("n2", "n3", "n4")}
+    assert remedy_without_leader(MEMBER, "n1", peers, {"n2": other}, "") == CHOICE
+
+
+def test_revised_steps_do_not_offer_to_join_another_cluster():
+    steps = begin({"n1": NodeState(1, (1, 5), member=True)}, "")
+    reports = {"n2": leader(history=FOREIGN)._replace(serves=True)}
+    _, remedy = diagnosis.revise("", steps, {}, reports, OLD)
+    assert remedy == choose_a_cluster({"this node": CLUSTER, "n2": OTHER})
+
+
+def simulate(script):
+    with World("other cluster") as world:
+        world.loop.run(script(world))
+
+
+async def start_alone(world, machine):
+    """Start it on an empty disk and without `peers`, so that it forms a cluster of its own."""
+    world.wipe(machine)
+    machine.is_stale = machine.is_apart = True  # The world's checkers stay with the first cluster.
+    machine.set_peers([machine])
+    await world.start(machine)
+    await world.until(lambda: machine.node.serving()[0], LIMIT_S, "it serves")
+
+
+async def steps_of(*machines):
+    """The steps of the problems that each of these leaders reports, once it has probed its peers."""
+    await asyncio.sleep(4)
+    return [[one.step for one in status.verdict(machine.node.replica, None).problems] for machine in machines]
+
+
+def test_both_clusters_name_the_other_one_and_the_remedy_keeps_the_rows():
+    async def script(world):
+        leading = await formed(world)
+        await write(leading, range(1))
+        stray = next(machine for machine in world.machines if machine is not leading)
+        await start_alone(world, stray)
+        stray.set_peers(world.machines)
+        assert await steps_of(leading, stray) == [["other-cluster", "contact"], ["other-cluster", "voters"]]
+        choice = choose_a_cluster({m.name: OTHER if m is stray else CLUSTER for m in world.machines})
+        assert {status.verdict(m.node.replica, None).remedy for m in (leading, stray)} == {choice}
+
+        await world.stop(stray)
+        process = stray.power_on()  # as for an `init-cluster` that has found corruption
+        assert await process.call(remedy_elsewhere(stray.env(process), stray.config)) == choice
+        stray.exit()
+
+        world.wipe(stray)
+        stray.is_stale = stray.is_apart = False
+        await world.start(stray)
+        await world.until(world.is_formed, LIMIT_S, "it has joined")
+        assert await steps_of(leading) == [[]]
+        assert await stray.process.call(keys_of(stray.node)) == ["00000"]
+
+    simulate(script)
+
+
+@pytest.mark.parametrize("was_member", [False, True])
+def test_a_peer_that_is_not_needed_may_serve_another_cluster(was_member):
+    async def script(world):
+        leading = await formed(world)
+        if was_member:
+            spare = next(machine for machine in world.machines if machine is not leading)
+            await leading.process.call(leading.node.member_remove(spare.name))
+        else:
+            spare = world.new_machine("n4", {"n4": "n4:7878"})
+            leading.set_peers([*world.machines, spare])
+        await start_alone(world, spare)
+        assert await steps_of(leading) == [[]]
+        assert spare.name in leading.node.replica.peers.foreign
+
+    simulate(script)
