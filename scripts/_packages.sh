@@ -12,12 +12,14 @@
 # shellcheck shell=bash disable=SC2034
 
 etcd_raft=/usr/share/gocode/src/go.etcd.io/etcd/raft
+uutils=/usr/lib/cargo/bin/coreutils
 
 test_tools=(aws curl rsync strace)
 engine_tools=(curl debootstrap docker-compose dockerd ip iptables)
 # Only CI installs these, because the packages of sshd, the balancers and dockerd start servers, and Go and Chromium
 # are large. Without them, the tests that need them are skipped.
 ci_tools=("${test_tools[@]}" "$etcd_raft" chromedriver chromium go haproxy jq nginx node rclone ssh sshd systemd-analyze)
+ci_tools+=(busybox "$uutils") # the programs of other ssh hosts; their tests need sshd
 ci_root_tools=("${engine_tools[@]}" mkfs.ext4)
 
 declare -A package_of=( # only where the package has another name than the tool
@@ -33,6 +35,7 @@ declare -A package_of=( # only where the package has another name than the tool
     [ssh]=openssh-client
     [sshd]=openssh-server
     [systemd-analyze]=systemd
+    ["$uutils"]=rust-coreutils
 )
 
 missing_packages() {

@@ -19,6 +19,7 @@ import errno
 import logging
 import os
 import posixpath
+import re
 import secrets
 import shlex
 import subprocess
@@ -29,7 +30,7 @@ from collections.abc import Callable, Sequence
 from typing import IO, TypeVar
 
 from neumann.backends.activity import note_received
-from neumann.backends.base import Backend, Entry
+from neumann.backends.base import Backend, Entry, taken
 from neumann.backends.directory import DirectoryBackend, as_entry
 from neumann.backends.remote import RemoteFile
 from neumann.backends.sftp import SERVERS, Sftp
@@ -55,8 +56,18 @@ _OPTIONS = (
 _SHELL = 'exec env -i PATH="$PATH" LC_ALL=C sh'
 """Without the variables of that account: some change what `ls` prints."""
 
-_SYNC_KINDS = "if sync --help 2>&1 </dev/null | grep -q FILE; then echo file; else uname -s; fi"
-"""Prints "file" if `sync` takes the names of files, or else the system."""
+_FILE_SYNCS = {"file": "sync", "uutils": "sync -d"}
+"""The commands that sync one file. Without -d, uutils ignores the name and syncs every disk of the host."""
+_SYNC_KINDS = (
+    "case $(sync --help 2>&1 </dev/null) in "
+    "(*FILE*GNU*) echo file;; "
+    "(*FILE*--data*) echo uutils;; "  # neither its help nor an early version's --version names it
+    "(*FILE*) echo file;; "
+    "(*) uname -s;; esac"
+)
+"""Prints a key of _FILE_SYNCS if `sync` takes the names of files, or else the system."""
+_UNKNOWN_FILE = re.compile(r"^ *\S+ +.\?{9}[ ?]*(?P<name>.*)", re.MULTILINE)
+"""The line of uutils' `ls -lni` for a file that was just deleted or is unreadable. It still exits with 0."""
 
 _PAUSES_S = (0.5, 2.0)
 _LISTINGS = 8
@@ -77,7 +88,11 @@ _ERRORS = {
         *(errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.ENOTEMPTY, errno.ENOTSUP, errno.ENOSYS),
     )
     for text in (os.strerror(number), os.strerror(number).lower())
-} | {"cannot overwrite existing file": errno.EEXIST, "No such file": errno.ENOENT}
+} | {
+    "cannot overwrite existing file": errno.EEXIST,
+    "Already exists": errno.EEXIST,
+    "No such file": errno.ENOENT,
+}
 
 _log = logging.getLogger("neumann.ssh")
 T = TypeVar("T")
@@ -264,13 +279,15 @@ class SshFiles:
             except FileNotFoundError:  # of the directory, or of a file that was deleted meanwhile
                 if not self.exists(path):
                     return {}
+                problem, remedy = "files were deleted meanwhile", "try again when less is written there"
                 continue
-            lines = output.decode(errors="surrogateescape").splitlines()
-            return dict(_parse(line, path) for line in lines if not line.startswith("total "))
-        raise Unavailable(
-            f"{path} could not be listed: files were deleted during each of {_LISTINGS} attempts",
-            remedy="try again when less is written there",
-        )
+            text = output.decode(errors="surrogateescape")
+            if unknown := _UNKNOWN_FILE.search(text):  # skipping the line could hide a file that exists
+                problem = f"{unknown['name']!r} is unreadable, or was deleted meanwhile"
+                remedy = "run `stat` on that file on its host, and try again"
+                continue
+            return dict(_parse(line, path) for line in text.splitlines() if not line.startswith("total "))
+        raise Unavailable(f"{path} could not be listed in {_LISTINGS} attempts: {problem}", remedy=remedy)
 
     def list(self, path: str) -> list[str]:
         return sorted(self.listing(path))
@@ -347,12 +364,13 @@ class SshFiles:
         """fsync of a file or directory on that host."""
         if not self._sync_kind:
             self._sync_kind = self._query(_SYNC_KINDS, path).decode().strip()
-            if self._sync_kind not in ("file", "Linux"):
+            if self._sync_kind not in (*_FILE_SYNCS, "Linux"):
                 _log.warning(
                     "%s can't say when a file is on its disk: a power loss there may lose the newest files",
                     self._host,
                 )
-        self._change(f"sync -- {self._quoted(path)}" if self._sync_kind == "file" else "sync", path)
+        command = _FILE_SYNCS.get(self._sync_kind)
+        self._change(f"{command} -- {self._quoted(path)}" if command else "sync", path)
 
     def sync_dir(self, path: str) -> None:
         self.sync(path)
@@ -361,7 +379,16 @@ class SshFiles:
         self._change(f"mv -f -- {self._quoted(source)} {self._quoted(target)}", target)
 
     def link(self, source: str, target: str) -> None:
-        self._change(f"ln -- {self._quoted(source)} {self._quoted(target)}", target)
+        script = f"ln -- {self._quoted(source)} {self._quoted(target)}"
+        _, message, status = self._using(self._shells, lambda shell: shell.run(script), ())
+        if not message and not status:
+            return
+        error = _os_error(message, status, target)
+        # Each `ln` has its own words for a name that is taken.
+        is_unknown_refusal = bool(message) and 0 < status < _NOT_RUN and error.errno == errno.EIO
+        if is_unknown_refusal and self.exists(target):
+            raise taken(target) from error
+        raise error
 
     def unlink(self, path: str) -> None:
         self._change(f"rm -- {self._quoted(path)}", path)

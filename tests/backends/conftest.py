@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
+import subprocess
 import uuid
+from pathlib import Path
 
 import pytest
 
@@ -11,15 +14,37 @@ from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from tests.backends.quirks import store
-from tests.support import remotes
+from tests.support import programs, remotes
 from tests.support.environment import environment
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
 
 __all__ = ["store"]
 
-KINDS = ["directory", "ssh", "s3", "minio", "memory", "memory with links"]
+SSH_HOSTS = {"ssh": "host", "ssh with uutils": "uutils_host", "ssh with BusyBox": "busybox_host"}
+KINDS = ["directory", *SSH_HOSTS, "s3", "minio", "memory", "memory with links"]
 ENCRYPTED = ["directory, encrypted", "minio, encrypted", "memory, encrypted"]
-SERVERS = {"ssh": "host", "s3": "bucket", "minio": "minio"}
+SERVERS = {**SSH_HOSTS, "s3": "bucket", "minio": "minio"}
+UUTILS = Path("/usr/lib/cargo/bin/coreutils")
+"""The programs of Debian's package rust-coreutils."""
+
+
+@pytest.fixture(scope="session")
+def uutils_host(integration, tmp_path_factory):
+    programs.require(str(UUTILS / "sync"))
+    with remotes.ssh_host(tmp_path_factory.mktemp("sshd"), UUTILS) as host:
+        assert host.run(f'[ "$(command -v ls)" = "{UUTILS}/ls" ]')
+        yield host
+
+
+@pytest.fixture(scope="session")
+def busybox_host(integration, tmp_path_factory):
+    """Its shell is that of BusyBox too."""
+    programs.require("busybox")
+    with programs.directory() as links:
+        subprocess.run([shutil.which("busybox"), "--install", "-s", links], check=True)
+        with remotes.ssh_host(tmp_path_factory.mktemp("sshd"), links) as host:
+            assert host.run(f'[ "$(command -v ls)" = "{links}/ls" ]')
+            yield host
 
 
 @pytest.fixture(scope="session")
@@ -59,7 +84,7 @@ def backend(connected, key_file, tmp_path):
     kind, _, encrypted = name.partition(", ")
     location = str(tmp_path / "repo")
     (tmp_path / "repo").mkdir()
-    if kind == "ssh":
+    if kind in SSH_HOSTS:
         location = f"{remotes.ALIAS}:{location}"
     elif kind in ("s3", "minio"):
         location = f"s3://{remotes.BUCKET}/{uuid.uuid4()}"

@@ -50,9 +50,10 @@ class SshHost:
 
 
 @contextlib.contextmanager
-def ssh_host(root: Path) -> Iterator[SshHost]:
-    """An sshd with its own keys; its files are in `root`."""
+def ssh_host(root: Path, program_dir: Path | None = None) -> Iterator[SshHost]:
+    """An sshd with its own keys; its files are in `root`. Logins prefer the programs in `program_dir`."""
     programs.require("ssh", "sshd", "ssh-keygen")
+    search_path = f' "PATH={program_dir}:{os.defpath}"' if program_dir else ""
     (port,) = free_ports(1)
     for name in ("host", "user"):
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(root / name)], check=True)
@@ -66,7 +67,7 @@ def ssh_host(root: Path) -> Iterator[SshHost]:
         "PasswordAuthentication no\nMaxStartups 100\nSubsystem sftp internal-sftp\n"
         # Tests open hundreds of connections. The user's ~/.bashrc and the default key exchange would cost
         # most of their CPU time.
-        f"SetEnv HOME={root}\nKexAlgorithms curve25519-sha256\n"
+        f"SetEnv HOME={root}{search_path}\nKexAlgorithms curve25519-sha256\n"
     )
     (root / "ssh_config").write_text(
         f"Host {ALIAS}\n  HostName 127.0.0.1\n  Port {port}\n  User {getpass.getuser()}\n"

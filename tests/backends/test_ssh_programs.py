@@ -1,0 +1,115 @@
+"""The programs of an ssh host differ from GNU's. Here the host is a local shell, without a network."""
+
+import contextlib
+import errno
+import re
+import shlex
+
+import pytest
+
+from neumann.backends import ssh
+from neumann.errors import Unavailable
+from tests.backends.conftest import UUTILS
+from tests.support import programs
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def install(program_dir):
+    """`install(name, script)` replaces a program of the host."""
+
+    def write(name, script):
+        (program_dir / name).write_text(f"#!/bin/bash\n{script}\n")
+        (program_dir / name).chmod(0o755)
+
+    return write
+
+
+@pytest.fixture
+def login(program_dir):
+    """A script that stands in for `ssh`."""
+    return f'PATH={shlex.quote(str(program_dir))}:$PATH exec /bin/sh -c "${{@: -1}}"'
+
+
+@pytest.fixture
+def backend(install, login, program_dir, tmp_path, monkeypatch):
+    """A repository with the files `a` and `b`."""
+    install("ssh", login)
+    monkeypatch.setenv("NEUMANN_SSH", shlex.quote(f"{program_dir}/ssh"))
+    (tmp_path / "repo").mkdir()
+    for name in "ab":
+        (tmp_path / "repo" / name).write_text(name)
+    with contextlib.closing(ssh.SshBackend(f"host:{tmp_path}/repo")) as opened:
+        yield opened
+
+
+def test_an_unknown_refusal_of_ln_is_a_taken_name_only_if_the_target_exists(backend, install):
+    install("ln", "echo 'ln: refused' >&2; exit 1")
+    for key, number in (("a", errno.EEXIST), ("free", errno.EIO)):
+        with pytest.raises(OSError) as created:
+            backend.create(key, b"new")
+        with pytest.raises(OSError) as linked:
+            backend.link("b", key)
+        assert created.value.errno == linked.value.errno == number
+    assert [*backend.list()] == ["a", "b"] and backend.read("a").data == b"a"
+
+
+def uutils_ls_failing_at(path, error):
+    """A command that runs the `ls` of uutils, whose `stat` of this file fails."""
+    programs.require("strace", str(UUTILS / "ls"))
+    return f'strace -o /dev/null -P {path} -P {path.name} -e inject=%%stat:error={error} {UUTILS}/ls "$@"'
+
+
+def test_a_listing_is_repeated_if_uutils_meets_a_deleted_file(backend, install, tmp_path):
+    path = tmp_path / "repo/b"
+    install("ls", f"{uutils_ls_failing_at(path, 'ENOENT')} && rm -f {path}")
+    assert [*backend.list()] == ["a"]
+
+
+def test_a_listing_never_omits_a_file_that_uutils_cannot_read(backend, install, tmp_path):
+    install("ls", uutils_ls_failing_at(tmp_path / "repo/b", "EIO"))
+    with pytest.raises(Unavailable, match="'b'"):
+        backend.list()
+
+
+def test_question_marks_in_a_name_do_not_fail_a_listing(backend, tmp_path):
+    """BusyBox prints them for every byte that is not ASCII."""
+    (tmp_path / "repo/? -????????? ?").touch()
+    assert len(backend.list()) == 3
+
+
+@pytest.mark.parametrize(
+    ("command", "call"),
+    [(["/bin/sync"], "fsync"), (["busybox", "sync"], "fsync"), ([f"{UUTILS}/sync"], "fdatasync")],
+    ids=["GNU", "BusyBox", "uutils"],
+)
+def test_only_the_file_and_its_directory_are_synced(backend, install, tmp_path, command, call):
+    programs.require("strace", command[0])
+    install("sync", f'strace -y -A -o {tmp_path}/calls -e trace=/sync {shlex.join(command)} "$@"')
+    assert backend.sync("a")
+    calls = re.findall(r"^(\w+)\(\d*(.*)\) += 0", (tmp_path / "calls").read_text(), re.MULTILINE)
+    assert calls == [(call, f"<{tmp_path}/repo/a>"), (call, f"<{tmp_path}/repo>")]
+
+
+@pytest.mark.parametrize("usage", ["sync [FILE...]", "sync"])
+def test_a_plain_sync_gets_only_the_arguments_that_it_knows(backend, install, tmp_path, usage):
+    install(
+        "sync", f'if [ "$1" = --help ]; then echo "usage: {usage}"; else echo "$@" >> {tmp_path}/calls; fi'
+    )
+    assert backend.sync("a")
+    expected = [f"-- {tmp_path}/repo/a", f"-- {tmp_path}/repo"] if "FILE" in usage else ["", ""]
+    assert (tmp_path / "calls").read_text().splitlines() == expected
+
+
+def test_a_refused_login_does_not_block_the_next_one(backend, install, login, tmp_path):
+    """Backing off would avoid OpenSSH's penalties, but a closing store would lose its last upload."""
+    refusal = "echo 'Permission denied (publickey).' >&2; exit 255"
+    install("ssh", f"if rmdir {tmp_path}/refuse 2>/dev/null; then {refusal}; fi; {login}")
+    (tmp_path / "refuse").mkdir()
+    assert backend.read("a").data == b"a"
+    (tmp_path / "refuse").mkdir()
+    with pytest.raises(Unavailable):
+        backend.append("a", b"more", 1)
+    backend.append("a", b"more", 1)
+    assert backend.read("a").data == b"amore"
