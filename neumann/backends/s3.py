@@ -93,6 +93,10 @@ class _ForeignReply(Unavailable):
     """A success that may not come from the store."""
 
 
+class _ChangedAfterRetry(FileExistsError):
+    """The condition of a repeated put failed, perhaps only because an earlier attempt was stored."""
+
+
 @dataclass
 class _Learned:
     """What the replies have shown about the store."""
@@ -388,7 +392,7 @@ class S3Backend(Backend):
         """A bucket with Object Lock rejects a put without a checksum."""
         try:
             self._object_request("put_object", key, Body=data, ContentMD5=_md5(data), **condition)
-        except _ForeignReply:
+        except (_ForeignReply, _ChangedAfterRetry):  # only the object can tell whether it was stored
             if (stored := self.read(key)) is None or stored.data != data:
                 raise
 
@@ -410,6 +414,10 @@ class S3Backend(Backend):
         for tries_left in reversed(range(_TRIES)):
             try:
                 return self._request(operation, key, Key=self._key(key), **options)
+            except FileExistsError as error:
+                if tries_left < _TRIES - 1:
+                    raise _ChangedAfterRetry(*error.args, error.filename) from error
+                raise
             except (_BareNotFound, ConcurrentWriter) as error:
                 may_be_missing = isinstance(error, _BareNotFound) and operation in _ON_EXISTING
                 if may_be_missing and self._first_key(key, self._key(key)) != self._key(key):
@@ -419,11 +427,16 @@ class S3Backend(Backend):
         raise AssertionError("unreachable")
 
     def _request(self, operation: str, key: str, **options: object) -> dict[str, Any]:
+        attempts = itertools.count()
         retries = Retries() if operation in _OPTIONAL else self._retries
-        return retries.run(self._root, lambda: self._send(operation, key, options))
+        return retries.run(
+            self._root, lambda: self._send(operation, key, options, is_retry=next(attempts) > 0)
+        )
 
-    def _send(self, operation: str, key: str, options: dict[str, object]) -> dict[str, Any]:
-        with self._translated(operation, key, is_conditional="IfMatch" in options):
+    def _send(
+        self, operation: str, key: str, options: dict[str, object], *, is_retry: bool
+    ) -> dict[str, Any]:
+        with self._translated(operation, key, is_conditional="IfMatch" in options, is_retry=is_retry):
             reply: dict[str, Any] = getattr(self._client.get()[1], operation)(Bucket=self._bucket, **options)
         if not _is_from_store(operation, reply):
             if "Body" in reply:
@@ -433,7 +446,9 @@ class S3Backend(Backend):
         return reply
 
     @contextmanager
-    def _translated(self, operation: str, key: str, *, is_conditional: bool) -> Iterator[None]:
+    def _translated(
+        self, operation: str, key: str, *, is_conditional: bool, is_retry: bool
+    ) -> Iterator[None]:
         """Turn botocore's errors into ours. botocore has already retried the transient ones.
 
         An error that may quote a credential is not chained, because a traceback would show it."""
@@ -446,9 +461,12 @@ class S3Backend(Backend):
                 yield
         except errors.ClientError as error:
             code = str(error.response.get("Error", {}).get("Code"))
+            metadata = error.response.get("ResponseMetadata", {})
             if code == "NoSuchKey" and (operation in _ON_EXISTING or is_conditional):
                 raise missing(path) from error
             if code in _CHANGED and operation == "put_object":
+                if is_retry or metadata.get("RetryAttempts"):
+                    raise _ChangedAfterRetry(*taken(path).args, path) from error
                 raise taken(path) from error
             if code in _CONFLICT:  # the other write may fail too, so the name need not be taken
                 raise concurrent_writer(path) from error
@@ -458,7 +476,7 @@ class S3Backend(Backend):
                 if "ArchiveStatus" in self._object_request("head_object", key):
                     self._learned.tiered.add(path)
                 raise self.cold_error([key]) from error
-            status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+            status = metadata.get("HTTPStatusCode")
             if status == 507 or code in _FULL:
                 # A running 0.4.0 or 0.5.0 loads this file, and has no `errors.repository_full`.
                 text = f"{path}: the object store is full: {secrets.redact(error)}"

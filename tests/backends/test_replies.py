@@ -18,7 +18,8 @@ import pytest
 
 from neumann import Repository
 from neumann.backends import s3, ssh
-from neumann.backends.base import Stored
+from neumann.backends.base import ConcurrentWriter, Stored
+from neumann.backends.outages import Retries
 from neumann.backends.sftp import Sftp
 from neumann.env.files import read_file
 from neumann.errors import AccessDenied, Unavailable
@@ -143,6 +144,63 @@ def test_s3_classifies_a_reply_to_each_request_of_each_operation(store, reply):
 def test_s3_repeats_a_request_after_a_bare_404_or_a_409(store, name, reply):
     store.reset(lambda number, request: number == 0 and REPLIES[reply])
     assert check(OPERATIONS[name], store.backend, lambda: store.objects, ())
+
+
+FAILED, CHANGED = error(500, "InternalError"), error(412, "PreconditionFailed")
+RETRIED_AFTER = {"one failure": [FAILED], "a conflict": [FAILED, REPLIES["409"]], "an outage": [FAILED] * 4}
+"""Each is repeated by another layer: by botocore, by the backend, and by its `Retries`."""
+CONDITIONAL_PUTS = {"create": FileExistsError, "append": ConcurrentWriter, "replace": FileExistsError}
+
+
+@pytest.fixture(scope="module")
+def retrying(served):
+    """A backend that outlasts an outage. Other tests use up botocore's retry quota in `store.backend`."""
+    retries = Retries()
+    retries.limit_s = 60.0
+    served.reset()
+    with contextlib.closing(s3.S3Backend(served.backend.location, retries=retries)) as backend:
+        backend.probe()
+        yield backend
+
+
+def store_but_fail(store, data, failures):
+    """The first put leaves `data` in its object. The puts get these replies, and then a failed condition."""
+    replies = iter(failures)
+
+    def fault(number, request):
+        if request.command != "PUT":
+            return None
+        assert request.headers["If-None-Match"] or request.headers["If-Match"]
+        store.objects[request.key] = data
+        return next(replies, CHANGED)
+
+    store.reset(fault)
+
+
+@pytest.mark.parametrize("cause", RETRIED_AFTER)
+@pytest.mark.parametrize("name", CONDITIONAL_PUTS)
+def test_s3_recognizes_its_own_bytes_after_a_retried_put(store, retrying, name, cause):
+    store_but_fail(store, NEW, RETRIED_AFTER[cause])
+    assert check(OPERATIONS[name], retrying, lambda: store.objects, ())
+
+
+@pytest.mark.parametrize(
+    ("theirs", "failures"),
+    [(NEW.upper(), [FAILED]), (NEW[:-1], [FAILED]), (NEW + b"er", [FAILED]), (NEW, [])],
+    ids=["other bytes", "shorter", "longer", "the same bytes without a retry"],
+)
+@pytest.mark.parametrize("name", CONDITIONAL_PUTS)
+def test_s3_does_not_take_the_object_of_another_writer_for_its_own(store, retrying, name, theirs, failures):
+    store_but_fail(store, theirs, failures)
+    with pytest.raises(CONDITIONAL_PUTS[name]):
+        OPERATIONS[name][0](retrying)
+
+
+def test_s3_does_not_take_a_retried_test_of_its_conditions_for_a_success(store, retrying, caplog):
+    """That test puts the bytes that the object already has."""
+    store_but_fail(store, OLD, [FAILED])
+    retrying.check_conditions("wal/a")
+    assert len(store.requests) == 4 and not caplog.records
 
 
 @pytest.mark.parametrize(
