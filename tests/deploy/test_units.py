@@ -95,7 +95,13 @@ def test_what_the_node_writes_to_is_writable_for_it() -> None:
     assert keys["WorkingDirectory"] == [NodeConfig().data_dir]
     [config] = [block.text for block in blocks(BACKUP_GUIDE) if block.language == "toml"]
     location = tomllib.loads(config)["backup"]["protect"]
-    assert any(location.startswith(path.lstrip("-")) for path in keys["ReadWritePaths"])
+    assert keys["ProtectSystem"] == ["full"], "`strict` also covers mounts, and the targets of links"
+    assert not location.startswith(("/usr/", "/etc/", "/boot/", "/home/"))
+
+
+def test_the_start_of_a_node_depends_on_no_mount() -> None:
+    """systemd resolves the paths in these settings before the start, and fails if one is on a dead mount."""
+    assert not [key for key in keys_of("neumann.service") if key.endswith(("Paths", "MountsFor"))]
 
 
 @pytest.mark.parametrize("unit", [unit for unit in UNITS if unit.endswith(".service")])
