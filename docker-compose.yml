@@ -22,6 +22,14 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 30s
 
+# podman-compose accepts `nocopy` only in this long form.
+x-archive: &archive
+  type: volume
+  source: archive
+  target: /archive
+  volume:
+    nocopy: true
+
 # n1 builds the image, and its start fills the new volume `archive` from the image. The others begin after it.
 services:
   n1:
@@ -39,7 +47,7 @@ services:
       <<: *settings
       NEUMANN_NODE__ID: n2
     ports: ["127.0.0.1:9092:9090", "127.0.0.1:7872:7878"]
-    volumes: ["n2:/var/lib/neumann", "archive:/archive:nocopy"]
+    volumes: ["n2:/var/lib/neumann", *archive]
   n3:
     <<: *node
     depends_on: [n1]
@@ -47,7 +55,7 @@ services:
       <<: *settings
       NEUMANN_NODE__ID: n3
     ports: ["127.0.0.1:9093:9090", "127.0.0.1:7873:7878"]
-    volumes: ["n3:/var/lib/neumann", "archive:/archive:nocopy"]
+    volumes: ["n3:/var/lib/neumann", *archive]
 
 volumes:
   n1:

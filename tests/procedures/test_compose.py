@@ -33,3 +33,11 @@ def test_the_image_is_built_and_never_pulled() -> None:
     services = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]
     assert {service.get("pull_policy") for service in services.values()} == {"never"}
     assert services["n1"]["build"] == "."
+
+
+def test_volume_options_are_in_the_long_form() -> None:
+    """podman-compose rejects `nocopy` in the short form."""
+    services = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]
+    volumes = [volume for service in services.values() for volume in service["volumes"]]
+    assert all(volume.count(":") == 1 for volume in volumes if isinstance(volume, str))
+    assert [volume["volume"] for volume in volumes if isinstance(volume, dict)] == [{"nocopy": True}] * 2
