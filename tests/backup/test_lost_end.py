@@ -13,6 +13,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.parts import list_with_parts
 from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.targets import LATEST
+from neumann.backup.drill import run_drill
 from neumann.backup.expire import expire
 from neumann.backup.files.check_records import DRILL, Check, write_check
 from neumann.backup.files.extent import note_log
@@ -139,6 +140,17 @@ def test_a_fallback_must_reach_the_corrupt_backup(months, dry_run):
     data[20] ^= 1
     table.write_bytes(data)
     assert refused_after(months, dry_run=dry_run) < newest.published.index
+
+
+def test_a_drill_advises_no_restore_into_its_scratch_directory(months):
+    repository = months.repository()
+    remember_log(repository)
+    log = verify(repository, LOG).log
+    zero_seal(segments(months)[-1])
+    with pytest.raises(ArchiveGap) as refused:
+        run_drill(file_env(repository.files), repository, log, T0)
+    assert refused.value.detail["reason"] == "lost_end"
+    assert "--data-dir" not in refused.value.remedy
 
 
 def test_corrupt_records_refuse_nothing(months):
