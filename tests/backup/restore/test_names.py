@@ -1,0 +1,30 @@
+"""A name may belong to a restore point, to a backup, or to both."""
+
+import pytest
+
+from neumann import Repository
+from neumann.backup.files.repository import BACKUP
+from tests.support.months import Months
+
+
+@pytest.mark.parametrize("is_restore", [True, False], ids=["restore", "open_at"])
+@pytest.mark.parametrize(
+    ("point_name", "backup_name"), [("upgrade", "upgrade"), ("upgrade", "other"), ("other", "upgrade")]
+)
+def test_a_warning_names_the_backup_that_a_restore_point_hides(
+    tmp_path, caplog, is_restore, point_name, backup_name
+):
+    months = Months(tmp_path)
+    point = months.cluster.seal(point_name)
+    months.pass_days(1)
+    [backup] = months.repository().backups()
+    months.repository().write_record(BACKUP, backup.id, {"name": backup_name})
+    repository = Repository(months.path)
+    if is_restore:
+        index = repository.restore(tmp_path / "restored", until_name="upgrade", dry_run=True).index
+    else:
+        with repository.open_at(until_name="upgrade") as past:
+            index = past.index
+    assert index == (point.last if point_name == "upgrade" else backup.published.index)
+    assert len(caplog.messages) == (point_name == backup_name)
+    assert all(backup.id in message for message in caplog.messages)
