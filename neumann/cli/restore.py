@@ -95,6 +95,10 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
 
     Stop the server first. The old state of the data directory goes to aside/.
 
+    `latest` has two meanings. `--until latest` restores the end of the archived log. As a BACKUP, `latest` is
+    the complete backup with the highest index, without the log after it. The restore then warns of later
+    writes, of a lost later backup and of conflicting timelines, and if backup-verify means another backup.
+
     Exits 0 if the target is reached, 3 if it is outside the archive, 4 for a gap, 5 for corruption, 6 for
     another cluster or timeline, 7 if the directory or the cluster is in use or `peers` is out of date, 8 if a
     location is unreachable, full or was modified concurrently, 9 if the state forbids it, and 10 if a

@@ -24,6 +24,7 @@ clock_errors.py   unreliable timestamps
 entries.py        describes the entries around a target
 sibling_snapshots.py  uses the snapshots/ beside a --wal-dir
 notes.py          what a plan tells the operator
+latest_warnings.py  what a restore of the backup `latest` leaves out
 destination.py    the directory and node of a restore, and what it will do to them
 
 Execution:

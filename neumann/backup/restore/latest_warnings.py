@@ -1,0 +1,128 @@
+"""Warns if `restore latest` may not restore what the operator expects.
+
+The backup `latest` is the complete one with the highest index, so it leads forward again after a restore of
+an older one. But it may hold writes that a restore has undone, and it is easily typed for `--until latest`.
+The restore needs nothing of what this module reads, so a failure to read is one more warning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from neumann.backup.archive import backups_only, timelines
+from neumann.backup.archive.catalog import Catalog, describe_lost_log
+from neumann.backup.archive.running import Running
+from neumann.backup.archive.writes import Span, Writes, last_index, writes_in
+from neumann.backup.files.header_cache import open_log, with_histories
+from neumann.backup.files.latest_backup import latest_backup
+from neumann.backup.files.lost_timelines import lost_timelines
+from neumann.backup.files.repository import BACKUP, Backup, RepositoryFiles, complete_on
+from neumann.backup.restore.evidence import require_end
+from neumann.backup.restore.path import snapshots_in
+from neumann.errors import NeumannError
+from neumann.format import names
+from neumann.format.history import History
+from neumann.remedy import admin_command, repository_options
+
+
+def latest_warnings(repository: RepositoryFiles, backup: Backup, running: Running) -> list[str]:
+    """The warnings for a restore that has chosen this backup as `latest`."""
+    warnings: list[str] = []
+    try:
+        warnings.extend(_on_lost_backups(repository, backup))
+    except (NeumannError, OSError) as error:
+        warnings.append(f"cannot tell whether a backup after {backup.id} is lost: {_cause(error)}")
+    try:
+        warnings.extend(_on_timelines(repository, backup, running))
+    except (NeumannError, OSError) as error:
+        warnings.append(_unknown_writes(backup, _cause(error)))
+    return warnings
+
+
+def _on_lost_backups(repository: RepositoryFiles, backup: Backup) -> Iterator[str]:
+    """A record is written last and deleted first, so one without a complete backup shows a loss."""
+    later = [
+        name
+        for name in repository.record_names(BACKUP)
+        if (point := names.parse_snapshot(name)) and point[0] > backup.published.index
+    ]
+    complete = {one.id for one in repository.published(later) if one.complete}
+    for name in later:
+        if name not in complete:
+            yield (
+                f"the later backup {name} is missing or incomplete, so `latest` means {backup.id}; "
+                "if this repository is a copy, finish copying it first"
+            )
+
+
+def _on_timelines(repository: RepositoryFiles, backup: Backup, running: Running) -> Iterator[str]:
+    """Sees the repository as a check does. The catalog of a plan may lack the timelines of some backups."""
+    backups = repository.backups(with_records=False)
+    catalog = with_histories(open_log(repository), backups)
+    sides = timelines.latest_sides(catalog, running.checked_timeline(catalog))
+    checked = latest_backup(repository, backups, running, _raise, catalog, is_check=True).backup
+    if len(sides) > 1:
+        named = " and ".join(str(side.timeline) for side in sides)
+        listing = admin_command("backup-list", *repository_options(repository.location, repository.key_file))
+        yield (
+            f"the timelines {named} conflict, so backup {backup.id} may lack writes that you need; "
+            f"to see the sides, run {listing}"
+        )
+    if checked.id != backup.id:
+        yield (
+            f"backup {backup.id} has the highest index, but may come from an abandoned timeline or a "
+            f"rehearsal; `backup-verify latest` checks {checked.id}: to restore that backup, give its id"
+        )
+    elif not sides:
+        yield _unknown_writes(backup, "every timeline in the repository is fenced or retired")
+    elif len(sides) == 1 and not backups_only.is_on(catalog.names):
+        yield from _on_later_log(repository, catalog, backup, sides[0])
+
+
+def _on_later_log(
+    repository: RepositoryFiles, catalog: Catalog, backup: Backup, live: History
+) -> Iterator[str]:
+    """Raises ArchiveGap if a record shows that the end of the log is lost."""
+    index = backup.published.index
+    writes = {writes_in(catalog, span) for span in _spans_after(catalog, live, index)}
+    if not complete_on(live, [backup]):
+        yield (
+            f"backup {backup.id} is not in the history of the current timeline, {live.timeline}; "
+            "to restore that timeline, use --until latest"
+        )
+    elif Writes.SOME in writes:
+        yield f"the log has writes after backup {backup.id}; to restore them too, use --until latest"
+    elif Writes.UNKNOWN in writes:
+        yield _unknown_writes(backup, "a part of the later log is missing or unreadable")
+    elif catalog.is_empty and backup.manifest is not None and backup.manifest.archiving.on:
+        yield _unknown_writes(backup, describe_lost_log(catalog.directory, backup.id))
+    else:
+        for lost in lost_timelines(repository, catalog, index):
+            if lost.supersedes(catalog, live):
+                yield _unknown_writes(backup, str(lost))
+        snapshots, _ = snapshots_in(repository.files, repository.snapshots, [backup.id])
+        require_end(repository, catalog, snapshots, live, lost=())
+
+
+def _spans_after(catalog: Catalog, live: History, index: int) -> Iterator[Span]:
+    """The log of this lineage after an index. Only a span with an end shows a gap, and only one without an
+    end shows an unusable last file, so the newest timeline has both."""
+    *ancestors, newest = timelines.stretches(live)
+    for stretch in ancestors:
+        yield Span(stretch.timeline, max(index, stretch.base.index), stretch.fork_index)
+    after_index = max(index, newest.base.index)
+    yield Span(newest.timeline, after_index, last_index(catalog, newest.timeline))
+    yield Span(newest.timeline, after_index)
+
+
+def _unknown_writes(backup: Backup, cause: str) -> str:
+    return f"cannot tell whether there are writes after backup {backup.id}: {cause}"
+
+
+def _cause(error: NeumannError | OSError) -> str:
+    """The remedy of an error is left out, because it is for a command that has failed."""
+    return error.message if isinstance(error, NeumannError) else str(error)
+
+
+def _raise(error: Exception) -> None:
+    raise error
