@@ -37,6 +37,7 @@ from typing import NamedTuple
 from neumann.backends.router import key_file_of
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.conflict import Conflict
+from neumann.backup.archive.idle_log import walk_back
 from neumann.backup.archive.search import Query, search
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.archive.writes import FOREVER_NS, Span, Writes, last_time_ns, writes_in
@@ -150,7 +151,7 @@ def _records_in(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
 
 def ended_ns(catalog: Catalog, timeline: Timeline) -> int | None:
     """When another timeline fenced this one, None if none has. Clients write nothing after that."""
-    for segment in catalog.newest_first(timeline):
+    for segment in walk_back(catalog, timeline):
         scan = catalog.scan(segment, bodies=False)
         if scan.ended_ns is not None or scan.entries:
             return scan.ended_ns
