@@ -132,6 +132,11 @@ class Backends:
         entries = self._listed[backend.path(key)] = kept | backend.list(key, after=after)
         return dict(entries)
 
+    def listed_entry(self, path: str) -> Entry:
+        """What the last listing of its directory showed of this file. Without one, this makes a request."""
+        backend, key = self._route(path)
+        return self._entry(backend, key) or backend.stat(key)
+
     def is_listed(self, path: str) -> bool:
         """Whether the last listing of its directory showed this file. If not, it may still exist."""
         return self._entry(*self._route(path)) is not None

@@ -40,6 +40,7 @@ replay.py         replays the log into table files
 log_frames.py     reads the frames for a replay
 content.py        counts the rows of a state
 merging.py        finishes a backup's compaction during an automatic restore
+segment_ends.py   records the segments that an automatic restore has verified, for the node's probe
 adopt.py          makes a directory a member, on a new timeline
 swap.py           replaces the old state, which goes to aside/
 

@@ -6,7 +6,7 @@ No restore needs a record, so one that cannot be read is skipped with a warning.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from functools import partial
 
 from neumann.backup.archive.catalog import Catalog
@@ -41,7 +41,7 @@ def require_end(
         intact = [one for one in snapshots if one.manifest.snapshot_id not in lost]
         return outline_latest(catalog, intact + empty_snapshots(catalog, intact, 1), latest)
 
-    recorded = partial(recorded_evidence, repository)
+    recorded = partial(recorded_evidence, repository, partial(ProbeCache.read, repository))
     evidence = evidence_beyond(catalog, outline(catalog, snapshots), repository.snapshots, recorded)
     if evidence is None:
         return
@@ -54,14 +54,18 @@ def require_end(
 
 
 def recorded_evidence(
-    repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath, foreign: Container[str]
+    repository: RepositoryFiles,
+    probed: Callable[[Timeline], ProbeCache],
+    catalog: Catalog,
+    path: RecoveryPath,
+    foreign: Container[str],
 ) -> Iterator[Evidence]:
-    """See `RecordedEvidence`."""
+    """See `RecordedEvidence`. `probed` reads the leader's record of a timeline."""
     timeline = path.cut.history.timeline
     for source in (
         _from_headers(repository, catalog, path),
         _from_extent(repository, catalog, timeline),
-        _from_probe(repository, timeline),
+        _from_probe(probed, timeline),
         _from_backups(repository, path, foreign),
         _from_checks(repository, catalog, path, foreign),
     ):
@@ -106,8 +110,8 @@ def _from_extent(repository: RepositoryFiles, catalog: Catalog, timeline: Timeli
     yield Evidence(key[1], "the record of the log's extent", is_segment=True)
 
 
-def _from_probe(repository: RepositoryFiles, timeline: Timeline) -> Iterator[Evidence]:
-    for name, end in ProbeCache.read(repository, timeline).ends.items():
+def _from_probe(probed: Callable[[Timeline], ProbeCache], timeline: Timeline) -> Iterator[Evidence]:
+    for name, end in probed(timeline).ends.items():
         key = names.parse_segment(name) or names.parse_part(name)
         if end.point is not None and key is not None and key[0] == timeline:
             yield Evidence(end.point.index, f"the leader's record of {name}", end.time_ns)

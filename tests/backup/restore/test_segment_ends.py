@@ -1,0 +1,79 @@
+"""An automatic restore from a copy leaves the record of segments that the copy's source had."""
+
+import errno
+import os
+from unittest.mock import Mock
+
+import pytest
+
+from neumann import Repository
+from neumann.backends.directory import DirectoryBackend
+from neumann.backends.keys import create_key_file
+from neumann.backup.archive.log_keys import NO_END
+from neumann.backup.archive.writer import ensure_history
+from neumann.backup.copy import copy
+from neumann.backup.files.access import opened
+from neumann.backup.files.probe_cache import ProbeCache
+from neumann.backup.restore.automatic_restore import restore_latest
+from neumann.config import BackupConfig, Config, NodeConfig
+from neumann.env.disk import RealDisk
+from neumann.node.protection import probe
+from neumann.storage.store.manifests import load_newest
+from tests.support.aged_repository import add_part, write_aged
+
+SEGMENTS = 18
+
+
+@pytest.fixture
+def source(tmp_path):
+    write_aged(root := tmp_path / "source", SEGMENTS + 1, SEGMENTS)
+    add_part(root)
+    return root
+
+
+def start(directory, location, key_file=""):
+    """Restore as `restore_if_missing` does, and return the new history."""
+    backup = BackupConfig(protect=str(location), encryption_key_file=key_file)
+    with opened(str(location), key_file) as (env, _):
+        restore_latest(env, Config(node=NodeConfig(id="n1", data_dir=str(directory)), backup=backup))
+    return load_newest(RealDisk(), f"{directory}/store").history
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_the_node_confirms_the_log_of_a_copy(source, location, tmp_path, monkeypatch, is_encrypted):
+    key_file = ""
+    if is_encrypted:
+        create_key_file(key_file := str(tmp_path / "key"))
+    with opened(str(source)) as (_, original), opened(location, key_file) as (_, target):
+        copy(original, target, lambda: 0)
+    history = start(tmp_path / "data", location, key_file)
+    parent = history.prefix(1)
+    with opened(location, key_file) as (_, repository):
+        ensure_history(repository.backend, history, is_new=True)
+        recorded = ProbeCache.read(repository, parent.timeline).ends
+        assert recorded == probe.probe(repository, parent, NO_END, probe.Findings(), {}).cache.ends
+        monkeypatch.setattr(probe, "_NEW_SEGMENTS_MAX", SEGMENTS - 1)
+        assert probe.probe(repository, history, history.base.index, None, {}).uses_parent
+        repository.remove(f"wal/{min(recorded)}")
+        assert not probe.probe(repository, history, history.base.index, None, {}).uses_parent
+
+
+def test_an_ordinary_start_reads_the_record_once_and_does_not_write_it(source, tmp_path, monkeypatch):
+    start(tmp_path / "first", source)
+    monkeypatch.setattr(ProbeCache, "read", read := Mock(wraps=ProbeCache.read))
+    monkeypatch.setattr(ProbeCache, "write", write := Mock())
+    start(tmp_path / "second", source)
+    assert (read.call_count, write.call_count) == (1, 0)
+
+
+def test_an_operators_restore_records_nothing(source, tmp_path):
+    before = sorted(source.rglob("*"))
+    Repository(source).restore(tmp_path / "data", until="latest")
+    assert sorted(source.rglob("*")) == before
+
+
+def test_a_read_only_repository_restores(source, tmp_path, monkeypatch):
+    refusal = OSError(errno.EROFS, os.strerror(errno.EROFS))
+    monkeypatch.setattr(DirectoryBackend, "write", Mock(side_effect=refusal))
+    assert start(tmp_path / "data", source).timeline.counter == 2
+    assert not list(source.glob("records/log/seals-*"))
