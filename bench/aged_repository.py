@@ -10,14 +10,17 @@ from pathlib import Path
 
 from bench.harness.baseline import install, run_module
 from bench.harness.measured import Measured, Round, growth, progress, tell
+from bench.harness.short_run import KEEP_DAYS
 from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.files.access import opened
+from neumann.backup.retention.policy import Keep
+from neumann.config import BackupConfig
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.times import time_text
 from neumann.node.protection.probe import probe
-from tests.support.aged_repository import LAST_POINT, TABLE, add_part, time_of, write_aged
+from tests.support.aged_repository import LAST_POINT, TABLE, add_part, add_records, time_of, write_aged
 from tests.support.bucket import LOCATION, Bucket, serving
 from tests.support.cluster import BIN
 from tests.support.environment import environment
@@ -35,9 +38,10 @@ def measure(stage: Stage) -> Measured:
     progress(f"aged_repository: writing {days * _DAY:,} segments")
     write_aged(root / "old", days * _DAY, _DAY)
     write_aged(root / "new", 2 * _DAY, _DAY)
-    add_part(root / "old")
-    add_part(root / "new")
-    _record_probe(root / "old")
+    for directory in (root / "old", root / "new"):
+        add_part(directory)
+        add_records(directory, Keep.of(BackupConfig(keep_full_days=KEEP_DAYS)))
+        _record_probe(directory)
     restore = ("wal-replay", "--node-id", "n1", "--to", str(root / "restored"))
     recently = time_text(time_of(days * _DAY - 100))
     commands = {

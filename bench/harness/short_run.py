@@ -9,14 +9,14 @@ import time
 import neumann.sync
 from neumann.errors import Unavailable
 
-_KEEP_DAYS = 36_500
+KEEP_DAYS = 36_500
 """The dates of an aged repository are years ago, so the default retention would expire nearly all of it."""
 
 
 def run(directory: str, repository: str) -> dict[str, float]:
     """Time an open, one write and a close. A `close` that runs out of time is a result too."""
     started_s = time.perf_counter()
-    db = neumann.sync.open(directory, protect=repository, restore_if_missing=True, keep_full_days=_KEEP_DAYS)
+    db = neumann.sync.open(directory, protect=repository, restore_if_missing=True, keep_full_days=KEEP_DAYS)
     opened_s = time.perf_counter()
     db.put("runs", "last", 1)
     written_s = time.perf_counter()

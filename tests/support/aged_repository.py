@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Collection
 from pathlib import Path
 
 from neumann.backends.router import Backends
 from neumann.backup.files.check_records import READ, Check, write_check
+from neumann.backup.files.extent import note_log
 from neumann.backup.files.header_cache import remember_log
-from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.files.repository import BACKUP, RepositoryFiles
 from neumann.backup.restore.adopt import empty_base
+from neumann.backup.retention.policy import Keep
 from neumann.env.disk import RealDisk
 from neumann.format import command, frame, history, manifest, names, segment, special
 from neumann.format.manifest import Archiving
 from neumann.format.table import Version
+from neumann.node.protection import expiry_schedule
 from tests.support.tables import write_table
 
 TABLE, LAST_POINT, OLD_KEY, PART_KEY = "t", "last", "old", "part"
@@ -90,6 +94,19 @@ def add_part(root: Path) -> Path:
     (root / names.CLAIM).mkdir(exist_ok=True)
     (root / names.CLAIM / names.CLAIM_USED).write_bytes(b"used")
     return path
+
+
+def add_records(root: Path, keep: Keep) -> None:
+    """Add the records that a running store leaves: of its backups, its log's extent, and a recent expiry with
+    these limits. Without the last, a `close` waits for an expiry that a real store would not run."""
+    repository = RepositoryFiles(Backends(RealDisk()), str(root), b"aged")
+    [path] = (root / names.WAL).glob("*.history")
+    own = history.decode(path.read_bytes(), str(path))
+    owner = {"cluster_id": own.cluster_id.hex(), "timeline": str(own.timeline)}
+    for backup in repository.published():
+        repository.write_record(BACKUP, backup.id, {"name": "", "created_ns": backup.time_ns, **owner})
+    note_log(repository)
+    expiry_schedule.note_done(repository, keep, str(own.timeline), time.time_ns())
 
 
 def write_month(root: Path, segments_a_day: int, rows_a_segment: int) -> int:
