@@ -25,7 +25,8 @@ atexit.register(lambda: wait(db.put("t", "k", "finished")))
 db = wait(neumann.open(sys.argv[1], timeout_s=60, **json.loads(sys.argv[2])))
 """
 TEMPORARY = """
-import sys, tempfile, neumann.sync
+import os, sys, tempfile, neumann
+neumann.at_exit.register(lambda: os.stat(directory.name))  # This step follows the closing of the store.
 directory = tempfile.TemporaryDirectory(dir=sys.argv[1])
 neumann.sync.open(directory.name, timeout_s=60, shared=True).put("t", "k", 1)
 """
@@ -47,7 +48,7 @@ assert neumann.sync.open(sys.argv[1], timeout_s=60, shared=False).get("t", "k").
 """
 LOGGING = """
 import neumann, asyncio, logging, os, sys
-logging.basicConfig(filename=sys.argv[2], filemode="w", format="%(levelname)s")
+logging.basicConfig(filename=sys.argv[2], filemode="w", format="%(levelname)s %(name)s")
 db = asyncio.new_event_loop().run_until_complete(neumann.open(sys.argv[1], timeout_s=60, shared=True))
 os.rename(sys.argv[1], sys.argv[1] + ".moved")
 """
@@ -85,4 +86,4 @@ def test_a_child_of_multiprocessing_closes_its_store(tmp_path):
 
 def test_a_failure_at_exit_reaches_the_log_file(tmp_path):
     run_cleanly(LOGGING, tmp_path / "data", tmp_path / "log")
-    assert "ERROR" in (tmp_path / "log").read_text()
+    assert "ERROR neumann.embedded.exit_errors" in (tmp_path / "log").read_text()
