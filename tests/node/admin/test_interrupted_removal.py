@@ -10,8 +10,8 @@ import pytest
 
 from neumann.backup.restore import adopt
 from neumann.errors import DiskFull, OutcomeUnknown, Unavailable
-from neumann.format.message import Append
 from neumann.node.leader_operations import _wait_for_holders
+from tests.node.admin.own_removal import begin_own_removal
 from tests.sim.formed import LIMIT_S, write
 from tests.sim.keeping import form
 from tests.sim.machine import Machine
@@ -39,18 +39,7 @@ async def crash_the_rest(world: World, removed: Machine, remaining: list[Machine
 
 
 async def withhold_entries(world: World, removed: Machine, remaining: list[Machine]) -> None:
-    """Only heartbeats reach the remaining voters, so the removed node keeps leading."""
-    process, node = removed.running
-    send = node.replica.peers.send
-
-    def send_no_entries(node_id, message):
-        if not isinstance(message, Append) or message.last_index == message.prev_index:
-            send(node_id, message)
-
-    node.replica.peers.send = send_no_entries
-    with pytest.raises(TimeoutError):
-        await process.call(asyncio.wait_for(node.member_remove(removed.name), 1.0))
-    assert node.replica.leads
+    await begin_own_removal(removed)
 
 
 def run(voter_count: int, script: Script, begin_removal: Script = crash_the_rest) -> None:
