@@ -1,4 +1,4 @@
-"""Filters and a small join of `db.query`, with and without indexes, beside sqlite3."""
+"""Filters and a small join of `db.query`, with and without indexes, beside sqlite3; `SELECT *` by key."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import neumann.sync
-from bench.harness import filled, indexed_sql
+from bench.harness import filled, indexed_sql, select_star
 from bench.harness.baseline import install, run_module
 from bench.harness.measured import Measured, Round, rate_ratio, tell
 from bench.harness.orders import order
@@ -37,6 +37,7 @@ _RATIOS = (
     ),
     ("indexed_filter_over_sqlite", "rate of that filter over that of sqlite3 with an index"),
     ("small_join_over_sqlite", "rate of that join over that of sqlite3 with an index"),
+    ("star_over_named", "CPU time of a repeated SELECT * by key over that with named columns"),
 )
 
 
@@ -52,6 +53,7 @@ def measure(stage: Stage) -> Measured:
         del orders
         for number in range(1, stage.rounds + 1):
             one = _with_indexes(stage, rows)
+            one[OURS] |= _select_star(stage)
             for name, (field, condition) in _FILTERS.items():
                 figure, start = f"{name}_rows_per_s", f"SELECT count(*) FROM {filled.TABLE} WHERE"
                 one[OURS][figure], ours = _rate(
@@ -81,6 +83,14 @@ def _with_indexes(stage: Stage, rows: int) -> dict[str, dict[str, float]]:
         add_peer(stage.against, "baseline", rates_of("baseline", release))
     add_peer(THEIRS, "sqlite", indexed_sql.sqlite_rates(stage.root / "indexed.sqlite", rows))
     return sides
+
+
+def _select_star(stage: Stage) -> dict[str, float]:
+    figures = run_module(ROOT, select_star.__name__, stage.root)
+    if stage.against:
+        earlier = run_module(install(stage.root, stage.against).directory, select_star.__name__, stage.root)
+        figures |= {f"{stage.against}_{name}": value for name, value in earlier.items()}
+    return figures
 
 
 def _fill(db: neumann.sync.Store, orders: Sequence[dict[str, Any]]) -> None:

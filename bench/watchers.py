@@ -1,84 +1,62 @@
-"""CPU time of the nodes at a steady 1,000 puts a second with 100 watchers of the table, over that without."""
+"""The time of a put beside 800 idle watchers of other rows in its table, over that beside none."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import threading
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+import statistics
+import time
 
-from bench.harness import load as generator
-from bench.harness.load import Load
-from bench.harness.measured import Measured, Round, growth, tell
-from bench.harness.neumann import Neumann
+import neumann
+from bench.harness.measured import Measured, Round, tell
 from bench.harness.stage import OURS, Stage
-from neumann.client.rpc.link import Link
-from neumann.config import split_address
 
-WATCHERS = 100
-_TABLE = "bench"
-_WAIT_S = 5.0
-_PRIORITY_LOWEST = 19
+_WATCHERS = 800
+_TABLE = "inbox"
+_PUTS = 2000
+_MEANINGS = {
+    "p50_ms_ratio": "the median time of a put beside 800 idle watchers as beside none",
+    "cpu_ms_ratio": "its median CPU time",
+}
 
 
 def measure(stage: Stage) -> Measured:
-    generator.build()
-    load = Load("put", connections=8, outstanding=64, rate=1000)
+    return Measured.of_ratios("watchers", _MEANINGS, asyncio.run(_rounds(stage)), "")
+
+
+async def _rounds(stage: Stage) -> list[Round]:
+    """Two in-process stores take turns with each put, because the disk's latency changes within seconds."""
     rounds: list[Round] = []
-    with Neumann(stage, stage.root / "watchers") as side:
-        side.fill(load)
+    async with (
+        neumann.open(stage.root / "watchers-none") as alone,
+        neumann.open(stage.root / "watchers-idle") as watched,
+        asyncio.TaskGroup() as group,
+    ):
+        watchers = [group.create_task(_watch(watched, f"user{number}/")) for number in range(_WATCHERS)]
+        await asyncio.sleep(stage.warmup_s)
         for number in range(1, stage.rounds + 1):
-            before_s = side.cpu_seconds()
-            alone = side.drive(load, stage, number)
-            between_s = side.cpu_seconds()
-            with _watching(side.address(side.leader())) as seen:
-                watched = side.drive(load, stage, number)
-            cpu_s = side.cpu_seconds() - between_s
-            found = {
-                "alone_p50_ms": alone.p50_ms,
-                "watched_p50_ms": watched.p50_ms,
-                "alone_cpu_s": between_s - before_s,
-                "watched_cpu_s": cpu_s,
-                "changes_a_watcher": sum(seen) / WATCHERS,
-            }
-            rounds.append({OURS: found})
+            pairs = [(await _put(alone), await _put(watched)) for _ in range(_PUTS)]
+            figures = {}
+            for name in ("p50_ms", "cpu_ms"):
+                figures[f"alone_{name}"] = statistics.median(times[name] for times, _ in pairs)
+                figures[f"watched_{name}"] = statistics.median(times[name] for _, times in pairs)
+                figures[f"{name}_ratio"] = figures[f"watched_{name}"] / figures[f"alone_{name}"]
+            rounds.append({OURS: figures})
             tell("watchers", number, stage.rounds, rounds[-1])
-    return Measured(
-        "watchers",
-        "CPU time of the nodes with 100 watchers over that without; below 1.1 is the aim",
-        tuple(rounds),
-        growth("watched_cpu_s", "alone_cpu_s"),
-    )
+        for watcher in watchers:
+            watcher.cancel()
+    return rounds
 
 
-@contextmanager
-def _watching(address: str) -> Iterator[list[int]]:
-    """Let watchers follow the table while the block runs. Gives the numbers of changes that came."""
-    loop, seen = asyncio.new_event_loop(), list[int]()
+async def _watch(db: neumann.Store, prefix: str) -> None:
+    async for change in db.watch(_TABLE, prefix=prefix):
+        raise AssertionError(f"the watcher of {prefix} is not idle: it received {change}")
 
-    async def watch() -> None:
-        link = Link()
-        await loop.create_connection(lambda: link, *split_address(address))
-        _, since = await link.call("watch", (_TABLE, "", None, 0, ""))
-        while True:
-            changes, since = await link.call("watch", (_TABLE, "", since, _WAIT_S, ""))
-            seen.append(len(changes))
 
-    async def watch_all() -> None:
-        await asyncio.gather(*(watch() for _ in range(WATCHERS)))
-
-    watching = loop.create_task(watch_all())
-
-    def run() -> None:  # in use, watchers are on other machines
-        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _PRIORITY_LOWEST)
-        with closing(loop):
-            loop.run_until_complete(asyncio.wait((watching,)))
-
-    thread = threading.Thread(target=run)
-    thread.start()
-    try:
-        yield seen
-    finally:
-        loop.call_soon_threadsafe(watching.cancel)
-        thread.join()
+async def _put(db: neumann.Store) -> dict[str, float]:
+    begun_s, begun_cpu_s = time.perf_counter(), time.process_time()
+    await db.put(_TABLE, "unwatched/1", "x" * 100)
+    await asyncio.sleep(0)  # The node looks for watchers in the next iteration of the event loop.
+    return {
+        "p50_ms": (time.perf_counter() - begun_s) * 1000,
+        "cpu_ms": (time.process_time() - begun_cpu_s) * 1000,
+    }
