@@ -2,6 +2,7 @@
 
 statement.py  runs one statement: limits, errors, and the columns that it needs
 columns.py    the columns of a table, and their cells
+star.py       all columns of a table, for SELECT *
 affinity.py   which columns are declared INTEGER
 spelling.py   names that differ only in case
 syntax.py     what SQLite does not report about a statement

@@ -20,13 +20,12 @@ import string
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from itertools import chain, compress, islice, repeat
+from itertools import chain, compress, repeat
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from neumann.errors import BadInput
 from neumann.format.command import pack_value, row_key, table_end, unpack_value
-from neumann.format.table import Columns
 from neumann.format.values import plain
 from neumann.storage.store.stored_types import WHOLE_VALUE
 from neumann.storage.store.view import View
@@ -161,7 +160,9 @@ def _field_names(
     """Yield the fields of the rows that may have a `missing` column. The caller removes those it finds."""
     yield from chain.from_iterable(map(fields_of, first_row(view, table)))  # This is usually enough.
     passed = 0
-    for rows in _runs(view, table, check, 1, cached_blocks=_CACHED_BLOCKS):
+    start, stop = row_key(table, ""), table_end(table)
+    for rows in view.runs(start, stop, blocks_per_read=1, cached_blocks=_CACHED_BLOCKS):
+        check()
         if not passed or _may_have_any(rows.values, missing):
             yield from chain.from_iterable(map(fields_of, rows.values))
         if passed < _FIRST_ROWS <= passed + len(rows.values):
@@ -174,41 +175,3 @@ def _may_have_any(values: Sequence[Any], folds: Collection[str]) -> bool:
     """Whether a value may have one of these columns. To search for the names is faster than to decode."""
     packed = b"".join(values).lower()
     return any(one == WHOLE_VALUE or one.removeprefix("_").encode() in packed for one in folds)
-
-
-def all_fields(view: View, table: str, check: Interrupt) -> list[str]:
-    """The field of every column, in the order of their first rows. Reads the whole table."""
-    known: set[str] = set()
-    seen: dict[str, dict[str, None]] = {}
-    together: set[str] = set()
-    for rows in _runs(view, table, check, 4):
-        for packed in rows.values:
-            fields = fields_of(packed)
-            if known.issuperset(fields) and len(known) == len(seen):
-                continue
-            known.update(fields)
-            folds: set[str] = set()
-            for field in fields:
-                if "\0" not in field:  # no statement can name it
-                    seen.setdefault(fold_of(field), {})[field] = None
-                    if fold_of(field) in folds:
-                        together.add(fold_of(field))
-                    folds.add(fold_of(field))
-    columns = [
-        field for one, fields in seen.items() for field in (fields if one in together else islice(fields, 1))
-    ]
-    if len(columns) > COLUMNS_MAX:
-        raise BadInput(
-            f"the rows of {table} have {len(columns)} fields, and SQL takes {COLUMNS_MAX}",
-            remedy="name those that you want in place of *",
-        )
-    return columns
-
-
-def _runs(
-    view: View, table: str, check: Interrupt, blocks_per_read: int, cached_blocks: int = 0
-) -> Iterator[Columns]:
-    start, stop = row_key(table, ""), table_end(table)
-    for rows in view.runs(start, stop, blocks_per_read=blocks_per_read, cached_blocks=cached_blocks):
-        check()
-        yield rows

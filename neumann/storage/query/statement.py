@@ -37,13 +37,13 @@ from neumann.storage.query.columns import (
     FIXED,
     Interrupt,
     SqlValue,
-    all_fields,
     find_fields,
     first_row,
     fold,
     fold_of,
 )
 from neumann.storage.query.lookup import IndexCopy
+from neumann.storage.query.star import all_fields
 from neumann.storage.query.virtual import COMPARISONS, EQUALITIES, InMode, KeyNotText, NotUnique, VirtualTable
 from neumann.storage.store.view import View
 

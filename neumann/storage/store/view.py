@@ -80,6 +80,11 @@ class View:
         self._order = order or KeyOrder()
         """Caches the sorted keys of `_newest` for scans."""
 
+    @property
+    def files(self) -> Sequence[SortedRows]:
+        """The table files. They never change, and later views have the same objects until a merge."""
+        return self._tables
+
     def get(self, row: str) -> Version | None:
         """The row's newest version: the tombstone if the row is deleted, None if it is unknown."""
         version = self._newest.get(row)

@@ -1,0 +1,155 @@
+"""Finds all columns of a table, as `SELECT *` needs them, without decoding every row for each statement.
+
+A table file never changes, so it is searched once for the first occurrence of each field. That may be in a
+row that has since been replaced or deleted. It therefore only tells where to start looking among the live
+rows, which alone decide the columns and their order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from neumann.errors import BadInput
+from neumann.format.command import row_key, table_end
+from neumann.format.table import Columns
+from neumann.storage.query.columns import COLUMNS_MAX, Interrupt, fields_of, fold_of
+from neumann.storage.store.merge import BLOCKS_PER_READ
+from neumann.storage.store.table_reader import Reading
+from neumann.storage.store.view import SortedRows, View
+
+_Starts = Mapping[str, str]
+"""The lowest row address at which each field occurs. Threads share it, so it is replaced, never changed."""
+
+
+class _Search(NamedTuple):
+    """What a table file has of one table, below the address `resume_at`."""
+
+    starts: _Starts | None
+    """None if the fields allow no skipping, so that their names take no memory."""
+    resume_at: str
+
+
+_searches: WeakKeyDictionary[SortedRows, dict[str, _Search]] = WeakKeyDictionary()
+"""By table file and table. Threads need no lock, because a lost update only repeats some work."""
+
+
+def all_fields(view: View, table: str, check: Interrupt) -> list[str]:
+    """The field of every column, in the order of their first rows."""
+    starts = _starts_in_view(view, table, check)
+    rows = _all_rows(view, table, check) if starts is None else _first_rows(view, table, starts, check)
+    columns = _columns_of(rows)
+    if len(columns) > COLUMNS_MAX:
+        raise BadInput(
+            f"the rows of {table} have {len(columns)} fields, and SQL takes {COLUMNS_MAX}",
+            remedy="name those that you want in place of *",
+        )
+    return columns
+
+
+def _columns_of(rows: Iterator[dict[str, Any]]) -> list[str]:
+    known: set[str] = set()
+    seen: dict[str, dict[str, None]] = {}
+    together: set[str] = set()
+    for fields in rows:
+        if known.issuperset(fields) and len(known) == len(seen):
+            continue
+        known.update(fields)
+        folds: set[str] = set()
+        for field in fields:
+            if "\0" not in field:  # no statement can name it
+                seen.setdefault(fold_of(field), {})[field] = None
+                if fold_of(field) in folds:
+                    together.add(fold_of(field))
+                folds.add(fold_of(field))
+    return [
+        field for one, fields in seen.items() for field in (fields if one in together else islice(fields, 1))
+    ]
+
+
+def _all_rows(view: View, table: str, check: Interrupt) -> Iterator[dict[str, Any]]:
+    for rows in view.runs(row_key(table, ""), table_end(table)):
+        check()
+        yield from map(fields_of, rows.values)
+
+
+def _first_rows(view: View, table: str, starts: _Starts, check: Interrupt) -> Iterator[dict[str, Any]]:
+    """Yield, in order, each live row that is the first to have one of the fields."""
+    missing, stop = dict(starts), table_end(table)
+    start = min(missing.values(), default=stop)
+    while missing:
+        for rows in view.runs(start, stop, blocks_per_read=1, cached_blocks=1):
+            check()
+            for address, packed in zip(rows.keys, rows.values, strict=True):
+                if address < start or missing.keys().isdisjoint(fields := fields_of(packed)):
+                    continue
+                yield fields
+                for field in fields:
+                    missing.pop(field, None)
+                if not missing:
+                    return
+                start = min(missing.values())
+            if start > rows.keys[-1]:
+                break  # A new scan skips the blocks in between.
+        else:
+            return  # No live row has the remaining fields.
+
+
+def _starts_in_view(view: View, table: str, check: Interrupt) -> _Starts | None:
+    """No live row has a field before its start. None if every row has to be read."""
+    starts: _Starts | None = {}
+    for file in view.files:
+        if (starts := _merged(starts, _starts_in_file(file, table, check))) is None:
+            return None
+    for rows in view.unflushed(row_key(table, ""), table_end(table)):
+        check()
+        if (starts := _merged(starts, _starts_in_run(rows))) is None:
+            return None
+    return starts
+
+
+def _starts_in_file(file: SortedRows, table: str, check: Interrupt) -> _Starts | None:
+    """A statement that runs out of time leaves its progress to the next one. Otherwise, deleted rows could
+    make every statement on a small table time out."""
+    searches, stop = _searches.setdefault(file, {}), table_end(table)
+    starts, resume_at = searches.get(table, _Search({}, row_key(table, "")))
+    if resume_at == stop:
+        return starts
+    for rows in file.chunks(resume_at, stop, False, *Reading(BLOCKS_PER_READ, cached_blocks=1)):
+        if (starts := _merged(starts, _starts_in_run(rows))) is None:
+            searches[table] = _Search(None, stop)
+            return None
+        searches[table] = _Search(starts, rows.keys[-1] + "\0")
+        check()
+    if table in searches:  # An absent table is not remembered, because statements can name any number.
+        searches[table] = _Search(starts, stop)
+    return starts
+
+
+def _starts_in_run(rows: Columns) -> _Starts:
+    starts: dict[str, str] = {}
+    known: set[str] = set()  # HOT PATH: a set tests a row's fields faster than the keys of a dict do.
+    for address, packed in zip(rows.keys, rows.values, strict=True):
+        if packed is not None and not known.issuperset(fields := fields_of(packed)):
+            known.update(fields)
+            for field in fields:
+                starts.setdefault(field, address)
+    return starts
+
+
+def _merged(one: _Starts | None, other: _Starts | None) -> _Starts | None:
+    """The lower start of each field, or None if the fields allow no skipping.
+
+    That is so if they are too many to remember, or if two have the same fold: any row could have both, and
+    make them two columns."""
+    if one is None or other is None:
+        return None
+    lower = {field: start for field, start in other.items() if field not in one or start < one[field]}
+    if not lower:
+        return one
+    starts = {**one, **lower}
+    if len(starts) > COLUMNS_MAX or len({*map(fold_of, starts)}) < len(starts):
+        return None
+    return starts

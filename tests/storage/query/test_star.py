@@ -1,0 +1,139 @@
+"""The columns of SELECT *: the same as if every row were read, for far less work."""
+
+from __future__ import annotations
+
+import gc
+import random
+import weakref
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from neumann.env.disk import RealDisk
+from neumann.errors import BadInput, TooLarge
+from neumann.format.command import pack_value, row_key, table_end
+from neumann.format.names import table_name
+from neumann.storage.query import columns, star
+from neumann.storage.query.columns import COLUMNS_MAX, fields_of, fold_of
+from neumann.storage.query.star import all_fields
+from neumann.storage.store.table_reader import Table
+from neumann.storage.store.view import View
+from tests.storage.query.counting import Counting
+from tests.support.query_state import State, nothing, rows_of
+from tests.support.rows import Rows, in_order
+from tests.support.tables import write_table
+
+
+def versions(values: dict[int, Any], table: str = "t") -> Rows:
+    """None stands for a tombstone."""
+    return {
+        row_key(table, f"{number:04}"): (None if value is None else pack_value(value), 1, 1)
+        for number, value in values.items()
+    }
+
+
+def table_file(directory: Path, rows: Rows) -> Table:
+    ref = write_table(RealDisk(), str(directory), in_order(rows), 256)
+    return Table(RealDisk(), str(directory / table_name(ref.digest)), ref)
+
+
+def timeout_after(checks: int):
+    remaining = iter(range(checks))
+
+    def check() -> None:
+        if next(remaining, None) is None:
+            raise TooLarge("out of time")
+
+    return check
+
+
+def fields_by_reading_every_row(view: View, table: str) -> list[str]:
+    rows = [fields_of(packed) for _, (packed, _, _) in view.scan(row_key(table, ""), table_end(table))]
+    spellings: dict[str, list[str]] = {}
+    for field in dict.fromkeys(field for row in rows for field in row if "\0" not in field):
+        spellings.setdefault(fold_of(field), []).append(field)
+    expected = []
+    for alike in spellings.values():
+        are_in_one_row = any(len(row.keys() & alike) > 1 for row in rows)
+        expected += alike if are_in_one_row else alike[:1]
+    return expected
+
+
+def random_value(rng: random.Random, rare_fields: list[str]) -> Any:
+    if rng.random() < 0.1:
+        return dict.fromkeys(rng.sample(rare_fields, rng.randint(0, 2)), 1)
+    return rng.choices([{"a": 1}, None, "not a map", {1: 2}], [100, 50, 1, 1])[0]
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_the_columns_are_those_of_a_full_scan_after_any_writes_and_timeouts(tmp_path, seed):
+    rng = random.Random(seed)
+    rare_fields = rng.sample([*"bcdefghAB", "", "key", "_key", "value", "x\0"], 5)
+    numbers = range(rng.choice([8, 150]))
+    files, memtable = [], {}
+    for _ in range(10):
+        for table in rng.sample(["t", "tt"], rng.randint(1, 2)):
+            written = rng.sample(numbers, rng.randint(1, len(numbers)))
+            memtable |= versions({number: random_value(rng, rare_fields) for number in written}, table)
+        if rng.random() < 0.4:
+            files, memtable = [table_file(tmp_path, memtable), *files], {}
+        for view in (View(dict(memtable), (), files), View({}, (), files[1:])):
+            for table in ("t", "tt"):
+                with suppress(TooLarge):
+                    all_fields(view, table, timeout_after(rng.randrange(3)))
+                assert all_fields(view, table, nothing) == fields_by_reading_every_row(view, table)
+
+
+def test_a_field_is_found_in_every_level_of_a_store(tmp_path):
+    state, fields = State(), [f"field{number}" for number in range(40)]
+    for number, field in enumerate(fields):
+        state.put("t", f"{number:02}", {field: 1})
+    assert all_fields(state.view(tmp_path), "t", nothing) == fields
+
+
+def test_a_later_row_with_both_spellings_makes_them_two_columns(tmp_path):
+    file = table_file(tmp_path, versions({1: {"a": 1}, 2: {"A": 1}}))
+    assert all_fields(View({}, (), [file]), "t", nothing) == ["a"]
+    assert all_fields(View(versions({3: {"A": 1, "a": 1}}), (), [file]), "t", nothing) == ["a", "A"]
+
+
+def test_a_repeated_statement_decodes_few_rows_even_if_a_field_was_added_late(tmp_path, monkeypatch):
+    """Bug: each statement decoded the whole table."""
+    values = {number: {"total": number} for number in range(2000)} | {1900: {"late": 1}}
+    file, sql = table_file(tmp_path, versions(values)), "SELECT * FROM t WHERE key = '0007'"
+    rows_of(View({}, (), [file]), sql)
+    decoded, unpack = [], columns.unpack_value
+    monkeypatch.setattr(columns, "unpack_value", lambda packed: decoded.append(packed) or unpack(packed))
+    view = Counting(View(versions({1000: {"new": 1}}), (), [file]))
+    assert [row[3:] for row in rows_of(view, sql)] == [(7, None, None)]
+    assert 0 < len(decoded) < 20 and view.rows < 100
+
+
+def test_statements_that_time_out_among_deleted_rows_make_progress(tmp_path):
+    written = table_file(tmp_path, versions({number: {"a": 1} for number in range(1000)}))
+    deleted = table_file(tmp_path, versions(dict.fromkeys(range(10, 1000))))
+    results = []
+    for _ in range(100):
+        with suppress(TooLarge):
+            results.append(all_fields(View({}, (), [deleted, written]), "t", timeout_after(2)))
+    assert 0 < len(results) < 100 and results[0] == ["a"]
+
+
+def test_too_many_fields_are_not_remembered_and_count_only_while_their_row_lives(tmp_path):
+    wide = {f"id{number}": 1 for number in range(COLUMNS_MAX)}
+    file = table_file(tmp_path, versions({1: {"a": 1}, 2: wide}))
+    with pytest.raises(BadInput):
+        all_fields(View({}, (), [file]), "t", nothing)
+    assert not star._searches[file]["t"].starts
+    assert all_fields(View(versions({2: None}), (), [file]), "t", nothing) == ["a"]
+
+
+def test_nothing_is_kept_of_an_absent_table_or_of_a_file_that_is_no_longer_used(tmp_path):
+    file = table_file(tmp_path, versions({1: {"a": 1}}))
+    assert [all_fields(View({}, (), [file]), table, nothing) for table in ("t", "absent")] == [["a"], []]
+    assert star._searches[file].keys() == {"t"}
+    reference, file = weakref.ref(file), None
+    gc.collect()
+    assert reference() is None
