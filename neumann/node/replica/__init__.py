@@ -15,6 +15,7 @@ leader.py      what a leader starts automatically: markers, seals, membership ch
 expiry.py      deletes expired rows; ages.py measures their age
 expiry_note.py notes the rows that expire first, so that a start need not read all of them
 recent_changes.py  the changes for watches; watch_history.py keeps them across a restart
+watchers.py    the watchers that wait for a change, by table and prefix
 ranges.py      whether a transaction's ranges were written to; written.py sorts a frame's writes for that
 indexes.py     the indexes of `find`; index.py builds one and keeps it current
 cold_lookups.py  serves lookups of a text from a scan while their index is being built

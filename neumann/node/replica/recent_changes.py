@@ -13,7 +13,6 @@ import asyncio
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from itertools import compress
 from operator import attrgetter
 from typing import NamedTuple
@@ -22,6 +21,7 @@ from neumann.errors import Compacted
 from neumann.format.command import decode_body, split_row_key
 from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.table import Version
+from neumann.node.replica.watchers import Watcher, Watchers
 from neumann.node.replica.written import AppliedWrites
 from neumann.storage.machine.apply import derive_rows
 
@@ -57,22 +57,6 @@ class Page(NamedTuple):
     through: int
 
 
-@dataclass(slots=True, eq=False)
-class _Waiting:
-    """A watcher to whom there was nothing to say. When there is, `before` is an index up to which there is
-    still nothing, and it is woken."""
-
-    table: str
-    prefix: str
-    woken: asyncio.Future[None]
-    before: int | None = None
-
-    def wake(self) -> None:
-        """Let the watcher continue."""
-        if not self.woken.done():
-            self.woken.set_result(None)
-
-
 class RecentChanges:
     """The data frames in (`begin`, `applied`].
 
@@ -89,7 +73,7 @@ class RecentChanges:
         self._taken_apart: dict[int, dict[str, list[PackedChange]]] = {}
         self._remembered = 0
         self._writes: dict[int, AppliedWrites] = {}
-        self._waiting: dict[_Waiting, None] = {}
+        self._waiting = Watchers()
         self._looked_through = begin
         self._looks_soon = False
         self._last_turn_s = -math.inf
@@ -208,28 +192,24 @@ class RecentChanges:
         index up to which there is nothing more for it. The caller can end the wait early through `woken`."""
         if not self._waiting:
             self._looked_through = self.applied
-        waiting = _Waiting(table, prefix, woken or asyncio.get_running_loop().create_future())
-        self._waiting[waiting] = None
+        waiting = Watcher(table, prefix, woken or asyncio.get_running_loop().create_future())
+        self._waiting.add(waiting)
         try:
             await asyncio.wait((waiting.woken,), timeout=wait_s)
             return max(after, self._looked_through if waiting.before is None else waiting.before)
         finally:
-            self._waiting.pop(waiting, None)
+            self._waiting.discard(waiting)
 
     def _look(self) -> None:
         """Wake those for whom there is something in the frames that came since the last look."""
         self._looks_soon = False
-        by_table: dict[str, list[_Waiting]] = {}
-        for each in self._waiting:
-            by_table.setdefault(each.table, []).append(each)
         first = bisect_right(self._last_indexes, self._looked_through)
-        for position in range(first, len(self._frames) if by_table else 0):
+        for position in range(first, len(self._frames) if self._waiting else 0):
             before = self._frames[position][0].header.first_index - 1
-            changes = self._changes_of(position)
-            for each in [one for table in changes for one in by_table.get(table, ())]:
-                if each.before is None and any(c.key.startswith(each.prefix) for c in changes[each.table]):
+            for table, changes in self._changes_of(position).items():
+                for each in self._waiting.matching(table, (change.key for change in changes)):
                     each.before = before
-                    del self._waiting[each]
+                    self._waiting.discard(each)
                     each.wake()
         self._looked_through = self.applied
 
