@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import random
 import shutil
 import signal
 import subprocess
@@ -15,17 +16,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import neumann
 from bench.harness import filled, load
 from bench.harness.load import Load
 from bench.harness.measured import Measured, Round, progress, tell
 from bench.harness.stage import OURS, Stage
-from bench.incremental import change
 from tests.support import remotes
 from tests.support.cluster import BIN, Cluster, Member
 
 _ROWS, _ROWS_QUICK = 1_000_000, 100_000
 _LOAD = Load("put", connections=4, outstanding=16)
 _TURN_S = 1.0
+_BATCH_ROWS = 100
 
 
 def measure(stage: Stage) -> Measured:
@@ -51,7 +53,7 @@ def measure(stage: Stage) -> Measured:
         (root / "repo").mkdir()
         places = {str(root / "repo"): {}, f"s3://{remotes.BUCKET}/bench": store.environ}
         first = {place: _backup(member, place, environ) for place, environ in places.items()}
-        asyncio.run(change(cluster.contact, rows, rows // 100))
+        asyncio.run(_change(cluster.contact, rows, rows // 100))
         sizes: dict[str, float] = {}
         for place, environ in places.items():
             kind = "store" if environ else "directory"
@@ -93,6 +95,20 @@ def _rates(stage: Stage, cluster: Cluster, place: Path, seed: int) -> dict[str, 
     if backup.wait():
         raise load.LoadFailed("a backup failed")
     return {"alone_per_s": entries[False] / seconds[False], "beside_per_s": entries[True] / seconds[True]}
+
+
+async def _change(contact: str, rows: int, count: int) -> None:
+    """Give `count` of the rows new values."""
+    rng = random.Random(3)
+    numbers = rng.sample(range(rows), count)
+    async with neumann.connect(contact) as store:
+        for start in range(0, count, _BATCH_ROWS):
+            await store.batch(
+                [
+                    neumann.Put(filled.TABLE, filled.key(n), rng.randbytes(49).hex())
+                    for n in numbers[start : start + _BATCH_ROWS]
+                ]
+            )
 
 
 def _command(place: str) -> list[str]:

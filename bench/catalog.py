@@ -11,8 +11,8 @@ from bench.harness.compare import Result
 from bench.harness.measured import Measured
 from bench.harness.stage import Stage
 
-_MAIN_LOADS = ("put_single", "put_pipelined", "put_connections", "bulk_load", "http_kv", "get_linearizable")
-MAIN = (*_MAIN_LOADS, "put_open_loop", "point_get", "restore", "idle")
+_MAIN_LOADS = ("put_single", "put_pipelined", "bulk_load", "http_kv", "get_linearizable")
+MAIN = (*_MAIN_LOADS, "restore")
 """What `--quick` runs without a name. These take less than five minutes together."""
 WITH_AGAINST = (
     *_MAIN_LOADS,
@@ -44,38 +44,17 @@ GROUPS = {
         "sql_filter",
         "queue_shared",
     ),
-    "memory and disk space": ("memory", "aged_store", "small_volume"),
-    "backup and recovery": ("backup", "store_size", "aged_repository", "undo", "busy_store", "litestream"),
-    "variants of the workloads above": (
-        "put_pipelined_tls",
-        "get_linearizable_tls",
-        "put_calls",
-        "queue_16",
-        "embedded",
-    ),
-    "costs that must not grow with size, age or clients": (
-        "snapshot_cost",
-        "start",
-        "queue_age",
-        "deleted_rows",
+    "memory and disk space": (
+        "memory",
+        "index_memory",
+        "aged_store",
+        "small_volume",
         "log_size",
-        "long_reads",
-        "crowd",
-        "watchers",
-        "many_starts",
+        "write_amplification",
     ),
-    "the storage engine": ("scan", "merge", "write_amplification", "index_memory"),
-    "repositories and repairs": (
-        "s3_requests",
-        "slow_link",
-        "delete_markers",
-        "archive_lag",
-        "rpo",
-        "incremental",
-        "revert",
-        "field_history",
-        "old_row",
-    ),
+    "backup and recovery": ("backup", "store_size", "aged_repository", "undo", "busy_store", "litestream"),
+    "repositories": ("s3_requests", "slow_link", "delete_markers", "rpo"),
+    "costs that must not grow": ("put_calls", "deleted_rows", "watchers"),
 }
 
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from bench.harness.compare import Result, compare
-from bench.harness.etcd import Etcd
 from bench.harness.load import Load
-from bench.harness.neumann import Closed, Neumann, WithoutSnapshots, WithoutTls
-from bench.harness.side import Kind
 from bench.harness.stage import Stage
 
 
@@ -18,15 +15,10 @@ class ClusterLoad:
     description: str
     load: Load
     figure: str = "rate"
-    peer: Kind = Etcd
-    ours: Kind = Neumann
 
     def measure(self, stage: Stage) -> Result:
-        return compare(stage, self.name, self.load, self.figure, self.peer, self.ours)
+        return compare(stage, self.name, self.load, self.figure)
 
-
-_PUTS = Load("put", connections=8, outstanding=32)
-_GETS = Load("get", connections=8, outstanding=32)
 
 CLUSTER_LOADS = (
     ClusterLoad(
@@ -38,12 +30,7 @@ CLUSTER_LOADS = (
     ClusterLoad(
         "put_pipelined",
         "Rate of puts: 8 connections x 32 outstanding, 100-byte values, 10,000 keys, snapshots on.",
-        _PUTS,
-    ),
-    ClusterLoad(
-        "put_connections",
-        "Rate of puts without pipelining: 256 connections x 1 outstanding.",
-        Load("put", connections=256, outstanding=1),
+        Load("put", connections=8, outstanding=32),
     ),
     ClusterLoad(
         "bulk_load",
@@ -58,27 +45,6 @@ CLUSTER_LOADS = (
     ClusterLoad(
         "get_linearizable",
         "Rate of linearizable gets of present keys: 8 connections x 32 outstanding, warm.",
-        _GETS,
-    ),
-    ClusterLoad(
-        "put_open_loop",
-        "p99 of a put at a steady 10,000 a second while snapshots are made, beside neumann without them.",
-        Load("put", connections=8, outstanding=4096, rate=10_000),
-        figure="p99_ms",
-        peer=WithoutSnapshots,
-    ),
-    ClusterLoad(
-        "put_pipelined_tls",
-        "put_pipelined with TLS on every connection, beside the same without it.",
-        _PUTS,
-        peer=WithoutTls,
-        ours=Closed,
-    ),
-    ClusterLoad(
-        "get_linearizable_tls",
-        "get_linearizable with TLS on every connection, beside the same without it.",
-        _GETS,
-        peer=WithoutTls,
-        ours=Closed,
+        Load("get", connections=8, outstanding=32),
     ),
 )

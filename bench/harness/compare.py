@@ -90,12 +90,10 @@ class Result:
         return found
 
 
-def compare(
-    stage: Stage, name: str, load: Load, figure: str = _RATE, peer: Kind = Etcd, ours: Kind = Neumann
-) -> Result:
+def compare(stage: Stage, name: str, load: Load, figure: str = _RATE, ours: Kind = Neumann) -> Result:
     """Start both clusters, put every key once, and drive them in turn."""
     generator.build()
-    with both_sides(stage, name, Released if stage.against else peer, ours) as sides:
+    with both_sides(stage, name, Released if stage.against else Etcd, ours) as sides:
         for side in sides.values():
             side.fill(load)
         rounds: list[dict[str, Figures]] = []
@@ -107,7 +105,7 @@ def compare(
                     f"{name}: round {number}/{stage.rounds} {side.name:12}"
                     f"{figures.rate:9,.0f}/s p50 {figures.p50_ms:.2f} p99 {figures.p99_ms:.2f} ms"
                 )
-    return Result(name, figure, stage.against or peer.name, tuple(rounds))
+    return Result(name, figure, stage.against or Etcd.name, tuple(rounds))
 
 
 @contextmanager

@@ -11,8 +11,6 @@ import random
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from bench.harness import peers
-from bench.harness.measured import progress
 from neumann.backup.restore.adopt import empty_base, write_member
 from neumann.env.clock import RealEntropy
 from neumann.env.disk import RealDisk
@@ -23,7 +21,7 @@ from neumann.format.names import Paths
 from neumann.format.table import Version
 from neumann.storage.store import helper_jobs
 from neumann.storage.store.compaction import choose, drops_tombstones, install
-from neumann.storage.store.manifests import load_newest, write_manifest
+from neumann.storage.store.manifests import write_manifest
 from neumann.storage.store.memtable import sorted_runs
 from neumann.storage.store.table_writer import write_runs
 
@@ -52,21 +50,6 @@ def shuffled(rows: int, seed: int = 1) -> list[int]:
     return numbers
 
 
-def fill_peer(kind: peers.Kind, directory: Path, rows: int, cache_bytes: int) -> None:
-    """Fill another store, unless an earlier benchmark did."""
-    if not directory.exists():
-        store = kind(directory, cache_bytes)
-        store.put_all(plain_rows(rows))
-        store.merge()
-        store.close()
-
-
-def plain_rows(rows: int, seed: int = 1) -> Iterator[tuple[bytes, bytes]]:
-    """Rows of the same sizes, in the same order, for a store that knows only bytes."""
-    rng = random.Random(seed)
-    return ((key(number).encode(), value(rng)) for number in shuffled(rows, seed))
-
-
 def fill_store(directory: Path, rows: int, base: Manifest, seed: int = 1) -> Manifest:
     """Write the tables for that many rows, and return the manifest that names them, at index `rows`."""
     disk = RealDisk()
@@ -86,37 +69,6 @@ def fill_store(directory: Path, rows: int, base: Manifest, seed: int = 1) -> Man
         manifest = _compacted(disk, directory, manifest)
     write_manifest(disk, str(directory), manifest)
     return manifest
-
-
-def overlapping_tables(directory: Path, count: int, rows: int) -> list[str]:
-    """That many tables of `rows` rows each, over the same range of keys, without common rows; their names."""
-    disk = RealDisk()
-    disk.make_dirs(str(directory))
-    numbers = shuffled(count * rows)
-    names = []
-    for number in range(count):
-        rng = random.Random(number)
-        part = numbers[number * rows : (number + 1) * rows]
-        fresh: dict[str, Version] = {command.row_key(TABLE, key(n)): (value(rng), n + 1, n + 1) for n in part}
-        written = write_runs(disk, str(directory), sorted_runs(fresh), BLOCK_BYTES)
-        assert written is not None
-        names.append(written.name)
-    return names
-
-
-def shared_store(root: Path, rows: int) -> tuple[Path, Manifest]:
-    """The same for benchmarks that only read. It is made once for each size, below `root`."""
-    directory = root / f"filled-{rows}"
-    if not directory.exists():
-        progress(f"filling a store with {rows:,} rows")
-        fill_store(
-            directory,
-            rows,
-            empty_base("n1", "127.0.0.1:1", bytes(ID_BYTES), 1, bytes(ID_BYTES), 1, BLOCK_BYTES),
-        )
-    manifest = load_newest(RealDisk(), str(directory))
-    assert manifest is not None
-    return directory, manifest
 
 
 def fill_member(data: Path, rows: int, node_id: str, address: str, seed: int = 1) -> None:

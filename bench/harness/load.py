@@ -38,10 +38,6 @@ class Load:
     keys: int = 10_000
     value_bytes: int = 100
     batch_rows: int = 100
-    rate: int = 0
-    """Above 0: an open loop. That many operations begin each second, whatever happens to earlier ones, and
-    each is timed from the moment when it was due. `outstanding` then only limits what a connection has in
-    flight."""
     http: bool = False
     """Use HTTP/1.1 with keep-alive to all nodes in turn, and not the native protocol to the leader."""
 
@@ -135,7 +131,6 @@ def _run(
         "target": target,
         "workload": load.kind,
         "batch": load.batch_rows,
-        "rate": load.rate,
     }
     words = [word for name, value in flags.items() for word in (f"-{name}", str(value))]
     limit_s = warmup_s + seconds + patience_s + _ANSWERS_TIMEOUT_S

@@ -97,9 +97,9 @@ def number_text(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
 
 
-def rate_ratio(figure: str, theirs: str = "") -> Callable[[Round], float]:
+def rate_ratio(figure: str) -> Callable[[Round], float]:
     """Ours over theirs, for a figure of which more is better."""
-    return lambda one: one[OURS][figure] / one[THEIRS][theirs or figure]
+    return lambda one: one[OURS][figure] / one[THEIRS][figure]
 
 
 def growth(large: str, small: str) -> Callable[[Round], float]:

@@ -13,18 +13,16 @@ from bench.harness import baseline
 from bench.harness.load import Load
 from bench.harness.side import Server
 from bench.harness.stage import Stage
-from tests.support.cluster import BIN, Cluster, Sections
+from tests.support.cluster import BIN, Cluster
 
 
 class Neumann(Server):
-    """Default settings except for `sections`. Runs under a profiler if the stage asks for it."""
+    """Default settings. Runs under a profiler if the stage asks for it."""
 
     name = "neumann"
 
-    def __init__(
-        self, stage: Stage, root: Path, sections: Sections | None = None, is_closed: bool = False
-    ) -> None:
-        self._cluster = Cluster(root, sections=sections, is_closed=is_closed)
+    def __init__(self, stage: Stage, root: Path) -> None:
+        self._cluster = Cluster(root)
         self._profile = stage.profile
 
     def __enter__(self) -> Self:
@@ -53,10 +51,7 @@ class Neumann(Server):
         if load.http:
             urls = [member.admin_url for member in self._cluster.members]
             return "neumann-http", ",".join(url.removeprefix("http://") for url in urls)
-        leader = self._cluster.leader()
-        if leader.credentials:
-            return "neumann", f"{leader.credentials.token}@{leader.address}"
-        return "neumann", leader.address
+        return "neumann", self._cluster.leader().address
 
     @property
     def contact(self) -> str:
@@ -108,25 +103,3 @@ class Released(Neumann):
 
     def _launcher(self, node_id: str) -> Sequence[str | Path]:
         return self._release.launcher
-
-
-class WithoutSnapshots(Neumann):
-    """Ours as its own peer: no snapshot becomes due during a run, by entries or by bytes."""
-
-    name = "no snapshots"
-
-    def __init__(self, stage: Stage, root: Path) -> None:
-        super().__init__(stage, root, {"snapshot": {"interval_entries": 10**9, "interval_bytes": "1024GiB"}})
-
-
-class WithoutTls(Neumann):
-    """Ours as its own peer, where `Closed` is measured."""
-
-    name = "without TLS"
-
-
-class Closed(Neumann):
-    """Ours with TLS and tokens."""
-
-    def __init__(self, stage: Stage, root: Path) -> None:
-        super().__init__(stage, root, is_closed=True)

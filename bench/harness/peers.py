@@ -1,13 +1,12 @@
 """Other stores behind one interface: RocksDB through `rocksdict`, LevelDB through `plyvel`, both from PyPI.
 
-They are C++ libraries with a thin binding, so a get mostly costs the way into Python and back. Each has the
-same cache limit as ours, a filter of ten bits for each key, and its usual block codec.
+Each has the same cache limit as ours, a filter of ten bits for each key, and its usual block codec.
 """
 
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -22,13 +21,6 @@ class Peer(Protocol):
 
     def put_all(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         """Write rows one by one, through the store's own log, without a sync."""
-
-    def get(self, key: bytes) -> bytes | None: ...
-
-    def items(self) -> Iterator[tuple[bytes, bytes]]: ...
-
-    def merge(self) -> None:
-        """Merge everything into the lowest level."""
 
     def close(self) -> None: ...
 
@@ -46,15 +38,11 @@ class Rocks:
         options.set_compression_type(rocksdict.DBCompressionType.lz4())
         options.set_block_based_table_factory(table)
         self._store = rocksdict.Rdict(str(directory), options)
-        self.get: Callable[[bytes], bytes | None] = self._store.get
 
     def put_all(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         store = self._store
         for key, value in rows:
             store[key] = value
-
-    def items(self) -> Iterator[tuple[bytes, bytes]]:
-        yield from self._store.items()
 
     def delete_all(self, keys: Iterable[bytes]) -> None:
         for key in keys:
@@ -87,18 +75,11 @@ class Level:
         self._store: Any = require_module("plyvel").DB(
             str(directory), create_if_missing=True, lru_cache_size=cache_bytes, bloom_filter_bits=FILTER_BITS
         )
-        self.get: Callable[[bytes], bytes | None] = self._store.get
 
     def put_all(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         put = self._store.put
         for key, value in rows:
             put(key, value)
-
-    def items(self) -> Iterator[tuple[bytes, bytes]]:
-        yield from self._store.iterator()
-
-    def merge(self) -> None:
-        self._store.compact_range()
 
     def close(self) -> None:
         self._store.close()

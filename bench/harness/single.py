@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import statistics
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -68,11 +67,6 @@ class Single:
             except FileNotFoundError:
                 continue  # the server has just deleted it
         return blocks * 512 / 1e6
-
-    def merged_bytes(self) -> float:
-        """What compactions have written so far, uncompressed."""
-        metrics = self.member.must_request("GET", "/metrics")
-        return float(re.findall(r"(?m)^neumann_compaction_written_bytes_total (\S+)", metrics)[0])
 
     def _cpu_s(self) -> float:
         assert self.member.process is not None

@@ -21,22 +21,19 @@ Step = Callable[[neumann.Store], Awaitable[object]]
 KEYS = 1000
 
 
-def with_workers(
-    stage: Stage, name: str, workers: int, kind: str, step: Step, processes: int = 1
-) -> Measured:
-    """The workers of each process share a client, and repeat `step`.
+def with_workers(stage: Stage, name: str, workers: int, kind: str, step: Step) -> Measured:
+    """The workers share a client in a process of their own, and repeat `step`.
 
-    etcd's have as many connections, and run the load generator's workload `kind`."""
+    etcd's share a connection, and run the load generator's workload `kind`."""
     generator.build()
-    tasks = workers // processes
-    load = Load(kind, processes, tasks, KEYS)
+    load = Load(kind, 1, workers, KEYS)
     rounds: list[dict[str, dict[str, float]]] = []
     with both_sides(stage, name) as sides:
         for number in range(1, stage.rounds + 1):
             rounds.append({})
             for which, side in sides.items():
                 if isinstance(side, Neumann):
-                    rate = sum(in_processes(processes, partial(_process, side.contact, tasks, step, stage)))
+                    [rate] = in_processes(1, partial(_process, side.contact, workers, step, stage))
                 else:
                     rate = side.drive(load, stage, number).rate
                 rounds[-1][which] = {"done_per_s": rate}

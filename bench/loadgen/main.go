@@ -1,9 +1,9 @@
 // The load generator: the same load against etcd and against neumann.
 //
 // It runs a closed loop of C connections, each with M operations in flight: after each answer it sends the
-// next operation. With -rate it runs an open loop (open.go). Keys are random with a fixed seed, values are
-// fixed bytes. What completes in the warm-up does not count. It prints one JSON object. "errors" counts wrong
-// and failed answers, and "error" has the text of one.
+// next operation. Keys are random with a fixed seed, values are fixed bytes. What completes in the warm-up
+// does not count. It prints one JSON object. "errors" counts wrong and failed answers, and "error" has the
+// text of one.
 //
 //	loadgen -target TARGET -endpoint HOST:PORT[,...] -workload fill|put|get|mixed|bulk [flags]
 //
@@ -48,7 +48,6 @@ func main() {
 		"fill: each key once; put, get: drawn keys; mixed: either; bulk: batches of drawn keys; "+
 			"transfer, queue: etcd only")
 	flag.IntVar(&load.connections, "connections", 8, "connections")
-	flag.Float64Var(&load.rate, "rate", 0, "operations a second in an open loop, neumann only; 0: a closed loop")
 	flag.IntVar(&load.outstanding, "outstanding", 32, "operations in flight on each connection")
 	flag.IntVar(&load.keys, "keys", 10000, "number of keys")
 	flag.IntVar(&load.valueBytes, "value-bytes", 100, "bytes of a value")
@@ -56,7 +55,7 @@ func main() {
 	flag.Parse()
 
 	dial := dialers[*target]
-	if dial == nil || !load.valid() || load.rate > 0 && *target != "neumann" ||
+	if dial == nil || !load.valid() ||
 		(load.kind == "transfer" || load.kind == "queue") && *target != "etcd" {
 		flag.Usage()
 		os.Exit(2)

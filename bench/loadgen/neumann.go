@@ -2,10 +2,8 @@ package main
 
 import (
 	"bufio"
-	"crypto/tls"
 	"fmt"
 	"net"
-	"strings"
 	"time"
 )
 
@@ -20,25 +18,15 @@ type neumannConnection struct {
 
 const table = "bench"
 
-// dialNeumann takes HOST:PORT, or TOKEN@HOST:PORT for a closed cluster, whose certificates it does not check.
 func dialNeumann(endpoint string, _ *workload) (connection, error) {
-	token := []byte{0xc0}
-	secret, address, isClosed := strings.Cut(endpoint, "@")
-	if isClosed {
-		endpoint, token = address, appendString(nil, secret)
-	}
 	socket, err := net.DialTimeout("tcp", endpoint, 5*time.Second)
 	if err != nil {
 		return nil, err
 	}
-	if isClosed {
-		socket = tls.Client(socket, &tls.Config{InsecureSkipVerify: true})
-	}
 	c := &neumannConnection{socket: socket}
 	c.in, c.out = bufio.NewReaderSize(socket, 1<<16), bufio.NewWriterSize(socket, 1<<16)
 	hello := appendString(append(c.buffer, 0x94, 0x00, 0x00), "hello")
-	hello = append(append(hello, 0x94, 0x01), token...)
-	c.out.Write(append(hello, 0xc0, 0xc0)) // protocol 1, nothing pinned
+	c.out.Write(append(hello, 0x94, 0x01, 0xc0, 0xc0, 0xc0)) // protocol 1, no token, nothing pinned
 	if err = c.out.Flush(); err != nil {
 		return nil, err
 	}
@@ -52,10 +40,6 @@ func dialNeumann(endpoint string, _ *workload) (connection, error) {
 func (c *neumannConnection) close() { c.socket.Close() }
 
 func (c *neumannConnection) run(load *workload, seed int64, result *recorder) {
-	if load.rate > 0 {
-		c.runAtRate(load, seed, result)
-		return
-	}
 	from := newSource(load, seed)
 	sentAt := make([]time.Time, load.outstanding)
 	inFlight := 0

@@ -12,7 +12,6 @@ type workload struct {
 	kind        string
 	connections int
 	outstanding int
-	rate        float64 // 0: closed loop
 	keys        int
 	valueBytes  int
 	batch       int
@@ -24,7 +23,7 @@ type workload struct {
 func (load *workload) valid() bool {
 	known := map[string]bool{"fill": true, "put": true, "get": true, "mixed": true, "bulk": true,
 		"transfer": true, "queue": true}[load.kind]
-	return known && load.connections > 0 && load.rate >= 0 && load.outstanding > 0 && load.keys > 0 && load.valueBytes > 0 && load.batch > 0
+	return known && load.connections > 0 && load.outstanding > 0 && load.keys > 0 && load.valueBytes > 0 && load.batch > 0
 }
 
 // source draws the operations of one goroutine.

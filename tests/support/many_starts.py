@@ -46,13 +46,6 @@ def run_job(directory: Path, location: str, environ: Mapping[str, str]) -> int:
     return int(ended.stdout)
 
 
-def peak_of_job(directory: Path, location: str) -> int:
-    """Run the job, and return the peak memory of its largest node or helper process, in KiB."""
-    report = "import resource; print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)"
-    words = [sys.executable, "-c", _JOB + report, str(directory), location]
-    return int(subprocess.run(words, stdout=subprocess.PIPE, check=True).stdout.split()[-1])
-
-
 def write_starts(
     root: Path, runs: int, interval_ns: int = _MINUTE_NS, *, expired: int = 0, segments: int = 2
 ) -> list[Manifest]:
