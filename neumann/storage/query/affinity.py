@@ -6,6 +6,9 @@ that contradicts the declaration.
 
 Until a field has had a value, a *guess* from other rows declares it. A guess only saves runs: a cell that the
 statement reads overrules it.
+
+If `author` is INTEGER, `users.key = posts.author` reads all of `users`, because the key "07" also equals 7.
+`users.key = CAST(posts.author AS TEXT)` looks up each user by key instead.
 """
 
 from __future__ import annotations

@@ -2,8 +2,13 @@
 
 The size of a table is unknown, so the index grows by as many rows as the scans in its place have read. A
 single scan builds nothing, a few short scans of a large table stay cheap, and a join reads its inner table
-about three times at most. The index is a temporary SQLite database: it spills to disk, and its memory counts
-towards the heap limit.
+about three times at most. The index is a temporary SQLite database: it spills to TMPDIR, and its memory
+counts towards the heap limit. Without disk space there, the join compares every pair of rows.
+
+A join gets the index only if one side of its equality is a plain column. In a LEFT JOIN, that column must
+belong to the right table. `lower(a.x) = lower(b.x)` compares every pair, unlike `a.x = b.x COLLATE NOCASE` or
+an expression that a `WITH ... AS MATERIALIZED` table has computed. An OR in a LEFT JOIN or in a correlated
+subquery also prevents the index.
 """
 
 from __future__ import annotations

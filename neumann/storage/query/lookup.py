@@ -7,6 +7,13 @@ The candidates are every row that could make a difference in a scan:
 - while the field may be declared INTEGER, the rows that would contradict that (affinity.py).
 
 If these are many, the statement scans. Both ways yield rows in the order of their keys.
+
+An index on several fields serves equalities on its first field, its first two, or its first three. Its fields
+are those of the conditions of the `find` that built it, in alphabetical order, and then that of `order_by`.
+So the index for {"status": ..., "customer": ...} serves `customer = 7`, but not `status = 'paid'` alone.
+
+No index serves COLLATE, IS NULL, a field that is spelled in another case, or `_key`, `_revision` and `_time`.
+An IN list uses one only if the statement has no subquery, and no `=` on the same table.
 """
 
 from __future__ import annotations

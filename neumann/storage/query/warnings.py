@@ -20,6 +20,7 @@ from neumann.storage.store.stored_types import REAL, TEXT
 
 
 def of_hidden_fields(tables: Sequence[VirtualTable]) -> Iterator[str]:
+    """Warn if `key`, `revision` or `time` hides a field in a table's first row, or in a row that was read."""
     for table in tables:
         for column in sorted(table.hidden):
             field = f"the field {column} of {table.name}"
@@ -27,6 +28,12 @@ def of_hidden_fields(tables: Sequence[VirtualTable]) -> Iterator[str]:
 
 
 def of_defaults(tables: Sequence[VirtualTable], sql: str, check: Interrupt) -> Iterator[str]:
+    """Warn if a row in the scanned range of keys lacks a field with a default, even if WHERE rejects the row.
+
+    A statement that uses an index still learns this for the fields that it looks up. For other fields, it
+    checks only the rows that the index returns, and the table's first row. A default factory counts as a
+    default. There is no warning for a field that is named only inside COALESCE, or in a simple condition that
+    treats NULL like the default (defaults.py)."""
     for table in tables:
         for field in sorted(table.lacking):
             check()
@@ -39,6 +46,10 @@ def of_defaults(tables: Sequence[VirtualTable], sql: str, check: Interrupt) -> I
 
 
 def of_mixed_types(tables: Sequence[VirtualTable], sql: str, params: Any, check: Interrupt) -> Iterator[str]:
+    """Warn about a field of mixed types, unless the statement only returns it or names it only inside CAST.
+
+    Also warn if a field of floats is compared with text, as in `price = '5'`. The text may be a literal, a
+    parameter, a column or the result of a common text function. Other expressions are not recognized."""
     fields = [(table.name, field, affinity) for table in tables for field, affinity in table.used.items()]
     texts = [(table, fold_of(field)) for table, field, affinity in fields if TEXT in affinity.stored_types]
     texts += [(table.name, column) for table in tables for column in ("key", "time")]
@@ -75,6 +86,9 @@ def of_mixed_types(tables: Sequence[VirtualTable], sql: str, params: Any, check:
 
 
 def of_texts(tables: Sequence[VirtualTable], numeric: NumericUse) -> Iterator[str]:
+    """Warn about keys and text fields that the statement treats as numbers.
+
+    Only the keys that are read count. `key BETWEEN '5' AND '20'` reads none, and gets no warning."""
     for table in tables:
         if table.key_lengths is not None and table.key_lengths.are_uneven_numbers:
             yield (
@@ -94,7 +108,10 @@ def of_text_field(table: str, field: str) -> str:
 
 
 def of_decimals(sql: str, table: str, fields: Sequence[str]) -> Iterator[str]:
-    """The client calls this, because only its models tell a Decimal from other text."""
+    """The client calls this, because only its models tell a Decimal from other text.
+
+    It follows aliases, COALESCE and positions in ORDER BY. It misses a Decimal in a nested value, in USING,
+    or at a position of `SELECT *`."""
     named = {*map(fold_of, fields)}.intersection(map(fold, names_in(sql)))
     affected = ordered_or_compared(sql, table, named) if named else set()
     for field in fields:
