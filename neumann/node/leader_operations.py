@@ -13,6 +13,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import Any
 
 from neumann.config import NODE_ID, split_address
@@ -37,6 +38,7 @@ from neumann.node.replica.waiters import Condition
 from neumann.raft.quorum import majority
 from neumann.remedy import admin_command
 
+_log = logging.getLogger(__name__)
 _DESCRIBE_AGAIN_S = 0.05
 _DESCRIBE_TIMEOUT_S = 2.0
 _PROTECTED_WAIT_S = 0.5
@@ -131,12 +133,21 @@ async def find_holders(
 async def pause_writes(
     replica: Replica, owner: str, max_s: float, reason: str, timeout_s: float
 ) -> dict[str, Any]:
-    """Pause client writes. Returns when every member within reach has applied it."""
+    """Pause client writes, replacing any pause. Returns when every member within reach has applied it."""
     check_leads(replica)
     if not 0 < max_s <= limits.PAUSE_MAX_S:
         raise BadInput(f"a pause of {max_s:g} s", remedy=f"more than 0 and at most {limits.PAUSE_MAX_S:g}")
     until_ns = replica.log_time.next_ns() + int(max_s * _SECOND_NS)
+    replaced = replica.state.pause
     index = await replica.proposer.submit_special(Pause(owner, until_ns, reason))
+    if replaced is not None and replaced.until_ns > until_ns:
+        _log.warning(
+            "%s has shortened the pause by %s (reason: %r); writes now resume in %g s",
+            owner,
+            replaced.owner,
+            replaced.reason,
+            max_s,
+        )
     laggards = await _wait_applied_everywhere(replica, index, timeout_s)
     names = [m.node_id for m in replica.raft.configuration.members]
     return {

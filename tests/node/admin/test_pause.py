@@ -34,6 +34,21 @@ async def test_resume_reports_the_index_of_the_pause_after_a_restart(tmp_path: P
         assert written < paused["index"] <= resumed["unchanged_since"] <= made["index"]
 
 
+async def test_a_pause_replaces_the_last_with_a_warning_if_it_is_shorter(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with one_node(config_of(tmp_path)) as node:
+        state = node.replica.state
+        await node.pause_writes(max_s=3600, reason="inspection")
+        first_ns = state.pause.until_ns
+        await node.pause_writes(max_s=7200, reason="migration")
+        assert state.pause.until_ns > first_ns
+        await node.pause_writes(max_s=600)
+        assert state.pause.until_ns < first_ns
+    [warning] = [record for record in caplog.records if record.module == "leader_operations"]
+    assert warning.levelname == "WARNING" and "migration" in warning.getMessage()
+
+
 async def test_a_new_leader_applies_its_log_before_it_evaluates_a_pause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
