@@ -371,10 +371,11 @@ async def _wait_archived(replica: Replica, index: int, term: int, timeout_s: flo
         replica, term, what, lambda: replica.state.archiving.through >= index, timeout_s
     ):
         through = replica.state.archiving.through
-        why = replica.archiving.archiver.status.last_error or "archive_command has not ended yet"
+        attempts = replica.archiving.archiver.status
+        why = attempts.last_error or "archive_command has not ended yet"
         raise OutcomeUnknown(
             f"archived through {through} of {index} after {timeout_s:g} s; {why}",
-            remedy="it continues; neumann-admin status shows the progress",
+            remedy=attempts.remedy or "it continues; neumann-admin status shows the progress",
         )
     if replica.archiving.archiver.given_up_through >= index:
         raise ArchiveGap(

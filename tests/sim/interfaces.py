@@ -295,7 +295,7 @@ class SimCommands:
     def targets(self, path: str) -> list[str]:
         """The files that a running `cp` of this file is about to write."""
         copies = [shlex.split(command) for command in +self._under_way if command.startswith("cp ")]
-        return [target for _, source, target in copies if source == path]
+        return [target for *_, source, target in copies if source == path]
 
     def replaces(self, path: str) -> bool:
         """Whether a running `cp` of this file is about to replace an existing one."""
@@ -309,11 +309,13 @@ class SimCommands:
             self._under_way[command] -= 1
 
     async def _run(self, command: str, directory: str, timeout_s: float) -> CommandEnd:
-        delay_s = self._pace.job_s(self._random)
-        if delay_s > timeout_s:
-            await asyncio.sleep(timeout_s)
-            return CommandEnd("timeout", -1, f"no end within {timeout_s:g} s; killed")
-        await asyncio.sleep(delay_s)
+        # A lone `test` starts no program, so it takes no time, and leaves the schedule of a seed as it is.
+        if "&&" in command or not command.startswith("test "):
+            delay_s = self._pace.job_s(self._random)
+            if delay_s > timeout_s:
+                await asyncio.sleep(timeout_s)
+                return CommandEnd("timeout", -1, f"no end within {timeout_s:g} s; killed")
+            await asyncio.sleep(delay_s)
         for step in command.split("&&"):
             status, stderr = self._execute(shlex.split(step), directory)
             if status:
@@ -337,7 +339,7 @@ class SimCommands:
             case ["test", "!", "-f", name]:
                 disk, path = locate(name)
                 return int(disk.exists(path)), ""
-            case ["cp", source, target]:
+            case ["cp", source, target] | ["cp", "-f", source, target]:
                 return _copy(locate(source), locate(target))
             case ["cmp", "-s", one, other]:
                 return int(read_file(*locate(one)) != read_file(*locate(other))), ""

@@ -10,6 +10,10 @@ committed, this node notes each archived file in raft/archived, and skips it. Th
 another leader archived the file, or if this node crashed first. In that case, a file in DIR with the same
 bytes counts as archived.
 
+A plain `cp` overwrites, which repairs an interrupted or corrupt copy. After a rollback to images of the
+disks, it would destroy the later log. So a command that copies to a local path does not run if the file there
+has other log (other_log.py).
+
 A failed attempt is retried after a second. It is logged the first time and then at doubling intervals.
 
 With `[backup] protect` the files go to `ArchivedLog.upload` instead of a command.
@@ -31,16 +35,20 @@ import asyncio
 import contextlib
 import hashlib
 import logging
+import posixpath
 import re
 from collections import Counter
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from functools import partial
+from typing import Any, NamedTuple, Protocol
 
+from neumann.backup.archive import copy_command
+from neumann.backup.archive.other_log import has_other_log, rollback_remedy
 from neumann.config.keys import PLAIN_PATH
 from neumann.env.files import read_file, write_durable
 from neumann.env.interfaces import CommandEnd, Env
-from neumann.errors import NeumannError
+from neumann.errors import Corrupt, NeumannError
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.history import History
@@ -49,16 +57,12 @@ from neumann.format.names import Paths
 from neumann.format.node_files import decode_note, encode_note
 from neumann.format.special import Archived, Break
 from neumann.storage.wal.segment import SegmentInfo
+from neumann.storage.wal.segment_file import intact_frames
 
 _log = logging.getLogger(__name__)
-_GUARDED_COPY = re.compile(
-    r"""\s*(?:test|\[)\s+!\s+-[ef]\s+(?P<destination>"[^"]+"|'[^']+'|[^\s"'|;&]+)(?:\s+\])?\s*&&"""
-    r"""(?:.*&&)?\s*(?:cp|mv)\s[^|;&]*\s(?P=destination)\s*""",
-    re.DOTALL,
-)
-"""Matches commands like `test ! -f DIR/%f && cp %p DIR/%f`, which refuse to overwrite a file."""
 _PLACEHOLDER = re.compile("%([pf%])")
 _SEE_LOG = "; see the leader's log"
+_FETCHED = f"{names.SCRATCH}/archived-copy"
 _DIGEST = "sha256:"
 _RETRY_S = 1.0
 """No backoff: every second of it would add to the data loss after an outage."""
@@ -118,6 +122,10 @@ class ArchivedLog(Protocol):
         if no copy can replace it now."""
         ...
 
+    def run_blocking(self, work: Callable[[], Any]) -> Awaitable[Any]:
+        """Run the work in an I/O thread."""
+        ...
+
     async def upload(self, path: str, name: str) -> None:
         """Copy a file to the repository of `protect`, verifying every byte; else NeumannError or OSError."""
         ...
@@ -155,6 +163,8 @@ class ArchiveStatus:
     last_failure_ns: int = 0
     last_file: str = ""
     last_error: str = ""
+    remedy: str = ""
+    """For the last failure, if only an operator can resolve it."""
 
 
 class _Failure(NamedTuple):
@@ -163,6 +173,7 @@ class _Failure(NamedTuple):
     reason: str
     message: str
     private: str = ""
+    remedy: str = ""
 
 
 class Lag(NamedTuple):
@@ -194,6 +205,11 @@ def _digest(command: str) -> str:
     return _DIGEST + hashlib.sha256(command.encode(errors="surrogatepass")).hexdigest()
 
 
+def _timed_out(end: CommandEnd) -> _Failure:
+    advice = "if the command is only slow, raise [wal] archive_command_timeout_s"
+    return _Failure(end.reason, f"{end.stderr_tail}; {advice}")
+
+
 class Archiver:
     """Call `run` once for each leadership, and `wake` when there may be something to archive."""
 
@@ -213,6 +229,8 @@ class Archiver:
         """Whether an operator has allowed this cloned cluster to archive; see `begin`."""
         self._is_retry_due = False
         """Whether the next attempt skips the delay after a failure."""
+        self._unchecked = ""
+        """The last archived file that could not be fetched, so that retries do not repeat the warning."""
         self._hide_noted_command()
 
     @property
@@ -331,7 +349,7 @@ class Archiver:
         try:
             path = self._write_history()
         except (NeumannError, OSError) as error:
-            await self._failed("disk", name, str(error))
+            await self._failed(name, _Failure("disk", str(error)))
             return False
         if not await self._push(path, name):
             return False
@@ -360,7 +378,7 @@ class Archiver:
             if is_done and self._log.settings().command:
                 is_done = await self._log.verify_or_repair(oldest.path)
         except (NeumannError, OSError) as error:
-            await self._failed("damaged", oldest.name, str(error))
+            await self._failed(oldest.name, _Failure("damaged", str(error)))
             return True
         if is_done:
             self._note(oldest.name)
@@ -374,7 +392,8 @@ class Archiver:
         try:
             search = await self._log.search_peers(first, last)
         except (NeumannError, OSError) as error:
-            await self._failed("missing", name, f"a peer has it, and it could not be fetched: {error}")
+            text = f"a peer has it, and it could not be fetched: {error}"
+            await self._failed(name, _Failure("missing", text))
             return
         if search.path:
             if await self._push(search.path, search.name):
@@ -385,7 +404,7 @@ class Archiver:
         elif search.silent:
             where = f"and {', '.join(search.silent)} did not report whether they have them"
             text = f"entries {first}..{last} are neither archived nor in the log here, {where}"
-            await self._failed("missing", name, text)
+            await self._failed(name, _Failure("missing", text))
         else:
             await self._break(first, search.gone_through, "no voter has them any more")
 
@@ -400,7 +419,7 @@ class Archiver:
     async def _push(self, path: str, name: str) -> bool:
         """Archive one file. After a failure, wait for the next attempt and return False."""
         if (failure := await self._attempt(path, name)) is not None:
-            await self._failed(failure.reason, name, failure.message, failure.private)
+            await self._failed(name, failure)
         return failure is None
 
     async def _attempt(self, path: str, name: str) -> _Failure | None:
@@ -422,10 +441,15 @@ class Archiver:
         status.files_total += 1
         status.last_success_ns = self._env.clock.wall_ns()
         status.last_file = name
-        status.last_error = ""
+        status.last_error = status.remedy = ""
         return None
 
     async def _run_command(self, settings: Settings, path: str, name: str) -> _Failure | None:
+        if names.parse_history(name) is None:
+            for destination in copy_command.destinations(settings.command):
+                archived = substitute(destination, path, name)
+                if (refusal := await self._check_overwrite(archived, path, settings.timeout_s)) is not None:
+                    return refusal
         command = substitute(settings.command, path, name)
         end: CommandEnd = await self._env.run_command(command, self._paths.root, settings.timeout_s)
         if end.reason == "ok":
@@ -435,13 +459,57 @@ class Archiver:
             problem = "the archive has a different file with this name: move it away"
             return _Failure(end.reason, problem + _SEE_LOG, other) if other else None
         if end.reason == "timeout":
-            advice = "if the command is only slow, raise [wal] archive_command_timeout_s"
-            return _Failure(end.reason, f"{end.stderr_tail}; {advice}")
+            return _timed_out(end)
         problem = f"exit status {end.status}"
         private = end.stderr_tail.splitlines()[-1] if end.stderr_tail else ""
         if private in ("", problem):
             return _Failure(end.reason, problem)
         return _Failure(end.reason, problem + _SEE_LOG, private)
+
+    async def _check_overwrite(self, archived: str, path: str, timeout_s: float) -> _Failure | None:
+        """Why the segment at `path` must not replace `archived` now; None if it may.
+
+        A file that cannot be fetched may be replaced: it may be a damaged copy, or this disk may be full, and
+        then only archiving frees space.
+        """
+        disk, fetched = self._env.disk, f"{self._paths.root}/{_FETCHED}"
+        try:
+            end = await self._fetch(archived, timeout_s)
+            if end.reason == "timeout":  # on a mount that hangs, the command would hang too
+                return _timed_out(end)
+            if end.reason == "ok" and await self._log.run_blocking(partial(self._contradicts, fetched, path)):
+                problem = "the archive has a different log under this name, which is not overwritten"
+                return _Failure("exit", problem + _SEE_LOG, archived, rollback_remedy("ARCHIVE"))
+            why = "" if end.reason == "ok" else end.stderr_tail  # it is empty if there is no such file
+        except Corrupt as error:
+            return _Failure("damaged", str(error))
+        except (NeumannError, OSError) as error:
+            why = str(error)
+        finally:
+            with contextlib.suppress(NeumannError, OSError):  # the next fetch replaces a leftover
+                disk.unlink(fetched)
+        if why and archived != self._unchecked:
+            self._unchecked = archived
+            _log.warning("%s cannot be checked, and archive_command may overwrite it: %s", archived, why)
+        return None
+
+    async def _fetch(self, archived: str, timeout_s: float) -> CommandEnd:
+        """Copy an archived file, if it exists, to `_FETCHED`. A shell does it, because it expands the path as
+        for the command, and can be killed."""
+        end = await self._env.run_command(f"test -f {archived}", self._paths.root, timeout_s)
+        if end.reason != "ok":
+            return end
+        await self._log.run_blocking(partial(self._env.disk.make_dirs, self._paths.scratch))
+        return await self._env.run_command(f"cp -f {archived} {_FETCHED}", self._paths.root, timeout_s)
+
+    def _contradicts(self, fetched: str, path: str) -> bool:
+        """Whether the fetched file has other log than the segment. Corrupt if the segment is at fault."""
+        segment = read_file(self._env.disk, posixpath.join(self._paths.root, path))
+        if not has_other_log(read_file(self._env.disk, fetched), segment):
+            return False
+        if intact_frames(segment, path).bytes < len(segment):
+            raise Corrupt(f"{path} has become corrupt since it was verified")
+        return True
 
     def _one_word(self, path: str) -> str:
         """The path for %p. A shell would split a path with a space, or see code in it. Then %p is the path
@@ -451,10 +519,10 @@ class Archiver:
     async def _find_other(self, settings: Settings, path: str, name: str) -> str | None:
         """The file that made the command refuse this one; "" if it has the same bytes. None if there is none,
         or if the command does not say where it would be."""
-        guarded = _GUARDED_COPY.fullmatch(settings.command)
-        if guarded is None or "%f" not in guarded["destination"]:
+        guarded = copy_command.guarded_destination(settings.command)
+        if guarded is None:
             return None
-        destination = substitute(guarded["destination"], path, name)
+        destination = substitute(guarded, path, name)
         compare = f"test -f {destination} && cmp -s {path} {destination}"
         for command, conflict in ((compare, ""), (f"test -f {destination}", destination)):
             end = await self._env.run_command(command, self._paths.root, settings.timeout_s)
@@ -503,6 +571,7 @@ class Archiver:
         self.status.failures_in_a_row += 1
         self.status.failures[failure.reason] += 1
         self.status.last_failure_ns = self._env.clock.wall_ns()
+        self.status.remedy = failure.remedy
         before, self.status.last_error = (
             self.status.last_error,
             f"{name}: {failure.reason}: {failure.message}",
@@ -511,11 +580,12 @@ class Archiver:
         if count & (count - 1) == 0 or before != self.status.last_error:
             text = self.status.last_error.removesuffix(_SEE_LOG)
             text += f": {failure.private}" if failure.private else ""
+            text += f"; {failure.remedy}" if failure.remedy else ""
             _log.warning("archiving fails, and is tried again (failure %d): %s", count, text)
 
-    async def _failed(self, reason: str, name: str, message: str, private: str = "") -> None:
+    async def _failed(self, name: str, failure: _Failure) -> None:
         """Count a failure and wait. An operator's request or a change of the settings ends the wait."""
-        self._count_failure(name, _Failure(reason, message, private))
+        self._count_failure(name, failure)
         settings = self._log.settings()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_RETRY_S):

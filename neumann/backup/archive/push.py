@@ -15,6 +15,7 @@ from typing import NamedTuple
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
 from neumann.backup.archive import backups_only, ownership, writer
+from neumann.backup.archive.other_log import has_other_log, rollback_remedy
 from neumann.env.files import FULL, read_file
 from neumann.env.interfaces import Files
 from neumann.errors import (
@@ -107,7 +108,7 @@ def _archive(file: _File, target: Backend, create: bool) -> PushResult:
         if file.history is not None:
             backups_only.end(target)
     except writer.OtherBytes as other:
-        raise _other_bytes(f"{target.location}/{file.name}", file, other.stored) from None
+        raise _other_bytes(target.location, file, other.stored) from None
     except OSError as error:
         raise _failed(f"{target.location}/{file.name}", error) from error
     return PushResult(file.name, len(file.data), did)
@@ -178,8 +179,10 @@ def _missing_history(directory: str, file: _File) -> RefusedByState:
 # --- refusals ------------------------------------------------------------------------------------
 
 
-def _other_bytes(path: str, file: _File, old: bytes) -> NeumannError:
+def _other_bytes(archive: str, file: _File, old: bytes) -> NeumannError:
     """The reason why the existing file with that name is not replaced. Raises if it is another cluster's."""
+    path = f"{archive}/{file.name}"
+    remedy = "verify-checksums on each node tells which one is right; nothing is overwritten"
     what = f"{path} is there with other bytes ({len(old)}, and {len(file.data)} are to be archived)"
     if file.history is None:
         try:
@@ -187,12 +190,12 @@ def _other_bytes(path: str, file: _File, old: bytes) -> NeumannError:
         except (Corrupt, FormatTooNew) as error:
             return _corrupt_file(what, error.message)
         ownership.require_own(path, [read.header.cluster_id], file.cluster_id)
-        if read.end is not End.SEALED:
+        if read.end is not End.SEALED and not has_other_log(old, file.data):
             return _corrupt_file(what, read.corruption)
+        remedy = rollback_remedy(archive)
     return RefusedByState(
-        f"{what}; they differ from byte {_first_difference(old, file.data)} on, and both are intact: "
-        "two logs of one timeline",
-        remedy="verify-checksums on each node tells which one is right; nothing is overwritten",
+        f"{what}; they differ from byte {_first_difference(old, file.data)} on: two logs of one timeline",
+        remedy=remedy,
         detail={"reason": "two_logs"},
     )
 

@@ -69,6 +69,9 @@ class Log:
         """These files are never damaged."""
         return True
 
+    def run_blocking(self, work: Callable[[], object]) -> Awaitable[object]:
+        return asyncio.to_thread(work)
+
     def sealed_segments(self, after_index: int) -> list[SegmentInfo]:
         return [s for s in self.segments if s.last_index > after_index]
 

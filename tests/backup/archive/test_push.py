@@ -87,17 +87,19 @@ def test_other_bytes_under_the_name_are_refused_and_left_alone(
     assert contents(node.disk) == before
 
 
-def test_a_twin_with_another_log_is_refused(node: Node[SimDisk]) -> None:
+@pytest.mark.parametrize("end", [None, -1], ids=["intact", "truncated"])
+def test_a_twin_with_another_log_is_refused(node: Node[SimDisk], end: int | None) -> None:
     """Two nodes lead one timeline with different entries. The second one is refused, and nothing is lost."""
-    for path in node.files:
-        push_to(node.disk, path)
+    push_to(node.disk, node.history_path)
+    put_there(node, node.segments[0], read_file(node.disk, node.segments[0])[:end])
     before = contents(node.disk)
     twin = make_node(node.disk, "/twin", segments=0)
     twin.cluster.put("a0", "another")
     twin.cluster.seal()
     path = twin.cluster.log.segments()[0].path
-    with raises_with(RefusedByState, reason="two_logs"):
+    with raises_with(RefusedByState, reason="two_logs") as refused:
         push_to(node.disk, path)
+    assert f"neumann-admin restore --until latest --wal-dir {ARCHIVE}" in refused.value.remedy
     assert contents(node.disk) == before
 
 

@@ -1,0 +1,52 @@
+"""Recognizes an archive_command that copies to a local path, and finds that path. No I/O.
+
+A destination is one word of the command, with its quotes, variables and placeholders. Only a shell can expand
+it as the command will.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from itertools import groupby
+
+_GUARDED_COPY = re.compile(
+    r"""\s*(?:test|\[)\s+!\s+-[ef]\s+(?P<destination>"[^"]+"|'[^']+'|[^\s"'|;&]+)(?:\s+\])?\s*&&"""
+    r"""(?:.*&&)?\s*(?:cp|mv)\s[^|;&]*\s(?P=destination)\s*""",
+    re.DOTALL,
+)
+_WORD = r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|`[^`]*`|\$\([^()]*\)|\\.|[^\s"'`\\|;&<>()])+"""
+_COMMENT_OR_REDIRECTION = rf"#.*|\d?[<>]+&?\s*{_WORD}"
+_TOKEN = re.compile(rf"{_COMMENT_OR_REDIRECTION}|\\\n|(?P<word>{_WORD})|(?P<separator>[|;&()\n])")
+_REMOTE = re.compile(r"[^/$]*:")
+"""Matches the start of rsync's HOST:PATH."""
+
+
+def destinations(command: str) -> list[str]:
+    """The local files that the command's `cp`, `rsync` and `mv` write for one segment."""
+    files = []
+    for program, *arguments in _simple_commands(command):
+        operands = [word for word in arguments if not word.startswith("-")]
+        if posixpath.basename(program) not in ("cp", "rsync", "mv") or len(operands) < 2:
+            continue
+        source, target = operands[-2:]
+        if _REMOTE.match(target):
+            continue
+        if "%f" in target:
+            files.append(target)
+        elif "%p" in source:  # a copy into a directory keeps the file's name
+            files.append(posixpath.join(target, "%f"))
+    return files
+
+
+def guarded_destination(command: str) -> str | None:
+    """The file that a command like `test ! -f DIR/%f && cp %p DIR/%f` refuses to overwrite."""
+    guarded = _GUARDED_COPY.fullmatch(command)
+    return guarded["destination"] if guarded and "%f" in guarded["destination"] else None
+
+
+def _simple_commands(command: str) -> list[list[str]]:
+    """The words between operators such as && and ;, without comments and redirections."""
+    tokens = (token for token in _TOKEN.finditer(command) if token.lastgroup)
+    runs = groupby(tokens, key=lambda token: token.lastgroup)
+    return [[token[0] for token in run] for kind, run in runs if kind == "word"]

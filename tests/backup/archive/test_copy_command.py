@@ -1,0 +1,28 @@
+"""The files that an archive_command is known to write."""
+
+import pytest
+
+from neumann.backup.archive.copy_command import destinations
+
+
+@pytest.mark.parametrize(
+    ("command", "files"),
+    [
+        ("cp %p /wal/%f", ["/wal/%f"]),
+        ("cp %p /wal", ["/wal/%f"]),
+        ("rsync -a --chmod F600 %p /wal/ --fsync", ["/wal/%f"]),
+        ("""/bin/cp -p "%p" "$HOME/a; b"/'%f'""", ["""\"$HOME/a; b"/'%f'"""]),
+        (r"cp %p /my\ wal/$(hostname -s)/%f", [r"/my\ wal/$(hostname -s)/%f"]),
+        ("cp %p \\\n /wal/%f >> /log/%f 2>&1 # cp %p /old/%f", ["/wal/%f"]),
+        ("test ! -f /wal/%f && cp %p /wal/%f", ["/wal/%f"]),
+        ("mountpoint -q /a && (cp %p /a/%f&&cp %p /b/%f); sync", ["/a/%f", "/b/%f"]),
+        ("cat %p > /wal/new && mv /wal/new /wal/%f", ["/wal/%f"]),
+        ("rsync -e 'ssh -p 22' %p backup:/wal/%f", []),
+        ("ssh backup 'true && cp %p /wal/%f'", []),
+        ("aws s3 cp %p s3://bucket/%f", []),
+        ("gzip < %p > /wal/%f.gz", []),
+        ("neumann-admin wal-push %p /wal", []),
+    ],
+)
+def test_destinations(command: str, files: list[str]) -> None:
+    assert destinations(command) == files

@@ -1,0 +1,141 @@
+"""A command that copies replaces a damaged copy of a segment, but never a different log."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from neumann.backup.archive.archiver import Settings
+from neumann.config import Config
+from neumann.env.files import read_file, write_new
+from neumann.errors import OutcomeUnknown
+from tests.backup.archive.archiving import RealLog, World
+from tests.sim.formed import LIMIT_S, formed, write
+from tests.sim.settings import ARCHIVE, make_config
+from tests.sim.world import World as Simulation
+from tests.support.bits import flip
+
+DAMAGE = {
+    "none": lambda data: data,
+    "empty": lambda data: b"",
+    "zeros": lambda data: bytes(4096),
+    "interrupted": lambda data: data[:-10],
+    "a start and zeros": lambda data: data[:100] + bytes(4096),
+    "header": lambda data: data[:20] + bytes([data[20] ^ 1]) + data[21:],
+    "last frame": lambda data: data[:-1] + bytes([data[-1] ^ 1]),
+    "trailing bytes": lambda data: data + b"x" * 100,
+}
+
+
+@pytest.fixture
+def segment(real: World) -> Path:
+    real.log.add()
+    return Path(real.log.segments[0].path)
+
+
+@pytest.fixture
+def later_log(tmp_path: Path) -> bytes:
+    """What the same cluster wrote under the name of `segment` before it was rolled back."""
+    (tmp_path / "later").mkdir()
+    log = RealLog(tmp_path / "later")
+    log.add(value_bytes=60)
+    return Path(log.segments[0].path).read_bytes()
+
+
+async def attempt(world: World, segment: Path, archived: bytes) -> tuple[bool, bytes]:
+    """Archive the segment over these bytes. Returns whether that succeeded, and what the archive has."""
+    (world.archive / segment.name).write_bytes(archived)
+    is_archived = await world.archiver.push_at_shutdown(str(segment))
+    assert not list(world.root.glob("scratch/*"))
+    return is_archived, (world.archive / segment.name).read_bytes()
+
+
+@pytest.mark.parametrize("damage", ["none", "interrupted"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "cp %p archive/%f",
+        'rsync -a %p "$PWD/archive/"',
+        "test ! -f archive/%f && cp %p archive/%f",
+        "cp %p ./%f && cp %p archive/%f",
+    ],
+)
+async def test_other_log_is_kept(real, segment, later_log, command, damage):
+    real.settings = Settings(command, 20.0)
+    archived = DAMAGE[damage](later_log)
+    assert await attempt(real, segment, archived) == (False, archived)
+    assert "neumann-admin restore --until latest" in real.archiver.status.remedy
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+async def test_a_damaged_copy_is_replaced(real, segment, damage):
+    intact = segment.read_bytes()
+    assert await attempt(real, segment, DAMAGE[damage](intact)) == (True, intact)
+
+
+async def test_a_corrupt_segment_is_not_taken_for_a_rollback(real, segment):
+    intact = segment.read_bytes()
+    flip(segment, len(intact) - 1)
+    assert await attempt(real, segment, intact) == (False, intact)
+    assert real.archiver.status.failures == {"damaged": 1} and not real.archiver.status.remedy
+
+
+@pytest.fixture
+def replace_cp(real, program_dir, monkeypatch):
+    """Replaces the `cp` of the fetch with a script. The archive_command keeps the real one."""
+
+    def install(script: str, timeout_s: float) -> None:
+        (program_dir / "cp").write_text(f"#!/bin/sh\n{script}\n")
+        (program_dir / "cp").chmod(0o755)
+        real.settings = Settings("/bin/cp %p archive/%f", timeout_s)
+
+    monkeypatch.setenv("PATH", str(program_dir), prepend=os.pathsep)
+    return install
+
+
+async def test_the_command_runs_with_a_warning_if_the_fetch_fails(real, segment, replace_cp, caplog):
+    replace_cp("echo Input/output error >&2; exit 1", 20.0)
+    assert await attempt(real, segment, b"unreadable") == (True, segment.read_bytes())
+    assert "Input/output error" in caplog.text
+
+
+async def test_the_command_is_skipped_if_the_fetch_hangs(real, segment, replace_cp):
+    replace_cp("exec sleep 600", 0.1)
+    assert await attempt(real, segment, b"unknown") == (False, b"unknown")
+    assert real.archiver.status.failures == {"timeout": 1}
+    replace_cp('exec /bin/cp "$@"', 20.0)
+    assert await attempt(real, segment, b"unknown") == (True, segment.read_bytes())
+
+
+def _copies(name: str, peers: dict[str, str], random: Random, _: bool) -> Config:
+    config = make_config(name, peers, random, is_archived=True)
+    return replace(config, wal=replace(config.wal, archive_command=f"cp %p {ARCHIVE}/%f"))
+
+
+@pytest.mark.integration
+def test_a_simulated_leader_waits_until_the_other_log_is_gone(later_log):
+    world = Simulation("archive/other-log", configure=_copies)
+
+    async def script() -> None:
+        leader = await formed(world)
+        process, node = leader.running
+        await process.call(node.archive_flush(LIMIT_S))
+        await write(leader, range(1))
+        archived = f"{ARCHIVE}/{world.replica(leader).wal.segments()[-1].name}"
+        write_new(world.shared, archived, later_log)
+        with pytest.raises(OutcomeUnknown) as refused:
+            await process.call(node.archive_flush(3.0))
+        assert "neumann-admin restore --until latest" in refused.value.remedy
+        assert read_file(world.shared, archived) == later_log
+
+        world.shared.unlink(archived)
+        await process.call(node.archive_flush(LIMIT_S))
+        assert not world.replica(leader).archiving.archiver.status.remedy
+        world.check_files()
+
+    with world:
+        world.loop.run(script(), 100.0)
