@@ -1,8 +1,8 @@
 """Brings real nodes into the incidents of the runbook, and runs every command and GET route there.
 
-Nothing may crash or hang, show an unknown lag as zero, or record a failure against an intact backup. Commands
-that need only the repository must work, and follow its `latest`. Exits 1 otherwise, as it does with
---release 0.10.0.
+Nothing may crash or hang, show an unknown lag as zero, overwrite archived log, or record a failure against an
+intact backup. Commands that need only the repository must work, and follow its `latest`. Exits 1 otherwise,
+as it does with --release 0.10.0.
 """
 
 from __future__ import annotations

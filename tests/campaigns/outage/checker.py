@@ -38,6 +38,7 @@ class Fault(StrEnum):
     FALSE_FAILURE = "records a failure against an intact backup"
     WRONG_LATEST = "reads another `latest` than the repository's"
     HARM = "would discard what the repository needs"
+    OVERWRITE = "has overwritten or deleted archived log"
 
 
 class Finding(NamedTuple):
@@ -60,7 +61,8 @@ class Checker:
         self._member = site[state.node_id]
         self._is_down = state.verdict == "DOWN"
         self._repository = "unusable" if site.archiving == "off" else state.repository
-        needs_reply = self._repository == "intact" and not self._is_down
+        self._cannot_archive = self._is_down or state.is_rolled_back
+        needs_reply = self._repository == "intact" and not self._cannot_archive
         self._timeout_s = 30 if needs_reply else 4
 
     def check(self) -> None:
@@ -82,6 +84,7 @@ class Checker:
             self._check_records()
         if self._state.is_last:
             self._run(self._commands(commands.DISRUPT))
+        self._check_archive()
         shutil.rmtree(self._site.scratch)
         self._site.scratch.mkdir()
 
@@ -145,16 +148,22 @@ class Checker:
         if line.startswith("wal-receive") and result.code == 0:
             received = b"".join(path.read_bytes() for path in self._site.scratch.glob("*/*.wal*"))
             has_leader = not self._is_down or any(member.serves() for member in self._site.running())
-            if not has_leader or self._site.mark.encode() not in received:
+            newest = "unarchived" if self._state.is_rolled_back else self._site.mark
+            if not has_leader or newest.encode() not in received:
                 self._report(line, Fault.FALSE_ZERO, result.out)
 
     def _check_read(self, line: str, result: Result) -> None:
-        if result.code and not (self._is_down and line in commands.READ_UP_TO_NOW):
+        if result.code and not (self._cannot_archive and line in commands.READ_UP_TO_NOW):
             self._report(line, Fault.REFUSAL, " ".join(re.findall("PROBLEM.*", result.out)) or result.err)
         elif line in commands.READ_LATEST and self._site.mark not in result.out:
             self._report(line, Fault.WRONG_LATEST, result.out)
         elif advice := re.search("(?m)^.*timeline-retire.*", result.out + result.err):
             self._report(line, Fault.HARM, advice[0])
+
+    def _check_archive(self) -> None:
+        for path, data in self._state.archived.items():
+            if not path.exists() or path.read_bytes() != data:
+                self._report("a node or a command", Fault.OVERWRITE, path.name)
 
     def _check_records(self) -> None:
         listing = json.loads(self._site.attempt(STOPPED, "backup-list" + _AS_JSON).out)

@@ -35,7 +35,7 @@ READ_UP_TO_NOW = (
     "history",
     "diff --from {first_index}",
 )
-"""The same, but beside a node that is DOWN they may refuse, because it may have newer writes."""
+"""The same, but beside a node that cannot archive they may refuse, because it may have newer writes."""
 
 READ_NODE = (
     "status",

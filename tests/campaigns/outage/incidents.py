@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import shutil
 import signal
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
@@ -22,9 +22,13 @@ class State:
     verdict: Literal["SAFE", "DEGRADED", "DOWN"]
     repository: Literal["intact", "in conflict", "unusable"] = "intact"
     has_unarchived_write: bool = False
+    is_rolled_back: bool = False
+    """The cluster lacks the repository's newest row, and cannot archive its own."""
     is_frozen: bool = False
     is_last: bool = False
     """No later state depends on this node's data."""
+    archived: Mapping[Path, bytes] = field(default_factory=dict)
+    """Segments that were archived before the incident, and must stay as they are."""
 
 
 def lost_quorum(site: Site) -> Iterator[State]:
@@ -144,6 +148,46 @@ def conflict(site: Site) -> Iterator[State]:
     yield State("production has no quorum", "n1", "DOWN", "in conflict", is_last=True)
 
 
+def rolled_back(site: Site) -> Iterator[State]:
+    """All machines go back to images of their disks, so only the repository has the later write."""
+    site.kill(*VOTERS)
+    for node_id in VOTERS:
+        shutil.copytree(site[node_id].data, site.root / "images" / node_id, symlinks=True)
+    site.boot(*VOTERS)
+    site.write_mark("n1", "mark-after-the-image")
+    site.kill(*VOTERS)
+    archived = {path: path.read_bytes() for path in site.repo.glob("wal/*.wal")}
+    for node_id in VOTERS:
+        shutil.rmtree(site[node_id].data)
+        (site.root / "images" / node_id).rename(site[node_id].data)
+    site.boot(*VOTERS)
+    site.must("n1", "put t unarchived 1")
+
+    def has_tried_to_archive() -> bool:
+        is_archived = site.attempt("n1", "archive-flush --timeout 2").code == 0
+        return is_archived or "differ" in str(site["n1"].status().get("problems"))
+
+    wait_until(has_tried_to_archive, "the leader has tried to archive its log")
+    yield State(
+        "the images serve",
+        "n1",
+        "DEGRADED",
+        has_unarchived_write=True,
+        is_rolled_back=True,
+        archived=archived,
+    )
+    for node_id in VOTERS:
+        site[node_id].stop()  # An orderly stop tries to archive too.
+    for node_id in VOTERS:
+        site.must(node_id, "rejoin --yes")
+    source = "--wal-dir {repo}/wal" if site.archiving == "command" else ""
+    site.must("n1", f"restore --until latest {source} --yes")
+    site.boot(*VOTERS)
+    site.wait_voters(len(VOTERS))
+    site.take_first_backup("n1")
+    yield State("the later writes are restored", "n1", "SAFE", archived=archived, is_last=True)
+
+
 def _restore_on_spare(site: Site, flags: str = "") -> None:
     site.configure("spare", ["spare"])
     site.must("spare", f"restore --until latest --yes {flags}")
@@ -179,6 +223,7 @@ _ARCHIVING: dict[Incident, tuple[Archiving, ...]] = {
     old_node: ("command", "protect"),
     fenced_nodes: ("command",),
     conflict: ("command",),
+    rolled_back: ("command", "protect"),
 }
 INCIDENTS = {
     f"{incident.__name__.replace('_', '-')}-{archiving}": (incident, archiving)

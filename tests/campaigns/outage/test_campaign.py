@@ -1,6 +1,7 @@
-"""A slice of `scripts/campaign outage`, and a check that it finds the faults of an earlier release."""
+"""A slice of `scripts/campaign outage`, and checks that it finds old faults and a planted bug."""
 
 import os
+import shutil
 import sys
 
 import pytest
@@ -17,10 +18,10 @@ FAULTS_OF_0_10 = {
 }
 
 
-def run_campaign(tmp_path, *flags):
-    """It needs a process of its own, because it forks."""
-    command = [sys.executable, "-m", "tests.campaigns.outage", *flags]
-    campaign = Process("outage", command, tmp_path / "log", os.environ | {"PYTHONPATH": str(ROOT)})
+def run_campaign(tmp_path, *flags, source=ROOT):
+    """It needs a process of its own, because it forks. `source` has the package under test."""
+    command = [sys.executable, "-P", "-m", "tests.campaigns.outage", *flags]
+    campaign = Process("outage", command, tmp_path / "log", os.environ | {"PYTHONPATH": f"{source}:{ROOT}"})
     try:
         return campaign.wait(280), campaign.log.read_text()
     finally:
@@ -43,3 +44,18 @@ def test_the_tools_work_and_tell_the_truth(tmp_path, incident):
 def test_it_finds_the_faults_of_a_release(tmp_path, incident, faults):
     code, output = run_campaign(tmp_path, "--only", incident, "--release", "0.10.0")
     assert code == 1 and all(fault in output for fault in faults), output
+
+
+@pytest.mark.release
+def test_a_rolled_back_cluster_keeps_its_archive(tmp_path):
+    code, output = run_campaign(tmp_path, "--only", "rolled-back-command")
+    assert code == 0, output
+
+
+@pytest.mark.release("planted")
+def test_it_finds_an_overwritten_archive(tmp_path):
+    source = tmp_path / "source"
+    archiver = shutil.copytree(ROOT / "neumann", source / "neumann") / "backup/archive/archiver.py"
+    archiver.write_text(archiver.read_text().replace("copy_command.destinations(settings.command)", "()"))
+    code, output = run_campaign(tmp_path, "--only", "rolled-back-command", source=source)
+    assert code == 1 and Fault.OVERWRITE in output, output
