@@ -60,6 +60,7 @@ def test_every_script_of_the_page_is_tested_here() -> None:
 
 def test_with_the_node_down(site: ByHand) -> None:
     site.cluster.stop()
+    site.replaced["--wait 30"] = "--wait 0.1"
     before = backups(site)
     for section in ON_A_NODE:
         assert site.run_recipe(section, "n1").code != 0, section
@@ -86,3 +87,18 @@ def test_a_later_step_fails(site: ByHand) -> None:
 
     flip(find(site.repository, "snapshots/*/*.table"), 20)
     assert site.run_recipe(EXPIRY, "backup").code == 5
+
+
+def test_the_pause_of_an_operator_outlasts_the_job(site: ByHand) -> None:
+    node = site.cluster["n1"]
+    assert node.status()["paused"] is None
+
+    def run_job(during_tar: str) -> int:
+        site.replaced["tar -czf"] = f"{during_tar}; tar -czf"
+        return site.run_recipe(PAUSED, "n1").code
+
+    assert run_job("neumann-admin pause-writes --max 4h") == 0
+    assert node.status()["paused"]["reason"] == ""
+    assert run_job("true") == 0
+    assert node.status()["paused"]["reason"] == ""
+    assert run_job("neumann-admin resume-writes") == 9
