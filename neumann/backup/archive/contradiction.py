@@ -10,6 +10,7 @@ from __future__ import annotations
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.timelines import options_for
 from neumann.errors import WrongHistory
+from neumann.format.ids import LogPoint, Timeline
 from neumann.format.manifest import Manifest
 from neumann.remedy import admin_command
 from neumann.storage.wal.segment_file import End
@@ -26,6 +27,22 @@ def contradiction(catalog: Catalog, manifest: Manifest) -> WrongHistory | None:
         "and lose the rows that only it has: "
         + admin_command("backup-delete", manifest.snapshot_id, *options_for(catalog)),
     )
+
+
+def committed_end(catalog: Catalog, timeline: Timeline) -> LogPoint | None:
+    """Where the archived log of this timeline ends. None if there is none, or its end may be uncommitted."""
+    if (newest := catalog.last_to_begin(timeline)) is None or catalog.reader.is_tail(newest):
+        return None
+    scan = catalog.scan(newest, bodies=False)
+    return None if scan.end is End.OPEN and not catalog.reader.is_partial(newest) else scan.last
+
+
+def differs_at(log: Catalog, timeline: Timeline, point: LogPoint) -> bool:
+    """Whether this log has the index of that point, but other entries up to it."""
+    if (segment := log.last_to_begin(timeline, point.index + 1)) is None:
+        return False
+    ends = [segment.previous, *(header.end for header in log.reader.headers(segment))]
+    return ends[-1].index >= point.index and point not in ends
 
 
 def _is_contradicted(catalog: Catalog, manifest: Manifest) -> bool:

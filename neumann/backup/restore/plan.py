@@ -19,6 +19,7 @@ from neumann.backends.router import parallel_reads
 from neumann.backup.archive import backups_only, claim, sources, timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.compressed import MISSING_LOG, compressed_error, compressed_files
+from neumann.backup.archive.contradiction import committed_end, differs_at
 from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.targets import Target, TargetKind
@@ -377,7 +378,10 @@ def _candidates(
     snapshots = list(backups)
     clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
     if request.data_dir and not _means_newest_backup(request, catalog):
-        snapshots += _local_snapshots(env, Paths(request.data_dir), clusters, notes)
+        paths = Paths(request.data_dir)
+        local = _local_snapshots(env, paths, clusters, notes)
+        is_latest = request.target.kind is TargetKind.LATEST
+        snapshots += _without_diverged(env, paths, catalog, local, notes) if is_latest else local
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
     snapshots = [one for one in snapshots if one.manifest.snapshot_id != request.without]
@@ -461,3 +465,24 @@ def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[s
             f"{len(snapshots) - len(own)} snapshots in {paths.root} are of another cluster: not used"
         )
     return own
+
+
+def _without_diverged(
+    env: Env, paths: Paths, catalog: Catalog, local: list[Snapshot], notes: list[str]
+) -> list[Snapshot]:
+    """A node that has run since a rollback may have the snapshot with the highest index. As `latest`, that
+    would drop the archived writes which the restore is meant to bring back."""
+    if not local or not env.disk.exists(paths.wal):
+        return local
+    newest = max((snapshot.manifest for snapshot in local), key=lambda manifest: manifest.point.index)
+    timeline = newest.history.timeline
+    if (end := committed_end(catalog, timeline)) is None or newest.point.index <= end.index:
+        return local
+    try:
+        if not differs_at(Catalog(env.disk, "", paths.wal), timeline, end):
+            return local
+    except (NeumannError, OSError) as error:  # An unreadable log may be the reason for this restore.
+        notes.append(f"the log in {paths.wal} can't be compared with the archive: {error}")
+        return local
+    notes.append(f"the log in {paths.root} differs from the archive, so its newer snapshots are not used")
+    return [snapshot for snapshot in local if snapshot.manifest.point.index <= end.index]
