@@ -6,7 +6,7 @@ records decide that, not clocks.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -26,7 +26,10 @@ from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.status import Problem
 from neumann.remedy import repository_options
+from neumann.storage.wal.segment_file import End
 
+COPY = "copy"
+"""Among the rivals of a directory, this means that it saw a copy of itself write to its own timeline."""
 _UNMARKED_LATEST = "restored to latest"
 """The reason of such a fork up to release 0.4."""
 
@@ -112,19 +115,23 @@ class Leftover(Enum):
     """It never held a row and was never restored, and the repository has another state."""
     OUTDATED = auto()
     """`latest` has left it behind, and has all its writes that no operator has discarded."""
+    OLD_IMAGE = auto()
+    """It is on the timeline of `latest`, and the archive continues its whole log."""
 
 
 class Directory(NamedTuple):
     """What the data directory of a sole member knows about itself.
 
     log              its own log
+    is_log_intact    checks that this log is not corrupt, and has not lost its end
     is_empty         it never held a row, and was never restored
-    rivals           the timelines of other instances that it saw while it ran
+    rivals           the timelines of other instances that it saw while it ran, and perhaps COPY
     uploaded_index   how far its last `close` had uploaded its timeline
     """
 
     history: History
     log: Catalog
+    is_log_intact: Callable[[], bool]
     is_empty: bool
     rivals: set[str]
     uploaded_index: int
@@ -134,19 +141,22 @@ def standing_of_directory(directory: Directory, archive: Catalog) -> Leftover | 
     """Compare a directory with the archive of its own cluster."""
     history, own = directory.history, directory.log
     others = {*archive.histories, *archive.timelines} - {history.timeline}
-    if directory.is_empty and not directory.rivals:
+    if directory.is_empty and directory.rivals <= {COPY}:
         if others:
             return Leftover.EMPTY
         later = writes_in(archive, Span(history.timeline, _last_write(own).index), counts_expiry=True)
-        return Leftover.EMPTY if later is Writes.SOME else Leftover.KEPT
+        if later is Writes.SOME:
+            return Leftover.EMPTY
     if not others:
-        return Leftover.KEPT
+        return _standing_on_latest(directory, archive)
     meant = timelines.resolve(archive, LATEST)
     if isinstance(meant, Conflict):
         return meant
     latest = meant.history
     if history.timeline in archive.retired and latest.timeline not in archive.retired:
         return Leftover.OUTDATED
+    if latest.timeline == history.timeline:
+        return _standing_on_latest(directory, archive)
     split = _Split.of(history, latest)
     if not _is_left_behind(split, archive):
         return Leftover.KEPT
@@ -160,6 +170,32 @@ def standing_of_directory(directory: Directory, archive: Catalog) -> Leftover | 
     theirs.update(timelines.competitors(archive, history.timeline))
     rivals = {history.timeline: sorted(theirs), latest.timeline: [history.timeline]}
     return Conflict.between(archive, cause, [history, latest], rivals)
+
+
+def _standing_on_latest(directory: Directory, archive: Catalog) -> Leftover:
+    """The archive never runs ahead of a node's own log (R16), so further log comes from a later state of this
+    directory, or from a copy. But a corrupt log may have had other writes after its last readable entry."""
+    if COPY in directory.rivals and not directory.is_empty:
+        return Leftover.KEPT
+    if _is_continued(directory.log, archive, directory.history.timeline) and directory.is_log_intact():
+        return Leftover.OLD_IMAGE
+    return Leftover.KEPT
+
+
+def _is_continued(own: Catalog, archive: Catalog, timeline: Timeline) -> bool:
+    """Whether the archive has the last readable entry of the directory's log, and entries after it."""
+    if (newest := own.last_to_begin(timeline)) is None:
+        return False
+    scan = own.scan(newest, bodies=False)
+    end = scan.last
+    unsealed_index = end.index + 1 if scan.end is End.SEALED else newest.first_index
+    if max(archive.first_indexes(timeline), default=0) < unsealed_index:
+        return False  # The names show this, so an ordinary start downloads no segment.
+    if last_index(archive, timeline) <= end.index:
+        return False
+    if (segment := archive.last_to_begin(timeline, end.index + 1)) is None:
+        return False
+    return segment.previous == end or any(frame.end == end for frame in archive.reader.headers(segment))
 
 
 class _Split(NamedTuple):
@@ -186,8 +222,6 @@ def _is_left_behind(split: _Split, archive: Catalog) -> bool:
         return False
     if split.theirs:
         return True
-    if not split.ours:
-        return False
     beyond = Span(split.common, split.ours[0].fork_index, last_index(archive, split.common))
     return _may_have_writes(archive, beyond)
 

@@ -1,15 +1,16 @@
 """Decides whether `restore_if_missing` replaces a directory that is left from an earlier run.
 
-An application without a volume may return to a machine that still has its old directory. Serving that would
-hide the writes that were made elsewhere, and fork the history. This module reads the directory and the
-repository, and backup/standing.py compares them. Neither a stray writer nor an outage keeps the application
-down.
+An application without a volume may return to a machine that still has its old directory, and a volume may be
+rolled back to an image. Serving that would hide the later writes, and fork the history. This module reads the
+directory and the repository, and backup/standing.py compares them. Neither a stray writer nor an outage keeps
+the application down.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+from functools import partial
 
 from neumann.backends import activity
 from neumann.backends.base import Backend
@@ -29,8 +30,7 @@ from neumann.config import Config
 from neumann.embedded import closing, protection_note
 from neumann.env.interfaces import Clock, Disk, Env
 from neumann.errors import Corrupt, NeumannError, Unavailable, WrongHistory
-from neumann.format import names
-from neumann.format.history import History
+from neumann.format import names, node_files
 from neumann.format.ids import Timeline
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
@@ -39,6 +39,10 @@ from neumann.node.lifecycle.restoring import check_repository, warn_of_empty_sta
 from neumann.node.protection import seen_rivals
 from neumann.remedy import repository_options
 from neumann.storage.store.manifests import load_newest
+from neumann.storage.wal import TwoSlotFile
+from neumann.storage.wal.classify import Verdict
+from neumann.storage.wal.discover import Expected, LogFiles, list_segments
+from neumann.storage.wal.recover import examine
 from neumann.storage.wal.segment_file import configurations_of
 
 log = logging.getLogger(__name__)
@@ -100,8 +104,8 @@ def compare(env: Env, config: Config, deadline: Deadline | None = None) -> Lefto
             clusters = archive.cluster_ids() or claim.owners(repository.backend)
             if not clusters or manifest.history.cluster_id in clusters:
                 history = manifest.history
-                state = _compare_in_cluster(env.disk, config, history, own, is_empty, archive)
-                if state is Leftover.KEPT:  # otherwise the restore checks this
+                state = _compare_in_cluster(env.disk, config, manifest, own, is_empty, archive)
+                if state in (Leftover.KEPT, Leftover.OLD_IMAGE):  # otherwise the restore checks this
                     lost = lost_successors(repository, archive, history, last_index(own, history.timeline))
                 if lost is None:
                     return state
@@ -199,14 +203,31 @@ def _never_held_a_row(manifest: Manifest, own: Catalog) -> bool:
     return not any(search(own, Query(op="put"), unreadable)) and not unreadable
 
 
+def _is_log_intact(disk: Disk, paths: Paths, manifest: Manifest, own: Catalog) -> bool:
+    """Whether a start would keep the whole log, and `own` has read it to its end. A torn batch does not pass,
+    because corruption of acknowledged writes above the sync mark looks the same."""
+    history = manifest.history
+    files = LogFiles(disk, paths.wal, history.cluster_id, history.timeline)
+    mark_file = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark)
+    try:
+        _, mark = mark_file.read()
+        segments, _ = list_segments(files)
+        chain, rule = examine(files, segments, Expected(mark, manifest.point))
+    except Corrupt:  # the starting node repairs or reports its own files
+        return False
+    return rule.verdict is Verdict.INTACT and chain.end.index == last_index(own, history.timeline)
+
+
 def _compare_in_cluster(
-    disk: Disk, config: Config, history: History, own: Catalog, is_empty: bool, archive: Catalog
+    disk: Disk, config: Config, manifest: Manifest, own: Catalog, is_empty: bool, archive: Catalog
 ) -> Leftover:
+    history, paths = manifest.history, Paths(config.node.data_dir)
     directory = Directory(
         history,
         own,
+        is_log_intact=partial(_is_log_intact, disk, paths, manifest, own),
         is_empty=is_empty,
-        rivals=seen_rivals.read(disk, Paths(config.node.data_dir)),
+        rivals=seen_rivals.read(disk, paths),
         uploaded_index=closing.uploaded_index(disk, config, history.timeline),
     )
     state = standing_of_directory(directory, archive)

@@ -151,10 +151,11 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
     if state is Leftover.EMPTY:
         await _on_files(process, partial(leftover.set_aside, root=root))
         await _on_files(process, partial(_restore, config=config), env)
-    elif state is Leftover.OUTDATED:
-        why = "outdated, and its state moves to aside/"
+    elif state in (Leftover.OUTDATED, Leftover.OLD_IMAGE):
+        is_image = state is Leftover.OLD_IMAGE
+        why = f"{'an old image' if is_image else 'outdated'}, and its state moves to aside/"
         try:
-            await _on_files(process, partial(_restore, config=config, why=why), env)
+            await _on_files(process, partial(_restore, config=config, why=why, refuses_cluster=is_image), env)
         except (DiskFull, InUse):
             raise
         except NeumannError as error:
@@ -180,7 +181,7 @@ def _restore_if_empty(env: Env, config: Config) -> Action | None:
         return decision.action
 
 
-def _restore(env: Env, config: Config, why: str = "empty") -> None:
+def _restore(env: Env, config: Config, why: str = "empty", *, refuses_cluster: bool = False) -> None:
     root = config.node.data_dir
     level = logging.INFO if why == "empty" else logging.WARNING  # without a volume, every start is empty
     log.log(level, "%s is %s: restoring the latest state from %s", root, why, config.backup.protect)
@@ -188,7 +189,8 @@ def _restore(env: Env, config: Config, why: str = "empty") -> None:
     try:
         if has_owners:
             check_links(root)
-        notes = restore_latest(env, config, report=RecoveryProgress(env.clock).advance)
+        progress = RecoveryProgress(env.clock)
+        notes = restore_latest(env, config, report=progress.advance, refuses_cluster=refuses_cluster)
         if SLOW_REPLAY_NOTE in notes:
             log.warning("%s: %s", root, SLOW_REPLAY_NOTE)
         if has_owners:

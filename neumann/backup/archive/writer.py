@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import posixpath
+from collections.abc import Sequence
 from functools import partial
 from itertools import islice
 
@@ -28,12 +29,15 @@ from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
+from neumann.remedy import admin_command
 from neumann.storage.wal.segment_file import (
     End,
     scan_segment,
 )
 
 OWN_REPOSITORY = "point [backup] protect at a new repository and run neumann-admin reload"
+SECOND_WRITER = "second_writer"
+"""The `reason` in the detail of the error of `second_writer`."""
 _OWNER_CANDIDATES = 10
 _SHORT_PAGE = 100
 
@@ -87,12 +91,26 @@ def read_intact(backend: Backend, key: str) -> Stored | None:
     return stored if is_named and scan.end is End.SEALED else None
 
 
-def second_writer(backend: Backend, timeline: Timeline, index: int) -> WrongHistory:
+def second_writer(
+    backend: Backend, timeline: Timeline, index: int, restore_options: Sequence[str] = ()
+) -> WrongHistory:
     """The error for a log that is not a prefix of this node's."""
     return WrongHistory(
         f"the log of timeline {timeline} in {backend.location} differs from this cluster's log at index "
-        f"{index}: a copy of this cluster has written there, or this cluster is such a copy",
-        remedy=f"one of the two needs its own repository: {OWN_REPOSITORY}",
+        f"{index}: this cluster was rolled back to an image, or two copies of it use that repository",
+        remedy=f"{undo_rollback(restore_options)}; to keep this state instead, or if it is a copy, "
+        f"{OWN_REPOSITORY}",
+        detail={"reason": SECOND_WRITER},
+    )
+
+
+def undo_rollback(restore_options: Sequence[str]) -> str:
+    """The remedy for a cluster whose disks were rolled back, while its repository was not."""
+    restore = admin_command("restore", *restore_options, "--until", "latest")
+    return (
+        "after a rollback, to bring the later writes back and lose those made since the rollback, stop "
+        f"every node and run: {restore}; any other members must then rejoin (docs/runbook.md, Machines were "
+        "rolled back)"
     )
 
 

@@ -10,14 +10,14 @@ from neumann.backup.archive.conflict import is_conflict
 from neumann.backup.archive.repairable import repairable_kind
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import opened_in
-from neumann.backup.restore.destination import Destination
+from neumann.backup.restore.destination import Destination, has_several_members
 from neumann.backup.restore.execute import execute_automatic
 from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import planned_restore
 from neumann.config import Config
 from neumann.env.interfaces import Clock, Env
 from neumann.env.mutex import Mutex
-from neumann.errors import BeyondArchive, NotFound, WrongHistory
+from neumann.errors import BeyondArchive, NotFound, RefusedByState, WrongHistory
 from neumann.remedy import admin_command, repository_options
 
 _REPORT_INTERVAL_NS = 200_000_000
@@ -63,12 +63,18 @@ class _Reporter:
 
 
 def restore_latest(
-    env: Env, config: Config, to: str = "", report: Callable[[str], None] = lambda line: None
+    env: Env,
+    config: Config,
+    to: str = "",
+    report: Callable[[str], None] = lambda line: None,
+    *,
+    refuses_cluster: bool = False,
 ) -> list[str]:
     """Restore `latest` from `[backup] protect` into the data directory, or into `to`. Returns what an
     operator should know. Blocks, and closes the connections of `env`.
 
-    While bytes arrive or entries are applied, `report` gets a line on the progress, from any thread."""
+    While bytes arrive or entries are applied, `report` gets a line on the progress, from any thread.
+    With `refuses_cluster`, a state with several members raises RefusedByState, because they may still run."""
     location, key_file = resolve(config.backup.protect), config.backup.encryption_key_file
     # No `data_dir`: the snapshots of an outdated one would add its timeline to the candidates for `latest`.
     request = Request(LATEST, block_bytes=config.store.block_bytes, is_automatic=True)
@@ -79,6 +85,12 @@ def restore_latest(
             opened_in(env, location, key_file) as repository,
             planned_restore(env, request, Destination.of(config, to=to), repository) as plan,
         ):
+            if refuses_cluster and has_several_members(plan.catalog, plan.path):
+                raise RefusedByState(
+                    f"the store in {location} has grown into a cluster, whose other members may still run",
+                    remedy=f"close this store, move {config.node.data_dir} elsewhere, and open it with "
+                    "its node_id, listen and peers",
+                )
             reporter.planned()
             executed = execute_automatic(env, plan, reporter.replayed, reporter.copied)
     except WrongHistory as error:

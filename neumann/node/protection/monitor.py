@@ -12,6 +12,7 @@ from neumann.backup.archive import writer
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.errors import NeumannError
 from neumann.format.status import Problem
+from neumann.node.protection import second_writer
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.probe import Findings, probe
@@ -171,9 +172,9 @@ class Monitor:
             cause = f"{self._location} is inside the data directory, and would be lost with it"
             fault = Problem("location", cause, writer.OWN_REPOSITORY)
         elif index := self._foreign_index(findings):
-            error = writer.second_writer(repository.backend, self._history.timeline, index)
-            fault = Problem("second-writer", error.message, error.remedy)
             stream.detach()
+            error = await second_writer.record(replica, self._calls, repository.backend, index)
+            fault = Problem("second-writer", error.message, error.remedy)
         elif findings.base is not None or findings.uses_parent:
             stream.reconcile(mark, findings)
         self.rivals.higher_backups = findings.higher

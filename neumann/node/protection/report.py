@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from neumann.backup.archive.writer import SECOND_WRITER
 from neumann.backup.files.check_records import DRILL, Check
 from neumann.backup.restore.losses import Losses
 from neumann.errors import ColdObject, DiskFull, NeumannError, RefusedByState, WrongHistory
@@ -59,7 +60,8 @@ class Report:
             return view.fault
         for step in (*ACCESS_STEPS, "timelines"):
             if isinstance(error := self._failures.error(step), WrongHistory):
-                return Problem(step, error.message, error.remedy)
+                is_second_writer = error.detail.get("reason") == SECOND_WRITER
+                return Problem("second-writer" if is_second_writer else step, error.message, error.remedy)
         if (standing := self._monitor.rivals.standing) is not None and not standing.has_writes:
             return standing.problem
         if lack := self._monitor.lack_of_files():

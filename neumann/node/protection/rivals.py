@@ -22,7 +22,6 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from neumann.backends.base import Backend, Entry
-from neumann.backup.archive import writer
 from neumann.backup.archive.log_keys import NO_END, after_index, first_index_of, parse_name
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.standing import Standing, standing_of
@@ -30,7 +29,7 @@ from neumann.errors import NeumannError, Unavailable
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.status import Problem
-from neumann.node.protection import log_files, seen_rivals
+from neumann.node.protection import log_files, second_writer, seen_rivals
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.log_files import PAGE
@@ -172,7 +171,7 @@ class Rivals:
             # A copy of this directory has sealed a segment, which hides the parts that this node uploads.
             if seal.index >= wal.base.index and wal.end_at(seal.index) != seal:
                 self._stream.detach()
-                raise writer.second_writer(backend, self._history.timeline, seal.index)
+                raise await second_writer.record(self._replica, self._calls, backend, seal.index)
         if others == _NO_OTHERS:
             self.standing = Standing()
         elif not self._is_decided(others, index):

@@ -2,7 +2,8 @@
 
 The repository can't tell a successor from a stray copy beside an idle store: both continue its last write.
 Only the node that ran meanwhile knows, and embedded/leftover.py reads this before it replaces a directory.
-The file is in raft/, so it moves to aside/ with the state that it describes.
+The file is in raft/, so it moves to aside/ with the state that it describes. Beside timelines, it may
+hold COPY (backup/standing.py), which earlier releases ignore.
 """
 
 from __future__ import annotations
@@ -11,13 +12,17 @@ from collections.abc import Iterable
 
 from neumann.env.files import read_file, write_durable
 from neumann.env.interfaces import Disk
+from neumann.env.mutex import Mutex
 from neumann.format.ids import Timeline
 from neumann.format.names import Paths
 from neumann.format.node_files import decode_note, encode_note
 
+_WRITING = Mutex()
+"""The stream, the probe and the look for rivals each record from a thread of their own."""
+
 
 def read(disk: Disk, paths: Paths) -> set[str]:
-    """The recorded timelines, as text. Raises Corrupt or OSError if the record can't be read."""
+    """The recorded rivals, as text. Raises Corrupt or OSError if the record can't be read."""
     try:
         return set(decode_note(read_file(disk, paths.rivals), paths.rivals))
     except FileNotFoundError:
@@ -25,7 +30,8 @@ def read(disk: Disk, paths: Paths) -> set[str]:
 
 
 def record(disk: Disk, paths: Paths, rivals: Iterable[Timeline | str]) -> None:
-    """Add these timelines. Blocks, and writes only if one of them is new."""
-    known = read(disk, paths)
-    if new := set(map(str, rivals)) - known:
-        write_durable(disk, paths.rivals, encode_note(sorted(known | new)))
+    """Add these rivals. Blocks, and writes only if one of them is new."""
+    with _WRITING:
+        known = read(disk, paths)
+        if new := set(map(str, rivals)) - known:
+            write_durable(disk, paths.rivals, encode_note(sorted(known | new)))

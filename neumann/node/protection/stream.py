@@ -24,7 +24,7 @@ from neumann.env.files import read_file, size_of
 from neumann.errors import ArchiveGap, Corrupt, NeumannError, Unavailable, WrongHistory
 from neumann.format import names
 from neumann.format.frame import FrameHeader
-from neumann.node.protection import log_files
+from neumann.node.protection import log_files, second_writer
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.probe import Findings
@@ -240,10 +240,12 @@ class Stream:
                 await self._step(through, is_final=True)
                 if self.index < self._replica.wal.base.index:
                     raise ArchiveGap(f"this node's log begins after index {self.index + 1}")
-            except NeumannError:
+            except NeumannError as error:
                 self.detach()
                 failures += 1
                 if failures == _FINISH_ATTEMPTS:
+                    if isinstance(error, WrongHistory):  # `close` reports it with its remedy
+                        self._failures.add("upload", error)
                     raise
 
     async def _step(self, commit_index: int, *, is_final: bool = False) -> bool:
@@ -255,7 +257,8 @@ class Stream:
         was_attached = self._is_attached
         if not was_attached:
             await self._notice_remount()
-            await self._attach(commit_index if is_final else None)
+            may_have_successor = is_final and not replica.raft.is_sole_voter
+            await self._attach(commit_index if may_have_successor else None)
         self._skip_archived()
         reached = min(commit_index, replica.wal.synced.point.index)  # R6, R16
         self._wrote_last = replica.wal.base.index <= self.index < reached
@@ -291,7 +294,7 @@ class Stream:
         index = end.last.last_index if end.last else archived
         is_comparable = index >= replica.wal.base.index and (enough is None or index < enough)
         if end.last and is_comparable and replica.wal.end_at(index) != end.last.end:
-            raise writer.second_writer(backend, self._history.timeline, index)
+            raise await second_writer.record(replica, self._calls, backend, index)
         # The open part has just been read, and a failed append may have taken effect there.
         is_unchanged = all(end.parts.get(n) == size or n == end.open_part for n, size in self._parts.items())
         is_intact = self._covered_ns is not None and index >= self.index and is_unchanged

@@ -1,0 +1,323 @@
+"""A store whose disk was rolled back to an image, and the directories that only look like one."""
+
+import asyncio
+import contextlib
+import inspect
+import os
+import re
+import shlex
+import shutil
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+import neumann.sync
+from neumann.backends.keys import create_key_file
+from neumann.backup import standing
+from neumann.backup.archive.targets import LATEST
+from neumann.backup.standing import COPY, Leftover
+from neumann.embedded import leftover
+from neumann.embedded.options import NODE_ID, config_of
+from neumann.env.disk import RealDisk
+from neumann.env.files import read_file, write_durable
+from neumann.errors import ArchiveGap, Unavailable
+from neumann.format import names
+from neumann.format.frame import HEADER_BYTES
+from neumann.format.names import Paths
+from neumann.node.protection import seen_rivals
+from neumann.storage.wal.segment_file import intact_frames
+from tests.campaigns.instances.bucket import DATA_DIR, ROWS
+from tests.campaigns.instances.instance import Instance
+from tests.campaigns.instances.world import World
+from tests.embedded.driving import keys
+from tests.sim.loop import SimLoop
+from tests.support.apps import cluster_settings
+from tests.support.cluster import BIN, must
+from tests.support.memory_backend import Storage
+from tests.support.releases import check_out, run_in
+
+pytestmark = pytest.mark.integration
+
+PATHS = Paths(DATA_DIR)
+
+
+class App:
+    """A simulated application. It runs without the campaign's checker, which allows no second writer."""
+
+    def __init__(self, loop):
+        world = World(loop, Random(0))
+        self.bucket = world.bucket
+        self.machine, self.other, _ = world.machines
+        self._random = world.random
+
+    async def open(self, *rows, machine=None, is_down=False):
+        instance = Instance(machine or self.machine, self.bucket, self._random)
+        instance.link.is_down = is_down
+        assert await instance.open() is None
+        for key in rows:
+            await instance.put(key, 0)
+        return instance
+
+    async def open_idle(self, *rows):
+        """Returns when the first backup is done, and the whole log is uploaded."""
+        instance = await self.open(*rows)
+        await asyncio.sleep(10)
+        assert await instance.wait_protected(30) is None
+        return instance
+
+    async def run(self, *rows, machine=None):
+        """Write these rows, and return all keys."""
+        instance = await self.open(*rows, machine=machine)
+        found = await instance.keys(ROWS)
+        assert await instance.close() is None
+        instance.end()
+        return found
+
+    async def roll_back_after(self, *rows):
+        image = self.machine.disk.fork()
+        await self.run(*rows)
+        self.machine.disk = image
+
+    def compare(self, storage=None):
+        storage = storage or Storage(self.bucket.objects)
+        env = self.bucket.file_env(self.machine.disk, self.machine.clock, storage, self._random)
+        return leftover.compare(env, config_of(DATA_DIR, NODE_ID, {"protect": self.bucket.location}))
+
+
+def simulated(test):
+    """Run an async test with an App as its first argument."""
+
+    def run(**params):
+        with SimLoop() as loop:
+            loop.run(test(App(loop), **params), 1000)
+
+    run.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
+    return run
+
+
+def restore_in(remedy):
+    """The arguments of the restore that a remedy prints."""
+    [command] = re.findall(r"neumann-admin (restore [^;]*)", remedy)
+    return shlex.split(command)
+
+
+async def conflict_of(instance):
+    """The remedy of the first status that is not SAFE."""
+    while (status := await instance.status())["verdict"] == "SAFE":
+        await asyncio.sleep(0.05)
+    return status["remedy"]
+
+
+@pytest.mark.parametrize("before", [["old"], []])
+@pytest.mark.parametrize("later", [["later"], []])
+@simulated
+async def test_an_old_image_is_set_aside_and_restored(app, before, later):
+    await app.run(*before)
+    await app.roll_back_after(*later)
+    assert await app.run("new") == {*before, *later, "new"} == app.bucket.latest().rows
+    assert len(app.machine.disk.list(PATHS.aside)) == 1
+
+
+@simulated
+async def test_an_image_of_a_running_store_on_a_later_timeline_is_restored(app):
+    await app.run("first", machine=app.other)
+    instance = await app.open_idle("old")
+    image = app.machine.disk.fork()
+    await instance.put("later", 0)
+    assert await instance.wait_protected(30) is None
+    instance.end()
+    assert app.compare() is Leftover.KEPT
+    app.machine.disk = image
+    assert await app.run() == {"first", "old", "later"}
+
+
+@simulated
+async def test_an_image_with_a_write_of_its_own_is_kept(app):
+    await app.run("old")
+    await app.roll_back_after(*"abcdefgh")
+    (await app.open("own", is_down=True)).end()
+    assert app.compare() is Leftover.KEPT
+
+
+@simulated
+async def test_an_image_is_refused_if_the_repository_has_lost_a_later_timeline(app):
+    await app.run("old")
+    await app.roll_back_after("later")
+    await app.run("last", machine=app.other)
+    for key in [key for key in app.bucket.objects if "wal/00000002-" in key or key.endswith(".table")]:
+        del app.bucket.objects[key]
+    with pytest.raises(ArchiveGap):
+        app.compare()
+
+
+@pytest.mark.parametrize("damage", ["segment header", "frame header", "frame body", "zeros", "lost file"])
+@simulated
+async def test_a_corrupt_log_is_not_an_old_image(app, damage):
+    """The archive continues what is readable, but lacks the last write."""
+    instance = await app.open_idle("old")
+    path = f"{PATHS.wal}/{max(filter(names.parse_segment, app.machine.disk.list(PATHS.wal)))}"
+    offset = intact_frames(read_file(app.machine.disk, path), path).bytes
+    await instance.put("uploaded", 0)
+    assert await instance.wait_protected(30) is None
+    instance.link.is_down = True
+    await instance.put("only here", 0)
+    await asyncio.sleep(3)  # The sync mark follows the log.
+    instance.end()
+
+    disk = app.machine.disk
+    data = bytearray(read_file(disk, path))
+    if damage == "lost file":
+        disk.unlink(path)
+    elif damage == "zeros":
+        write_durable(disk, path, bytes(data[:offset].ljust(len(data), b"\0")))
+    else:
+        data[
+            {"segment header": 20, "frame header": offset + 30, "frame body": offset + HEADER_BYTES}[damage]
+        ] ^= 1
+        write_durable(disk, path, bytes(data))
+    assert app.compare() is Leftover.KEPT
+
+
+async def idle_beside_a_clone(app, *rows):
+    production = await app.open_idle(*rows)
+    app.other.disk = app.machine.disk.fork()
+    await app.run("of the clone", machine=app.other)
+    return production
+
+
+@pytest.mark.parametrize(("rows", "state"), [(["own"], Leftover.KEPT), ([], Leftover.EMPTY)])
+@simulated
+async def test_a_clone_replaces_an_idle_store_only_if_that_never_held_a_row(app, rows, state):
+    production = await idle_beside_a_clone(app, *rows)
+    await conflict_of(production)
+    production.end(loses_power=True)
+    assert seen_rivals.read(app.machine.disk, PATHS) == {COPY}
+    assert app.compare() is state
+
+
+@simulated
+async def test_a_note_that_cannot_be_written_does_not_hide_the_conflict(app):
+    production = await idle_beside_a_clone(app, "own")
+    write_durable(app.machine.disk, PATHS.rivals, b"corrupt")
+    assert restore_in(await conflict_of(production))
+    production.end()
+    assert app.compare() is Leftover.KEPT
+
+
+@pytest.mark.parametrize("is_noticed_before_close", [True, False])
+@simulated
+async def test_close_names_the_restore_after_a_rollback(app, is_noticed_before_close):
+    instance = await app.open_idle("old")
+    image = app.machine.disk.fork()
+    for key in "abcde":
+        await instance.put(key, 0)
+    assert await instance.wait_protected(30) is None
+    instance.end()
+    app.machine.disk = image
+
+    instance = await app.open("since", is_down=True)
+    instance.link.is_down = not is_noticed_before_close
+    await asyncio.sleep(5)
+    instance.stop.set()
+    await asyncio.sleep(1)
+    instance.link.is_down = False
+    error = await instance.close()
+    instance.end()
+    assert type(error) is Unavailable and error.detail.keys() == {"data_dir", "repository"}
+    assert restore_in(error.remedy)
+    assert app.bucket.restore(app.machine.disk, LATEST).rows == {"old", *"abcde"}
+
+
+@pytest.mark.parametrize("is_rolled_back", [True, False])
+@simulated
+async def test_latest_uses_a_newer_local_snapshot_only_if_it_continues_the_archive(app, is_rolled_back):
+    config = app.machine.config
+    app.machine.config = replace(config, snapshot=replace(config.snapshot, interval_entries=10))
+    await app.run("old")
+    await (app.roll_back_after if is_rolled_back else app.run)("later")
+    instance = await app.open(*(f"since {number}" for number in range(50)), is_down=True)
+    await asyncio.sleep(5)
+    instance.end()
+    rows = app.bucket.restore(app.machine.disk, LATEST).rows
+    assert "later" in rows
+    assert ("since 0" in rows) is not is_rolled_back
+
+
+@pytest.mark.parametrize("has_parts", [True, False])
+@simulated
+async def test_the_check_costs_an_ordinary_start_no_request(app, has_parts, monkeypatch):
+    await app.run("old")
+    objects = {key: data for key, data in app.bucket.objects.items() if has_parts or names.PART not in key}
+    with_check, without_check = Storage(dict(objects)), Storage(dict(objects))
+    assert app.compare(with_check) is Leftover.KEPT
+    monkeypatch.setattr(standing, "_is_continued", lambda *_: False)
+    app.compare(without_check)
+    assert with_check.requests == without_check.requests
+
+
+# --- real processes --------------------------------------------------------------------------------------
+
+
+def take_image(directory):
+    shutil.copytree(directory, "image", symlinks=True)
+
+
+def roll_back(directory):
+    shutil.rmtree(directory)
+    os.rename("image", directory)
+
+
+def test_the_restore_that_close_prints_brings_the_later_writes_back(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    create_key_file("key")
+
+    def run(key):
+        with neumann.sync.open("my data", protect="repo", encryption_key_file="key") as db:
+            db.put("t", key, 1)
+            return keys(db)
+
+    run("old")
+    take_image("my data")
+    run("later")
+    roll_back("my data")
+    with pytest.raises(Unavailable) as refused:
+        run("since")
+    must([BIN / "neumann-admin", *restore_in(refused.value.remedy)])
+    assert run("new") == ["later", "new", "old"]
+
+
+def test_the_first_image_of_a_store_that_has_grown_into_a_cluster_is_kept(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    protected = {"protect": "repo", "restore_if_missing": True}
+    members = cluster_settings("a", "b")
+    with neumann.sync.open("a", node_id="a", **protected) as db:
+        db.put("t", "old", 1)
+    take_image("a")
+    with (
+        neumann.sync.open("a", **members["a"], **protected, wait_s=0),
+        neumann.sync.open("b", **members["b"], **protected, wait_s=120) as db,
+    ):
+        db.put("t", "later", 1)
+        db.wait_protected(timeout_s=120)
+    roll_back("a")
+    db = neumann.sync.open("a", node_id="a", **protected)
+    try:
+        assert keys(db) == ["old"]
+    finally:
+        with contextlib.suppress(Unavailable):
+            db.close()
+    assert len(list(tmp_path.glob("repo/wal/*.history"))) == 1
+
+
+def test_release_0_11_opens_a_store_that_has_noted_a_copy(tmp_path):
+    data, settings = str(tmp_path / "data"), {"protect": str(tmp_path / "repo"), "restore_if_missing": True}
+    with neumann.sync.open(data, **settings) as db:
+        db.put("t", "key", "kept")
+    seen_rivals.record(RealDisk(), Paths(data), [COPY])
+    script = f"""
+import neumann.sync
+with neumann.sync.open({data!r}, **{settings!r}) as db:
+    print(db.get("t", "key").value)
+"""
+    assert run_in(check_out(tmp_path / "release", "0.11.0"), script).split() == ["kept"]
