@@ -11,8 +11,9 @@ faults.py    the faults that the campaign must find when they are planted
 
 The instances run neumann/embedded/lifecycle.py. A seed mixes clean and killed runs, exit handlers, kept and
 lost volumes, runs without writes, overlaps, outages, late uploads, wrong clocks, expiring rows, pauses of
-weeks, and an operator's restores and retirements. An upload that arrives after the next instance has started
-counts as an overlap. `--plant` adds a fault that the campaign must find.
+weeks, rollbacks to an earlier image of a disk, and an operator's restores and retirements. An upload that
+arrives after the next instance has started counts as an overlap. `--plant` adds a fault that the campaign
+must find.
 
 The operator runs the printed `timeline-retire` commands, singly and in pairs, and each may lose only the
 writes that it announced. Random times in the listed windows must restore exactly, unless a conflict, an

@@ -12,7 +12,7 @@ Every write has a key of its own, so a state is a set of keys.
 """
 
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 EXPIRY_SLACK_S = 2.0
 
@@ -195,6 +195,10 @@ class Checker:
         self.directories[name] = Directory(rows=set(rows))
         for promised in self._promises.values():
             promised.intersection_update(rows)
+
+    def rolled_back(self, name, directory):
+        """A rollback is no excuse, and ends no promise. The machine's later runs have overtaken the image."""
+        self.directories[name] = replace(directory, rows=set(directory.rows), is_overtaken=True)
 
     def moved(self, bucket):
         self.bucket = bucket

@@ -79,6 +79,11 @@ FAULTS = {
         ("stale",),
         [_patch("embedded.leftover:_is_newest", "return timelines", "return True or timelines")],
     ),
+    "rolled-back-directory-is-served": Fault(
+        1,
+        ("stale",),
+        [_patch("backup.standing:_standing_on_latest", "return Leftover.OLD_IMAGE", "return Leftover.KEPT")],
+    ),
     "stray-copy-replaces-production": Fault(
         3,
         ("replaced",),

@@ -31,7 +31,6 @@ class Scenario:
         self.loss_rate = self.random.choice((0.1, 0.3, 0.8))
 
     async def run(self):
-        world = self.world
         rare = [
             self.killed_start,
             self.outage,
@@ -49,12 +48,25 @@ class Scenario:
             if self.chance(0.7):
                 self.follow_remedy()
             gap_s = self.random.choice((0, 0, 0, 30, 4000, 3 * DAY_S, 40 * DAY_S))
-            world.clock.skew_ns += gap_s * 10**9
-            episode = self.random.choice(episodes)
-            world.note(f"episode {episode.__name__}", f"after {gap_s} s")
-            await episode()
-            if self.skews_s == (0,):
-                world.counts["restore to a time"] += world.times.check(world.bucket)
+            await self.play(self.random.choice(episodes), gap_s)
+        await self.recover()
+        # The rollback comes last, so that the seeds that are regression tests keep their histories.
+        await self.play(self.rollback)
+        if self.chance(0.3):
+            await self.play(self.random.choice(episodes))
+            await self.recover()
+
+    async def play(self, episode, gap_s=0):
+        world = self.world
+        world.clock.skew_ns += gap_s * 10**9
+        world.note(f"episode {episode.__name__}", f"after {gap_s} s")
+        await episode()
+        if self.skews_s == (0,):
+            world.counts["restore to a time"] += world.times.check(world.bucket)
+
+    async def recover(self):
+        """End any conflict. A start without a volume must then work."""
+        world = self.world
         self.follow_remedy()
         world.checker.excuse = ""
         world.lose_volume(world.machines[0])
@@ -259,6 +271,26 @@ class Scenario:
         world.checker.restored(machine.name, restored.rows)
         world.step("restore", machine.name, restored.timeline, restored.index)
         await self.clean_run(machine)
+
+    async def rollback(self):
+        """A machine returns to an image that was taken before, during or after one of its runs."""
+        world = self.world
+        machine = world.machines[0]
+        images = [world.take_image(machine)]
+        instance = world.start(machine, self.random.choice(self.skews_s))
+        if not await world.open(instance):
+            return
+        for _ in range(2):
+            images.append(world.take_image(machine))
+            await self.work(instance)
+        await self.finish(instance)
+        if self.chance(0.3):
+            images.append(world.take_image(machine))
+            await self.use(world.start(self.random.choice((machine, self.free_machine()))))
+        for _ in range(self.random.choice((1, 1, 1, 2))):
+            world.clock.skew_ns += self.random.choice((0, 30, 3 * DAY_S)) * 10**9
+            world.roll_back(machine, self.random.choice(images))
+            await self.use(world.start(machine))
 
     async def move(self):
         """A restored store moves to an empty repository, where its first backup is slow to arrive."""

@@ -3,14 +3,16 @@
 import asyncio
 import logging
 from collections import Counter
+from copy import deepcopy
 from dataclasses import replace
 from random import Random
+from typing import NamedTuple
 
 from neumann.config import BackupConfig, SnapshotConfig, StoreConfig, WalConfig
 from neumann.embedded.options import NODE_ID, config_of
 from neumann.errors import RefusedByState
 from tests.campaigns.instances.bucket import DATA_DIR, ROWS, TOKENS, Bucket, printed_in
-from tests.campaigns.instances.checker import Checker, require
+from tests.campaigns.instances.checker import Checker, Directory, require
 from tests.campaigns.instances.instance import Instance
 from tests.campaigns.instances.times import Times
 from tests.sim.disk import SimDisk
@@ -27,6 +29,14 @@ REPORT_S = 8.0
 """How soon after its start an instance must report a conflict."""
 PROBE_S = 25.0
 """Long enough for an idle instance to look at the repository again."""
+
+
+class Image(NamedTuple):
+    """A snapshot of a machine's disk, and what the application had seen of it by then."""
+
+    disk: SimDisk
+    directory: Directory
+    taken_s: float
 
 
 class World:
@@ -161,6 +171,15 @@ class World:
         machine.replace_disk()
         self.checker.directories.pop(machine.name, None)
         self.note("lost volume", machine.name)
+
+    def take_image(self, machine):
+        self.note("image", machine.name)
+        return Image(machine.disk.fork(), deepcopy(self.checker.directories[machine.name]), self.loop.time())
+
+    def roll_back(self, machine, image):
+        machine.disk = image.disk.fork()
+        self.checker.rolled_back(machine.name, image.directory)
+        self.note("rollback", machine.name, f"to the image of {image.taken_s:.3f}")
 
     def paste(self, printed):
         """Run a printed command, which may be outdated by now."""
