@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -21,7 +22,8 @@ from tests.backup.corrupting import corrupt
 from tests.support import programs
 from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
-from tests.support.site import Site, dialogue
+from tests.support.site import NODES, Site, dialogue
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -40,6 +42,7 @@ SECTIONS = {
     "Two timelines conflict",
     "A majority is lost",
     "All nodes are lost",
+    "Machines were rolled back",
 }
 COMMANDS_MAX = 5
 
@@ -127,6 +130,40 @@ def test_the_page(site: Site) -> None:
     site.section("All nodes are lost")
     assert site.rows(site.new_cluster) == {**before, "last": 1}
     assert not site.problems, "\n\n".join(site.problems)
+
+
+@pytest.mark.parametrize("nodes", [1, *in_release("procedures", [3])])
+def test_machines_were_rolled_back(site: Site, nodes: int) -> None:
+    """The images run, and take a snapshot beyond the end of the archive. The restore must not use it."""
+    ids = NODES[:nodes]
+    cluster = site.cluster = Cluster(site.root, ids, {"backup": {"protect": str(site.repository)}})
+    site.repository.mkdir(parents=True)
+    cluster.start("--bootstrap")
+    cluster.wait_voters(nodes)
+    site.put("before", 1)
+    wait_backed_up(site)
+    cluster.stop()
+    for member in cluster.members:
+        shutil.copytree(member.data, site.root / f"image-{member.id}")
+    cluster.start()
+    site.put("later", 1)
+    cluster["n1"].must_request("POST", "/admin/archive/flush")
+    cluster.stop()
+    for member in cluster.members:
+        shutil.rmtree(member.data)
+        (site.root / f"image-{member.id}").rename(member.data)
+    cluster.start()
+    for number in range(30):
+        site.put("since", number)
+    cluster["n1"].must_request("POST", "/admin/snapshot")
+    cluster.wait_for(lambda status: "neumann-admin restore" in status["remedy"], "the remedy is a restore")
+
+    [block] = (one for one in blocks(PAGE) if one.section == "Machines were rolled back")
+    for typed in dialogue(block):
+        site.type(typed._replace(machines=tuple(one for one in typed.machines if one in ids)), block.line)
+    assert not site.problems, "\n\n".join(site.problems)
+    for member in cluster.members:
+        assert [row["key"] for row in member.must_request("GET", "/kv/cities")["rows"]] == ["before", "later"]
 
 
 def test_the_repository_is_corrupt(site: Site) -> None:
