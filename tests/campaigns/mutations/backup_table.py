@@ -157,9 +157,9 @@ BUGS = (
     ),
     Bug(
         "a known loss is excused although latest needs it",
-        "backup/verify.py",
-        "    if not report.failures:\n",
-        "    if report.problems:\n",
+        "backup/findings.py",
+        "        if not self.failures:\n",
+        "        if self.problems:\n",
         "backup/files/test_losses.py::test_what_latest_needs_fails_until_a_newer_backup_exists",
     ),
     Bug(

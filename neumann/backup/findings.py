@@ -1,0 +1,93 @@
+"""The problems of one check, each with what it blames. Decides what the check may record. No I/O.
+
+Every problem fails the run. Its `Blame` decides the rest, through the table `_EFFECTS`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from enum import Enum, auto
+from typing import NamedTuple
+
+from neumann.backup.archive.conflict import is_conflict
+from neumann.backup.archive.repairable import is_loss
+from neumann.errors import NeumannError
+
+
+class Blame(Enum):
+    BACKUP = auto()
+    """The checked backup, or a file that a restore of `latest` needs."""
+    OTHER_FILE = auto()
+    """Any other file, such as an older backup, older log or a record."""
+    TIMELINES = auto()
+    """Timelines conflict, which says nothing about the backup."""
+    NODE = auto()
+    """The node belongs to another cluster, or is ahead of a copy, which says nothing about the repository."""
+
+
+class _Effect(NamedTuple):
+    may_pass: bool
+    """The restore test runs, known losses are excused, and the backup may be recorded as passed."""
+    fails_backup: bool
+    """The backup is recorded as failed."""
+    is_recorded: bool
+    """A lost file is recorded, so that later checks know of it."""
+
+
+_EFFECTS = {
+    Blame.BACKUP: _Effect(may_pass=False, fails_backup=True, is_recorded=True),
+    Blame.OTHER_FILE: _Effect(may_pass=True, fails_backup=False, is_recorded=True),
+    Blame.TIMELINES: _Effect(may_pass=False, fails_backup=False, is_recorded=True),
+    Blame.NODE: _Effect(may_pass=False, fails_backup=False, is_recorded=False),
+}
+
+
+class Findings:
+    """Several steps read one file, and raise the same error. A problem is identified by its message, because
+    errors with the same code and `detail` may still describe different faults."""
+
+    def __init__(self) -> None:
+        self.known_losses: list[NeumannError] = []
+        self._problems: dict[str, NeumannError] = {}
+        self._blames: dict[str, Blame] = {}
+
+    def add(self, errors: Iterable[NeumannError], blame: Blame) -> None:
+        """A later step may learn that the backup needs an `OTHER_FILE`. Every other blame is final.
+        A conflict of timelines is never the backup's fault, whichever step meets it."""
+        for error in errors:
+            self._problems.setdefault(error.message, error)
+            if self._blames.get(error.message) in (None, Blame.OTHER_FILE):
+                is_about_timelines = blame is Blame.BACKUP and is_conflict(error)
+                self._blames[error.message] = Blame.TIMELINES if is_about_timelines else blame
+
+    @property
+    def problems(self) -> list[NeumannError]:
+        return list(self._problems.values())
+
+    @property
+    def failures(self) -> list[NeumannError]:
+        """The problems with which the backup cannot pass."""
+        return [error for error in self.problems if not self._effect(error).may_pass]
+
+    def excuse(self, is_known: Callable[[NeumannError], bool]) -> None:
+        """Turn what an earlier check has reported into known losses, unless there is a failure."""
+        if not self.failures:
+            for error in filter(is_known, self.problems):
+                self.known_losses.append(self._problems.pop(error.message))
+
+    def records_nothing(self) -> bool:
+        """Whether the check has failed, but has learned nothing about the repository."""
+        return bool(self.problems) and not any(self._effect(error).is_recorded for error in self.problems)
+
+    def losses_to_record(self) -> list[NeumannError]:
+        """The log and backup data that is missing or corrupt."""
+        recorded = (error for error in self.problems if self._effect(error).is_recorded)
+        return [*self.known_losses, *filter(is_loss, recorded)]
+
+    def errors_to_record(self) -> list[NeumannError] | None:
+        """Why the backup has failed. Empty if it has passed, and None if it has done neither."""
+        errors = [error for error in self.problems if self._effect(error).fails_backup]
+        return errors if errors or not self.failures else None
+
+    def _effect(self, error: NeumannError) -> _Effect:
+        return _EFFECTS[self._blames[error.message]]
