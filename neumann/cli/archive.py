@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Iterator
 from itertools import islice
+from operator import itemgetter
 from typing import Any
 
 import click
@@ -107,9 +108,9 @@ def _survey_lines(survey: Survey, body: dict[str, Any]) -> list[str]:
     text = [f"cluster {cluster_id}" for cluster_id in body["clusters"]]
     if len(body["lines"]) > 1:
         columns = ("timeline", "created", "restored to", "last entry", "writes", "state")
+        of_timeline = itemgetter("timeline", "made", "restored_to", "last_time", "writes")
         rows = [
-            [*list(timeline.values())[:5], output.timeline_state(timeline["state"])]
-            for timeline in body["lines"]
+            [*of_timeline(timeline), output.timeline_state(timeline["state"])] for timeline in body["lines"]
         ]
         text.append(output.table(columns, rows))
         for timeline in body["lines"]:
@@ -120,10 +121,12 @@ def _survey_lines(survey: Survey, body: dict[str, Any]) -> list[str]:
                     f"{admin_command('restore', *target)}, or an earlier time"
                 )
     if body["log"]:
-        runs = [[*list(run.values())[:6], output.size(run["bytes"])] for run in body["log"]]
+        of_run = itemgetter("timeline", "first_index", "last_index", "first_time", "last_time", "files")
+        runs = [[*of_run(run), output.size(run["bytes"])] for run in body["log"]]
         text.append(output.table(("log of", "from", "to", "from time", "to time", "files", "bytes"), runs))
     if body["restore_points"]:
-        points = [list(point.values()) for point in body["restore_points"]]
+        of_point = itemgetter("name", "index", "time", "timeline")
+        points = [of_point(point) for point in body["restore_points"]]
         text.append(output.table(("restore point", "index", "time", "timeline"), points))
     windows = [window for some in survey.recoverable.values() for window in some]
     text += [f"recoverable  {window}" for window in windows]
