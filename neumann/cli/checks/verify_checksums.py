@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from dataclasses import asdict
-from typing import Any
+from typing import TypedDict
 
 import click
 from click.core import ParameterSource
@@ -179,7 +180,7 @@ def _verify_repository(call: Call, repo: str, content: bool) -> None:
     finish(call, report, body, lines)
 
 
-def _snapshot_json(summary: Summary) -> dict[str, Any]:
+def _snapshot_json(summary: Summary) -> dict[str, object]:
     return {
         "id": summary.id,
         "time": time_text(summary.time_ns),
@@ -194,6 +195,17 @@ def _snapshot_line(summary: Summary) -> str:
 
 
 # --- a running node -------------------------------------------------------------------------------
+
+
+class _NodeCheck(TypedDict):
+    """The fields of `/admin/verify` that the text shows."""
+
+    begun: str
+    scope: dict[str, dict[str, int]]
+    not_read: list[str]
+    damage: list[dict[str, object]]
+    damaged: int
+    unrepaired: int
 
 
 def _verify_node(call: Call, content: bool, reference: Reference | None) -> None:
@@ -232,7 +244,7 @@ def _layouts_at(call: Call, wanted: str) -> dict[str, bytes]:
     return layouts
 
 
-def _node_text(url: str, status: dict[str, Any], state: State | None) -> str:
+def _node_text(url: str, status: _NodeCheck, state: State | None) -> str:
     kinds = [[kind, s["files"], output.size(s["bytes"])] for kind, s in status["scope"].items()]
     lines = [url, output.table(("read", "files", "bytes"), kinds), f"since     {status['begun']}"]
     lines += [f"not read  {what}" for what in status["not_read"]]
@@ -249,13 +261,13 @@ def _node_text(url: str, status: dict[str, Any], state: State | None) -> str:
 # --- the result -----------------------------------------------------------------------------------
 
 
-def _finish(call: Call, body: dict[str, Any], text: str, is_corrupt: bool) -> None:
+def _finish(call: Call, body: Mapping[str, object], text: str, is_corrupt: bool) -> None:
     call.show(body, lambda: text)
     if is_corrupt:
         click.get_current_context().exit(Corrupt.exit_code)
 
 
-def _state_json(state: State | None) -> dict[str, Any] | None:
+def _state_json(state: State | None) -> dict[str, object] | None:
     """The description of a state that --against can read."""
     if state is None:
         return None

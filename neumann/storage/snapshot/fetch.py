@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from neumann.env.files import write_again
 from neumann.env.interfaces import Disk, IoThread, Net
@@ -81,9 +81,9 @@ async def fetch_part(
             for start in range(offset, end, chunk_bytes)
         ]
         began_s = loop.time()
-        chunks = await asyncio.gather(*calls)
+        chunks = [chunk for chunk in await asyncio.gather(*calls) if isinstance(chunk, bytes)]
         wanted_bytes = int(chunk_bytes * _ROUND_S / max(loop.time() - began_s, _ROUND_S / _GROWTH_MAX))
-        if not all(isinstance(chunk, bytes) for chunk in chunks):
+        if len(chunks) != len(calls):
             raise Corrupt(f"invalid response from {address} to {part.method} for {part.path}: expected bytes")
         data = b"".join(chunks)
         is_short = len(data) < end - offset
@@ -95,7 +95,7 @@ async def fetch_part(
     await io_thread.run(partial(_finish, disk, building, part))
 
 
-async def call(net: Net, address: str, method: str, params: list[object]) -> Any:
+async def call(net: Net, address: str, method: str, params: list[object]) -> object:
     """Call a peer, and repeat the call if the network fails. The error of the last try reaches the caller."""
     for attempt in range(1, _TRIES + 1):
         try:

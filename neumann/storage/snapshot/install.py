@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from neumann.env.files import link_over, read_file, sync_and_link, write_durable
 from neumann.env.interfaces import Disk, IoThread, Net
@@ -136,14 +136,17 @@ def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: 
 
 
 def _understand(
-    described: Any, offer: SnapshotOffer | None, address: str
+    described: object, offer: SnapshotOffer | None, address: str
 ) -> tuple[Manifest, dict[str, int], list[tuple[str, int]]]:
+    invalid = f"invalid response from {address} to snapshot.describe"
+    if not isinstance(described, dict):
+        raise Corrupt(invalid)
     try:
         manifest = manifest_format.decode(bytes(described["manifest"]), f"the manifest from {address}")
         tables = {str(name): int(size) for name, size in described["tables"]}
         segments = [(str(name), int(size)) for name, size in described["segments"]]
     except (KeyError, TypeError, ValueError) as error:
-        raise Corrupt(f"invalid response from {address} to snapshot.describe") from error
+        raise Corrupt(invalid) from error
     if offer and manifest.point != LogPoint(offer.index, offer.snapshot_term, offer.chain):
         raise Corrupt(f"{address} offered snapshot {offer.index} and described {manifest.snapshot_id}")
     for name, _ in segments:

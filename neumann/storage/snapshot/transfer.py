@@ -6,8 +6,6 @@ tables of the live state, and the log's segments.
 
 from __future__ import annotations
 
-from typing import Any
-
 from neumann.env import Disk
 from neumann.errors import BadInput, NotFound
 from neumann.format import manifest as manifest_format
@@ -27,7 +25,7 @@ def describe(
     snapshot_id: str,
     segments: list[SegmentInfo],
     archived_through: int | None,
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """The manifest, its tables, and the sealed segments above archived-through, up to the snapshot.
 
     Only snapshots that this node published on this timeline count, because users put copies of others beside
