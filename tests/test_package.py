@@ -165,7 +165,7 @@ def test_with_its_extras_it_runs_the_readme(
         if block.section != "A cluster"
     }
     assert printed == {
-        "Survive a lost disk": "{'country': 'DE'}\n",
+        "# neumann": "{'country': 'DE'}\n",
         "Undo a mistake": "{'total': 70, 'status': 'paid'}\n",
     }
 

@@ -49,7 +49,7 @@ def test_the_first_example_gets_its_row_back(tmp_path: Path) -> None:
 
 def test_the_undo_keeps_the_good_write(tmp_path: Path) -> None:
     """It runs where the first example has run, as it does for a reader."""
-    for section in ("Survive a lost disk", "Undo a mistake"):
+    for section in ("# neumann", "Undo a mistake"):
         ended = run(["env", "-C", tmp_path, sys.executable, "-c", readme.block(section, "python")])
         assert (ended.code, ended.err) == (0, "")
     assert ended.out == "{'total': 70, 'status': 'paid'}\n"
