@@ -27,7 +27,15 @@ from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
 from neumann.format.status import Problem
 from neumann.node.discovery.other_cluster import choose_a_cluster
-from neumann.node.discovery.quorum_loss import UNKNOWN, NodeState, begin, only_here, recovery_steps, rejoin
+from neumann.node.discovery.quorum_loss import (
+    UNKNOWN,
+    NodeState,
+    begin,
+    only_here,
+    recovery_steps,
+    rejoin,
+    start_silent,
+)
 from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.wal import TwoSlotFile
@@ -259,9 +267,9 @@ def remedy_without_leader(
     on_disk: DiskState, node_id: str, peers: Mapping[str, str], reports: Mapping[str, PeerReport], repo: str
 ) -> str:
     """What to do where a member runs and there is no leader."""
-    if choice := remedy_for_two_clusters(on_disk.history, node_id, reports):
-        return choice
     silent = {peer: address for peer, address in peers.items() if peer not in reports}
+    if choice := remedy_for_two_clusters(on_disk.history, node_id, reports):
+        return f"{start_silent(silent)}; {choice}" if silent else choice
     return recovery_steps(_node_states(on_disk, node_id, reports), silent, repo)
 
 

@@ -20,6 +20,6 @@ def choose_a_cluster(cluster_ids: Mapping[str, bytes]) -> str:
     clusters = " and ".join(f"the cluster on {', '.join(nodes)}" for nodes in nodes_by_cluster.values())
     return (
         f"if {clusters} are meant to be separate, correct `peers`; otherwise find out which one has your "
-        "rows, stop all nodes that are not in it, move their data away, and start them with empty data "
-        "directories"
+        "rows, stop all nodes of any other cluster, move their data away, and start them with empty data "
+        "directories and the same `peers`; a node that is not listed here may also have your rows"
     )

@@ -76,8 +76,12 @@ def recovery_steps(states: Mapping[str, NodeState], silent: Mapping[str, str], r
         # An empty cluster would replace what the silent nodes may have.
         steps = _FROM_A_BACKUP
     are = "is" if len(silent) == 1 else "are"
-    addresses = ", ".join(f"{node_id} at {address}" for node_id, address in sorted(silent.items()))
-    return f"start {addresses}; if {_listed(silent)} {are} permanently lost: {steps}"
+    return f"{start_silent(silent)}; if {_listed(silent)} {are} permanently lost: {steps}"
+
+
+def start_silent(silent: Mapping[str, str]) -> str:
+    """The step that starts the nodes at these addresses."""
+    return "start " + ", ".join(f"{node_id} at {address}" for node_id, address in sorted(silent.items()))
 
 
 def starts_over(steps: str) -> bool:

@@ -45,7 +45,15 @@ def test_a_waiting_node_is_not_told_to_give_up_its_state(on_disk):
 def test_a_longer_log_of_another_cluster_is_not_the_newest_state():
     other = leader(history=FOREIGN)._replace(leader="", end=(9, 99))
     peers = {node_id: f"{node_id}:1" for node_id in ("n2", "n3", "n4")}
-    assert remedy_without_leader(MEMBER, "n1", peers, {"n2": other}, "") == CHOICE
+    assert remedy_without_leader(MEMBER, "n1", peers, {"n2": other}, "").endswith(CHOICE)
+
+
+def test_a_stopped_member_is_started_before_any_node_is_emptied():
+    """It restores the quorum, and may have the only copy of the newest writes."""
+    peers, reports = {"n2": "n2:1", "n3": "n3:1"}, {"n2": leader(history=FOREIGN)}
+    remedy = remedy_without_leader(MEMBER, "n1", peers, reports, "")
+    assert diagnosis.revise("", remedy, {}, reports, OLD) == ("", f"start n3 at n3:1; {CHOICE}")
+    assert remedy_without_leader(MEMBER, "n1", {"n2": "n2:1"}, reports, "") == CHOICE
 
 
 def test_revised_steps_do_not_offer_to_join_another_cluster():
