@@ -84,7 +84,11 @@ def _run_end(replica: Replica, after: LogPoint, reached: int, bytes_max: int) ->
 def _check_same_log(replica: Replica, after: LogPoint) -> None:
     end = replica.raft.log.end_at(after.index)
     if end is None or end.chain != after.chain:
-        raise WrongHistory(f"the log here does not continue what is archived through {after.index}")
+        raise WrongHistory(
+            f"the log here does not continue what is archived through {after.index}",
+            remedy="if the node was rolled back, only the archive may have the later writes: keep the "
+            "archive and all data directories, and see docs/runbook.md, Machines were rolled back",
+        )
 
 
 class RestorePoints:

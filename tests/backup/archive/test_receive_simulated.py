@@ -225,8 +225,9 @@ def test_a_rolled_back_node_is_refused_when_it_reaches_the_index_of_the_archive(
         last_index = await outage.roll_back()
         while await outage.write() < last_index:
             pass
-        with pytest.raises(WrongHistory):
+        with pytest.raises(WrongHistory) as refusal:
             await outage.receive(once=True)
+        assert refusal.value.remedy
         assert outage.world.leader().raft.commit_index == last_index
 
     simulate(script)
