@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from itertools import groupby
+from itertools import dropwhile, groupby
 
 _GUARDED_COPY = re.compile(
     r"""\s*(?:test|\[)\s+!\s+-[ef]\s+(?P<destination>"[^"]+"|'[^']+'|[^\s"'|;&]+)(?:\s+\])?\s*&&"""
@@ -20,6 +20,10 @@ _COMMENT_OR_REDIRECTION = rf"#.*|\d?[<>]+&?\s*{_WORD}"
 _TOKEN = re.compile(rf"{_COMMENT_OR_REDIRECTION}|\\\n|(?P<word>{_WORD})|(?P<separator>[|;&()\n])")
 _REMOTE = re.compile(r"[^/$]*:")
 """Matches the start of rsync's HOST:PATH."""
+_BEFORE_PROGRAM = re.compile(
+    r"if|then|elif|else|!|\{|\w+=.*"  # keywords of the shell, and assignments
+    r"|(?:.*/)?(?:exec|env|ionice|nice|sudo|timeout)|[-\d].*"  # wrappers, with their options and numbers
+)
 
 
 def destinations(command: str) -> list[str]:
@@ -46,7 +50,9 @@ def guarded_destination(command: str) -> str | None:
 
 
 def _simple_commands(command: str) -> list[list[str]]:
-    """The words between operators such as && and ;, without comments and redirections."""
+    """Each program with its arguments, without wrappers, comments and redirections."""
     tokens = (token for token in _TOKEN.finditer(command) if token.lastgroup)
     runs = groupby(tokens, key=lambda token: token.lastgroup)
-    return [[token[0] for token in run] for kind, run in runs if kind == "word"]
+    commands = ([token[0] for token in run] for kind, run in runs if kind == "word")
+    unwrapped = (list(dropwhile(_BEFORE_PROGRAM.fullmatch, words)) for words in commands)
+    return [words for words in unwrapped if words]
