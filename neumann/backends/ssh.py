@@ -61,11 +61,12 @@ _FILE_SYNCS = {"file": "sync", "uutils": "sync -d"}
 _SYNC_KINDS = (
     "case $(sync --help 2>&1 </dev/null) in "
     "(*FILE*GNU*) echo file;; "
-    "(*FILE*--data*) echo uutils;; "  # neither its help nor an early version's --version names it
+    # Neither its help nor an early version's --version names uutils. Its -d does nothing except on Linux.
+    '(*FILE*--data*) if [ "$(uname -s)" = Linux ]; then echo uutils; else uname -s; fi;; '
     "(*FILE*) echo file;; "
     "(*) uname -s;; esac"
 )
-"""Prints a key of _FILE_SYNCS if `sync` takes the names of files, or else the system."""
+"""Prints a key of _FILE_SYNCS if `sync` can sync one file, or else the system."""
 _UNKNOWN_FILE = re.compile(r"^ *\S+ +.\?{9}[ ?]*(?P<name>.*)", re.MULTILINE)
 """The line of uutils' `ls -lni` for a file that was just deleted or is unreadable. It still exits with 0."""
 

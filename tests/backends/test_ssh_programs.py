@@ -102,6 +102,16 @@ def test_a_plain_sync_gets_only_the_arguments_that_it_knows(backend, install, tm
     assert (tmp_path / "calls").read_text().splitlines() == expected
 
 
+def test_uutils_syncs_the_whole_host_unless_it_runs_on_linux(backend, install, tmp_path, caplog):
+    """On other systems, its `sync -d` does nothing and exits with 0."""
+    programs.require(str(UUTILS / "sync"))
+    install("uname", "echo FreeBSD")
+    install("sync", f'if [ "$1" = --help ]; then {UUTILS}/sync "$1"; else echo "$@" >> {tmp_path}/calls; fi')
+    assert backend.sync("a")
+    assert (tmp_path / "calls").read_text().splitlines() == ["", ""]
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
 def test_a_refused_login_does_not_block_the_next_one(backend, install, login, tmp_path):
     """Backing off would avoid OpenSSH's penalties, but a closing store would lose its last upload."""
     refusal = "echo 'Permission denied (publickey).' >&2; exit 255"
