@@ -244,3 +244,17 @@ def test_once_succeeds_if_another_receiver_has_passed_its_first_status(simulate,
         assert outage.has_received(index) and outage.reports[-1].entries == 0
 
     simulate(script)
+
+
+def test_a_restart_without_a_quorum_is_not_taken_for_a_rollback(simulate):
+    async def script(outage):
+        index = await outage.write()
+        await outage.receive(once=True)
+        for machine in outage.world.machines:
+            machine.exit()
+        await outage.world.start(outage.first)
+        with pytest.raises(Unavailable, match="no leader"):
+            await outage.receive(once=True)
+        assert outage.world.replica(outage.first).raft.commit_index < index
+
+    simulate(script)
