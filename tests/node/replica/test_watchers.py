@@ -1,4 +1,4 @@
-"""Which of the waiting watchers a write wakes, and what the others cost it."""
+"""Which of the waiting watchers a write wakes, what the others cost it, and how their replies are paced."""
 
 import asyncio
 import cProfile
@@ -9,6 +9,7 @@ import pytest
 from neumann.format import command, frame
 from neumann.node.replica.recent_changes import RecentChanges
 from neumann.node.replica.watchers import Watcher, Watchers
+from tests.sim.loop import SimLoop
 
 FOREVER_S = 3600
 
@@ -71,3 +72,25 @@ async def test_a_write_makes_no_call_for_an_idle_watcher():
 
     # The minimum leaves out the calls of a garbage collection, or of another thread.
     assert min([await calls_beside(300) for _ in range(3)]) < await calls_beside(1) + 100
+
+
+def test_100_busy_watchers_get_about_200_replies_a_second_and_wait_half_a_second_at_most():
+    """The manual states these limits."""
+    changes, waits_s = RecentChanges(0, 1_000_000), []
+
+    async def poll(loop):
+        for _ in range(20):
+            begun_s = loop.time()
+            await changes.turn()
+            waits_s.append(loop.time() - begun_s)
+            await asyncio.sleep(0.001)  # the round trip to the client
+
+    async def poll_together(loop):
+        begun_s = loop.time()
+        await asyncio.gather(*(poll(loop) for _ in range(100)))
+        paced = len(waits_s) - waits_s.count(0)  # A burst is allowed after a quiet time.
+        assert 170 < paced / (loop.time() - begun_s) < 250
+        assert max(waits_s) < 0.501
+
+    with SimLoop() as loop:
+        loop.run(poll_together(loop))
