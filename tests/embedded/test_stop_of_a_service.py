@@ -15,6 +15,7 @@ from tests.embedded.jobs import (
 )
 from tests.embedded.outage import is_uploaded
 from tests.support.apps import App
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
 
@@ -146,3 +147,10 @@ os.fdatasync = fail_once
     lines = CLEANUP, "atexit.register(expect_starts, 2)", OPEN, "db.wait_protected()", WRITE, fail_at_exit
     run_service(tmp_path, "shared command", *lines)
     assert not fault.exists() and is_uploaded(tmp_path / "repo", "k")
+
+
+def test_a_cleanup_after_the_stop_of_a_node_with_peers_is_reported(tmp_path):
+    """Such a node stops without an error, whatever the repository lacks."""
+    peers = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
+    member = f"settings.update(node_id='n1', listen='{peers['n1']}', peers={peers}, wait_s=0)"
+    assert reports_missing_writes(run_service(tmp_path, "protect", member, CLEANUP, NO_RESTART, OPEN, STOP))
