@@ -58,6 +58,7 @@ class Findings:
             self._problems.setdefault(error.message, error)
             if self._blames.get(error.message) in (None, Blame.OTHER_FILE):
                 is_about_timelines = blame is Blame.BACKUP and is_conflict(error)
+                self._blames.pop(error.message, None)  # for the order of `failures`
                 self._blames[error.message] = Blame.TIMELINES if is_about_timelines else blame
 
     @property
@@ -66,8 +67,9 @@ class Findings:
 
     @property
     def failures(self) -> list[NeumannError]:
-        """The problems with which the backup cannot pass."""
-        return [error for error in self.problems if not self._effect(error).may_pass]
+        """The problems with which the backup cannot pass, in the order in which they got that blame."""
+        messages = (message for message, blame in self._blames.items() if not _EFFECTS[blame].may_pass)
+        return [self._problems[message] for message in messages]
 
     def excuse(self, is_known: Callable[[NeumannError], bool]) -> None:
         """Turn what an earlier check has reported into known losses, unless there is a failure."""
@@ -86,7 +88,7 @@ class Findings:
 
     def errors_to_record(self) -> list[NeumannError] | None:
         """Why the backup has failed. Empty if it has passed, and None if it has done neither."""
-        errors = [error for error in self.problems if self._effect(error).fails_backup]
+        errors = [error for error in self.failures if self._effect(error).fails_backup]
         return errors if errors or not self.failures else None
 
     def _effect(self, error: NeumannError) -> _Effect:

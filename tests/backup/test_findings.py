@@ -82,3 +82,10 @@ def test_a_conflict_of_timelines_is_not_the_fault_of_the_backup():
 def test_repairable_damage_is_not_recorded_as_a_loss():
     record = mark_repairable(Corrupt("a record is corrupt"), "record")
     assert findings_of((record, Blame.OTHER_FILE)).losses_to_record() == []
+
+
+def test_failures_are_in_the_order_in_which_they_were_blamed():
+    """A record keeps only the start of its error, so many corrupt table files must not displace a gap."""
+    findings = findings_of((CORRUPT, Blame.OTHER_FILE), (GAP, Blame.BACKUP), (CORRUPT, Blame.BACKUP))
+    assert findings.problems == [CORRUPT, GAP]
+    assert findings.failures == findings.errors_to_record() == [GAP, CORRUPT]
