@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from neumann.backends.base import Entry
-from neumann.backup.files.repository import LOG, RepositoryFiles
+from neumann.backup.files.repository import LOG, RECORDS, RepositoryFiles
 from neumann.errors import BadInput
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import LogPoint, Timeline
@@ -104,6 +104,11 @@ def probed_timelines(record_names: Iterable[str]) -> Iterator[Timeline]:
         if name.startswith(_PREFIX):
             with contextlib.suppress(BadInput):  # a stray file, which checks report
                 yield Timeline.parse(name.removeprefix(_PREFIX))
+
+
+def is_cache_listed(repository: RepositoryFiles, timeline: Timeline) -> bool:
+    """Whether an earlier listing showed this timeline's cache. If not, it may still exist."""
+    return repository.files.is_listed(f"{repository.location}/{RECORDS}/{LOG}/{_record_name(timeline)}.json")
 
 
 def _record_name(timeline: Timeline) -> str:

@@ -14,7 +14,7 @@ from itertools import groupby
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.reader import SegmentFile
-from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
+from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp, is_cache_listed
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.plan import Plan
 from neumann.errors import NeumannError
@@ -34,6 +34,9 @@ def record_ends(repository: RepositoryFiles, plan: Plan, probed: Callable[[Timel
         for timeline, group in groupby(replayed, lambda segment: segment.timeline):
             segments = {posixpath.basename(segment.path): segment for segment in group}
             if len(segments) <= _UNRECORDED_MAX:
+                continue
+            # The plan has not read an ancestor's record, so comparing it would cost a request at each start.
+            if timeline != plan.path.cut.history.timeline and is_cache_listed(repository, timeline):
                 continue
             if len(segments.keys() - probed(timeline).ends) > _UNRECORDED_MAX:
                 _add_ends(repository, plan.catalog, timeline, segments)

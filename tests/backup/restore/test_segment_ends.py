@@ -20,6 +20,7 @@ from neumann.env.disk import RealDisk
 from neumann.node.protection import probe
 from neumann.storage.store.manifests import load_newest
 from tests.support.aged_repository import add_part, write_aged
+from tests.support.bucket import LOCATION, serving
 
 SEGMENTS = 18
 
@@ -64,6 +65,24 @@ def test_an_ordinary_start_reads_the_record_once_and_does_not_write_it(source, t
     monkeypatch.setattr(ProbeCache, "write", write := Mock())
     start(tmp_path / "second", source)
     assert (read.call_count, write.call_count) == (1, 0)
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_a_start_after_a_short_run_touches_the_parents_record_only_if_it_is_missing(
+    source, tmp_path, monkeypatch, has_record
+):
+    history = start(tmp_path / "first", source)
+    with opened(str(source)) as (_, repository):
+        ensure_history(repository.backend, history, is_new=True)
+    [record] = source.glob("records/log/seals-*")
+    if not has_record:
+        record.unlink()
+    with serving(source) as bucket:
+        for name, value in bucket.environ.items():
+            monkeypatch.setenv(name, value)
+        start(tmp_path / "second", LOCATION)
+    assert record.exists()
+    assert not bucket.downloads[str(record.relative_to(source))]
 
 
 def test_an_operators_restore_records_nothing(source, tmp_path):
