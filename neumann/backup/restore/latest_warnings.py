@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from neumann.backup.archive import backups_only, timelines
+from neumann.backup.archive import backups_only, claim, timelines
 from neumann.backup.archive.catalog import Catalog, describe_lost_log
 from neumann.backup.archive.running import Running
 from neumann.backup.archive.writes import Span, Writes, last_index, writes_in
@@ -94,7 +94,7 @@ def _on_later_log(
         yield f"the log has writes after backup {backup.id}; to restore them too, use --until latest"
     elif Writes.UNKNOWN in writes:
         yield _unknown_writes(backup, "a part of the later log is missing or unreadable")
-    elif catalog.is_empty and backup.manifest is not None and backup.manifest.archiving.on:
+    elif catalog.is_empty and _expects_log(repository, backup):
         yield _unknown_writes(backup, describe_lost_log(catalog.directory, backup.id))
     else:
         for lost in lost_timelines(repository, catalog, index):
@@ -102,6 +102,11 @@ def _on_later_log(
                 yield _unknown_writes(backup, str(lost))
         snapshots, _ = snapshots_in(repository.files, repository.snapshots, [backup.id])
         require_end(repository, catalog, snapshots, live, lost=())
+
+
+def _expects_log(repository: RepositoryFiles, backup: Backup) -> bool:
+    """The manifest alone does not tell, because the cluster may archive its log somewhere else."""
+    return backup.manifest is not None and backup.manifest.archiving.on and claim.is_used(repository.backend)
 
 
 def _spans_after(catalog: Catalog, live: History, index: int) -> Iterator[Span]:

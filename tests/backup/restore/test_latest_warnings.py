@@ -5,6 +5,7 @@ import shutil
 import pytest
 
 from neumann import Repository
+from neumann.backup.archive.claim import record_use
 from neumann.backup.archive.running import NOT_RUNNING
 from neumann.backup.files.extent import note_log
 from neumann.backup.files.repository import BACKUP
@@ -78,6 +79,13 @@ def test_a_store_without_an_archive_gets_no_warning(months, restore):
     assert not restore(months.cluster.manifest.point)
 
 
+def test_a_repository_that_never_had_the_log_gets_no_warning(months, newest, restore):
+    """This is what `backup --repo` leaves if the cluster archives its log elsewhere."""
+    shutil.rmtree(months.path / "wal")
+    note_log(months.repository())
+    assert not restore(newest)
+
+
 def test_a_backups_only_copy_gets_no_warning(months, newest, restore):
     (copy := months.root / "copy").mkdir()
     assert Repository(months.path).copy_to(copy, backups_only=True).ok
@@ -126,7 +134,9 @@ def test_a_conflict_with_a_rehearsal_is_only_a_warning(months, restore):
     assert all(str(side.manifest.history.timeline) in warning for side in (production, rehearsal))
 
 
-@pytest.mark.parametrize("damage", ["garbage", "unreadable", "gap", "lost end", "lost timeline", "no log"])
+@pytest.mark.parametrize(
+    "damage", ["garbage", "unreadable", "gap", "lost end", "lost timeline", "lost archive", "lost stream"]
+)
 def test_it_warns_if_damage_hides_the_later_writes(months, newest, restore, damage):
     months.cluster.seal()
     if damage == "lost timeline":
@@ -152,7 +162,11 @@ def test_it_warns_if_damage_hides_the_later_writes(months, newest, restore, dama
             history = months.path / "wal" / names.history_name(months.cluster.manifest.history.timeline)
             for path in (history, *segment_files(months.cluster.archive)[-2:]):
                 path.unlink()
-        case "no log":
+        case "lost archive":
+            note_log(months.repository())
+            shutil.rmtree(months.path / "wal")
+        case "lost stream":
+            record_use(months.repository().backend, months.cluster.manifest.history)
             shutil.rmtree(months.path / "wal")
     [warning] = restore(newest)
     assert ADVICE not in warning
