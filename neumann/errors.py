@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from neumann.error_flags import IN_REPOSITORY, LOST_DIRECTORY
+
 
 class NeumannError(Exception):
     """Base of all errors that a caller may see. `detail` is small and JSON-serializable, or empty."""
@@ -223,17 +225,13 @@ def directory_lost(data_dir: str, cause: str) -> StorageFailed:
     return StorageFailed(
         f"lost the data directory {data_dir}: {cause}",
         remedy="put the directory back or restore a backup, then start the node or open the store again",
-        detail={"lost_directory": data_dir},
+        detail={LOST_DIRECTORY: data_dir},
     )
-
-
-CLEANUP_AT_EXIT = "cleanup_at_exit"
-"""In the `detail` of `directory_lost`: an exiting program has deleted the directory after its last upload."""
 
 
 def repository_full(message: str) -> DiskFull:
     """The error of a write to a full repository, rather than a node's disk. `detail` has `in_repository`."""
-    return DiskFull(message, remedy="free some space there", detail={"in_repository": True})
+    return DiskFull(message, remedy="free some space there", detail={IN_REPOSITORY: True})
 
 
 def all_error_classes() -> dict[str, type[NeumannError]]:

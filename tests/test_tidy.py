@@ -44,7 +44,7 @@ LAYERS = {
         ("format",),
         ("config",),
         ("errors", "hints", "pickling", "progress", "remedy", "old_names", "release_check"),
-        ("at_exit", "upgrade_guard_legacy"),
+        ("at_exit", "error_flags", "upgrade_guard_legacy"),
     ),
     "neumann.cli": (("changes", "checks"), ("backups", "rows")),
     "neumann.offline": (("changes", "tools"),),

@@ -53,6 +53,7 @@ from neumann.backup.retention import inventory, limits
 from neumann.backup.tables import BackupTables
 from neumann.backup.verify import Scope, verify
 from neumann.env.files import read_file, size_of
+from neumann.error_flags import END_OF
 from neumann.errors import (
     BadInput,
     Corrupt,
@@ -358,7 +359,7 @@ def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeli
 def _lost_at_source(source: RepositoryFiles, listed: list[str], absent: set[str]) -> Iterator[NeumannError]:
     """What the source's records name, and it lacks: wal/ or snapshots/ may be an empty mount point."""
     gaps = missing_log(source, listed)
-    yield from (gap for gap in gaps if "end_of" in gap.detail or isinstance(gap, Corrupt))
+    yield from (gap for gap in gaps if END_OF in gap.detail or isinstance(gap, Corrupt))
     for name in sorted(absent.intersection(source.record_names(BACKUP))):  # deletion removes the record first
         if not read_losses(source).has(source, error := missing_backup(source, name)):
             yield error

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
 from neumann.env import local
+from neumann.error_flags import BUSY
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Unavailable
 from neumann.format.rpc import error_from_wire
 
@@ -62,7 +63,7 @@ def describe_cluster(get: Callable[[str, Mapping[str, object]], Reply]) -> Reply
 def is_unanswered(error: NeumannError) -> bool:
     """Whether a request timed out, was cut off, or was turned away by a busy node, which may be running."""
     causes = TimeoutError, BlockingIOError, ConnectionResetError, BrokenPipeError, http.client.HTTPException
-    return isinstance(error.__cause__, causes) or bool(error.detail.get("busy"))
+    return isinstance(error.__cause__, causes) or bool(error.detail.get(BUSY))
 
 
 def is_gateway_error(error: NeumannError) -> bool:

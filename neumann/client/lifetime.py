@@ -14,6 +14,7 @@ from typing import Any
 
 from neumann.client.background import Background
 from neumann.env.identity import process_id
+from neumann.error_flags import UNUSABLE
 from neumann.errors import NeumannError, Unavailable
 
 _INTERRUPT_S = 1.0
@@ -22,7 +23,7 @@ _INTERRUPT_S = 1.0
 def store_closed() -> Unavailable:
     """Return the error of a call that `close` has ended, or that came after it."""
     return Unavailable(
-        "this store is not open: it was closed", remedy="open it again", detail={"unusable": True}
+        "this store is not open: it was closed", remedy="open it again", detail={UNUSABLE: True}
     )
 
 

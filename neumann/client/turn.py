@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from neumann.error_flags import UNUSABLE
 from neumann.errors import Unavailable
 
 
@@ -28,7 +29,7 @@ class Turn:
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         # Subclasses are raised without a wait, and a closed handle is no outage for the others.
-        if type(error) is Unavailable and not error.detail.get("unusable"):
+        if type(error) is Unavailable and not error.detail.get(UNUSABLE):
             self._failed = self._count
             self._message = error.message
             self._remedy = error.remedy

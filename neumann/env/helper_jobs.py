@@ -28,6 +28,7 @@ from neumann.env.worker import (
     encode_job,
     run_here,
 )
+from neumann.error_flags import TRANSIENT
 from neumann.errors import StorageFailed
 from neumann.release_check import are_files_replaced
 
@@ -120,7 +121,7 @@ class _Helper:
         """Reap the process, and return the error. It is logged here, because some callers just retry."""
         assert self._process is not None
         if self._is_stopped:
-            return StorageFailed(f"the helper process for {job} was stopped", detail={"transient": True})
+            return StorageFailed(f"the helper process for {job} was stopped", detail={TRANSIENT: True})
         status = None
         try:
             with contextlib.suppress(TimeoutError):  # After `stop`, every death would look like a kill.
@@ -164,7 +165,7 @@ def _died(job: str, status: int | None) -> StorageFailed:
     remedy = KILLED_REMEDY if status == -signal.SIGKILL else "see the standard error of the node"
     if are_files_replaced():  # a node that stops reports only the message, and not the remedy
         message += "; neumann was replaced or removed while this process was running, so restart it"
-    return StorageFailed(message, remedy=remedy, detail={"transient": True})
+    return StorageFailed(message, remedy=remedy, detail={TRANSIENT: True})
 
 
 async def _receive(channel: socket.socket, size: int) -> bytes:

@@ -13,6 +13,7 @@ import os
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.env.files import is_full, no_file
+from neumann.error_flags import HELD_LOCK
 from neumann.errors import InUse
 
 _UNSUPPORTED = frozenset({errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP})
@@ -72,7 +73,7 @@ class DirectoryLock:
         return InUse(
             f"{os.path.dirname(self._path)} is in use by process {holder}",
             remedy="stop that server first",
-            detail={"lock": self._path},
+            detail={HELD_LOCK: self._path},
         )
 
 

@@ -16,6 +16,7 @@ from typing import Any, Generic, TypeVar
 
 from neumann.env.identity import process_id
 from neumann.env.threads import check_gevent, start_thread
+from neumann.error_flags import UNUSABLE
 from neumann.errors import BadInput, OutcomeUnknown, Unavailable
 
 if sys.platform == "win32":  # only clients run there
@@ -242,7 +243,7 @@ class _Mutex:
                 yield
             except Unavailable as error:
                 # Subclasses are raised without a wait, and a closed handle is no outage for the others.
-                if type(error) is Unavailable and not error.detail.get("unusable"):
+                if type(error) is Unavailable and not error.detail.get(UNUSABLE):
                     self._failed, self._message, self._remedy = self._count, error.message, error.remedy
                 raise
 

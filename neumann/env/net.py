@@ -20,6 +20,7 @@ from neumann.config import split_address
 from neumann.env.coalescing import CoalescingWriter
 from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, PeerHandler
 from neumann.env.tls import Tls, describe, is_encrypted, name_of_peer
+from neumann.error_flags import REACHED
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import rpc
 
@@ -136,7 +137,7 @@ class _Link(asyncio.Protocol):
 
     def _detail(self) -> dict[str, Any]:
         cause = {"cause": self._failure[0]} if self._failure else {}
-        return {"reached": True, **cause} if self._reaction else cause
+        return {REACHED: True, **cause} if self._reaction else cause
 
     def pause(self) -> None:
         """Drop messages for a while, unless a call opens the connection."""

@@ -27,6 +27,7 @@ from neumann.env import allocator, priority
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Disk
 from neumann.env.parent_death import exit_with_parent
+from neumann.error_flags import TRANSIENT
 from neumann.errors import InternalError, NeumannError, RefusedByState, StorageFailed
 from neumann.format.rpc import error_from_wire, error_to_wire
 
@@ -156,7 +157,7 @@ def _answer(job: str, params: Mapping[str, Any], *, is_background: bool = False)
         return error_to_wire(error), None
     except OSError as error:
         is_transient = error.errno in NO_RESOURCES
-        return error_to_wire(StorageFailed(f"{job}: {error}", detail={"transient": is_transient})), None
+        return error_to_wire(StorageFailed(f"{job}: {error}", detail={TRANSIENT: is_transient})), None
     except (MemoryError, ImportError):
         raise  # Memory is short, or pip is replacing the files. The caller retries with a new process.
     except Exception as error:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
+from neumann.error_flags import RETIRE
 from neumann.errors import NeumannError
 from neumann.format.history import History
 from neumann.format.ids import Timeline
@@ -54,7 +55,7 @@ class Conflict(NamedTuple):
         """The conflict as the `detail` of a WrongHistory error."""
         return {
             "timelines": [str(side) for side in self.forks],
-            "retire": {str(kept): list(map(str, others)) for kept, others in self.retire.items()},
+            RETIRE: {str(kept): list(map(str, others)) for kept, others in self.retire.items()},
             "forks": {str(side): index for side, index in self.forks.items()},
         }
 
@@ -81,4 +82,4 @@ class Conflict(NamedTuple):
 
 def is_conflict(error: NeumannError) -> bool:
     """Whether the error has the `detail` of a Conflict."""
-    return "retire" in error.detail
+    return RETIRE in error.detail

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator
 
 from neumann.backends.base import Backend
 from neumann.backup.archive import backups_only
+from neumann.error_flags import MISSING_HISTORY
 from neumann.errors import Corrupt, NeumannError, RefusedByState, WrongHistory
 from neumann.format import history as history_format
 from neumann.format import names
@@ -85,5 +86,5 @@ def not_mounted(location: str, timeline: Timeline, command: str = "") -> Refused
     return RefusedByState(
         f"{location} lacks {name}, the history file of this cluster's timeline",
         remedy=f"is it mounted? To start an archive there: {command}",
-        detail={"missing_history": name},
+        detail={MISSING_HISTORY: name},
     )

@@ -8,22 +8,22 @@ from __future__ import annotations
 
 from typing import Literal, TypeVar, cast
 
+from neumann.error_flags import FILE_KIND
 from neumann.errors import ArchiveGap, Corrupt, NeumannError
 
 FileKind = Literal["compressed", "history", "key", "record"]
 _Error = TypeVar("_Error", bound=NeumannError)
-_DETAIL = "file_kind"
 
 
 def mark_repairable(error: _Error, kind: FileKind) -> _Error:
     """Note in the error that it concerns a file that can be unpacked, replaced or deleted. Returns it."""
-    error.detail[_DETAIL] = kind
+    error.detail[FILE_KIND] = kind
     return error
 
 
 def repairable_kind(error: NeumannError) -> FileKind | None:
     """The kind with which the error was marked, if any."""
-    return cast(FileKind | None, error.detail.get(_DETAIL))
+    return cast(FileKind | None, error.detail.get(FILE_KIND))
 
 
 def is_loss(problem: NeumannError) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from neumann.backup.files.repository import LOG, RepositoryFiles
+from neumann.error_flags import END_OF
 from neumann.errors import ArchiveGap, Corrupt
 from neumann.format import names
 from neumann.format.ids import Timeline
@@ -75,7 +76,7 @@ def missing_log(repository: RepositoryFiles, listed: Collection[str]) -> list[Ar
 def _lost_ends(where: str, recorded: _Extents, present: _Extents) -> Iterator[ArchiveGap]:
     for timeline, (first, last) in recorded.items():
         there, own = present.get(timeline), dict[str, object](timeline=timeline)
-        end = own | {"end_of": timeline}
+        end = own | {END_OF: timeline}
         if there is None:
             yield ArchiveGap(f"{where}: the log of timeline {timeline} is gone", remedy=_REMEDY, detail=end)
         if there is not None and there[0] > first:

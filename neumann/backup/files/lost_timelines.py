@@ -19,6 +19,7 @@ from neumann.backup.files.check_records import check_names
 from neumann.backup.files.extent import EXTENT
 from neumann.backup.files.probe_cache import ProbeCache, probed_timelines
 from neumann.backup.files.repository import BACKUP, CHECK, LOG, Backup, Records, RepositoryFiles
+from neumann.error_flags import LOST_TIMELINE
 from neumann.errors import AccessDenied, ArchiveGap, BadInput, Corrupt, RefusedByState
 from neumann.format import names
 from neumann.format.history import History
@@ -106,7 +107,7 @@ def lost_successors(
     return ArchiveGap(
         f"{directory}: {lost[0]}",
         remedy=f"copy the missing files there; or, to continue without their writes, run: {retire}",
-        detail={"lost_timeline": str(lost[0].timeline)},
+        detail={LOST_TIMELINE: str(lost[0].timeline)},
     )
 
 

@@ -14,6 +14,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import contradiction
 from neumann.backup.files.lost_timelines import LostTimeline
 from neumann.backup.restore.path import RecoveryPath
+from neumann.error_flags import HAS_LOG, LOST_TIMELINE
 from neumann.errors import ArchiveGap
 from neumann.format import names
 from neumann.format.ids import Timeline
@@ -103,7 +104,7 @@ def refusal(catalog: Catalog, path: RecoveryPath, evidence: Evidence) -> Archive
 def superseded(catalog: Catalog, path: RecoveryPath, lost: LostTimeline) -> ArchiveGap:
     """The error for a path that ends before a lost timeline."""
     error = _refusal(catalog, path, f"timeline {path.cut.history.timeline}", str(lost), lost.reached_index)
-    error.detail["lost_timeline"] = str(lost.timeline)
+    error.detail[LOST_TIMELINE] = str(lost.timeline)
     return error
 
 
@@ -122,6 +123,6 @@ def _refusal(
             "last_index": cut.index,
             "last_time_ns": cut.time_ns,
             "known_index": max(known_index, cut.index),
-            "has_log": not catalog.is_empty,
+            HAS_LOG: not catalog.is_empty,
         },
     )

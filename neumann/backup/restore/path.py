@@ -33,6 +33,7 @@ from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.archive.timelines import Position, Stretch
 from neumann.backup.files.repository import without_deleted
 from neumann.env.interfaces import Files
+from neumann.error_flags import RESTORABLE_INDEX, TRUNCATION
 from neumann.errors import (
     AccessDenied,
     ArchiveGap,
@@ -56,11 +57,6 @@ from neumann.storage.wal.segment_file import End, SegmentScan
 
 if not TYPE_CHECKING:  # pickles of releases up to 0.10.0 look for `Survey` here
     __getattr__ = partial(forwarded, __name__)
-
-TRUNCATION = "truncation"
-"""In the `detail` of a refusal: describes the segment at which the log stops, if that has lost its end."""
-RESTORABLE_INDEX = "restorable_index"
-"""In the detail of a gap or corruption that blocks `latest`: the last index that can be restored."""
 
 
 class Snapshot(NamedTuple):

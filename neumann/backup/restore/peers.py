@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from neumann.backup.restore.roster import Roster
 from neumann.env.interfaces import Net
+from neumann.error_flags import REACHED
 from neumann.errors import (
     InUse,
     NeumannError,
@@ -71,7 +72,7 @@ async def query_peer(net: Net, address: str) -> Mapping[str, Any] | None:
     try:
         report = await net.call(address, "who", [], _QUERY_TIMEOUT_S)
     except NeumannError as error:
-        if type(error) in (Unavailable, OutcomeUnknown) and not error.detail.get("reached"):
+        if type(error) in (Unavailable, OutcomeUnknown) and not error.detail.get(REACHED):
             return None
         raise
     match report:

@@ -22,6 +22,7 @@ from neumann.cli.options import open_repository, query_cluster, repo_option
 from neumann.cli.row_keys import tuple_key
 from neumann.client.undo.conditions import parse_conditions
 from neumann.env.interfaces import Env
+from neumann.error_flags import OLDEST
 from neumann.errors import BadInput, BeyondArchive, Forbidden, NeumannError, RefusedByState
 from neumann.offline.changes.bounds import BoundLike, parse_bound
 from neumann.offline.changes.compare import diff
@@ -267,7 +268,7 @@ def _offering_oldest() -> Iterator[None]:
     try:
         yield
     except BeyondArchive as error:
-        if "oldest" in error.detail:
+        if OLDEST in error.detail:
             error.remedy = f"to start there, run {this_command(since=error.detail['oldest'], confirm=None)}"
         raise
 

@@ -12,6 +12,7 @@ from neumann.client.lifetime import Lifetime
 from neumann.client.locks.held import Held, row_is_gone
 from neumann.client.locks.lock import hold, is_gone
 from neumann.client.transport import Transport
+from neumann.error_flags import UNUSABLE
 from neumann.errors import ConditionFailed, LockLost, NeumannError, OutcomeUnknown, Paused, Unavailable
 
 log = logging.getLogger(__name__)
@@ -54,4 +55,4 @@ def step_down(lifetime: Lifetime, name: str, error: NeumannError) -> None:
 def is_transient(error: NeumannError) -> bool:
     """Return whether a call that runs for as long as its application should try again after this error."""
     is_outage = isinstance(error, LockLost | Unavailable | OutcomeUnknown | Paused)
-    return is_outage and not error.detail.get("unusable")
+    return is_outage and not error.detail.get(UNUSABLE)

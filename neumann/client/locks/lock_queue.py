@@ -24,6 +24,7 @@ from neumann.client.locks.lease import removal
 from neumann.client.rows import Check, Extend, Operation, Put, Row, batch_of
 from neumann.client.transport import Transport
 from neumann.client.watch import newest_index, read_changes
+from neumann.error_flags import UNUSABLE
 from neumann.errors import (
     BackPressure,
     Compacted,
@@ -276,7 +277,7 @@ async def persist(cleanup: Callable[[], Awaitable[None]], name: str, ttl: float)
         try:
             return await cleanup()
         except NeumannError as error:
-            if error.detail.get("unusable") or asyncio.get_running_loop().time() > deadline:
+            if error.detail.get(UNUSABLE) or asyncio.get_running_loop().time() > deadline:
                 log.warning("could not release the lock %r, so it is left to expire: %s", name, error)
                 return
         await asyncio.sleep(_RETRY_S)

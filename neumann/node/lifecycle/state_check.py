@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 
 from neumann.backup.restore.init_cluster import CHECK
+from neumann.error_flags import TRANSIENT
 from neumann.errors import InternalError, NeumannError
 from neumann.format.history import History
 from neumann.node.lifecycle.host import Host
@@ -51,7 +52,7 @@ class StateCheck:
             return
         if failure is None:
             host.on_disk = host.on_disk._replace(intact=True)
-        elif failure.detail.get("transient"):
+        elif failure.detail.get(TRANSIENT):
             # That says nothing about the files. Calling them corrupt would make the remedy choose an older
             # state and lose writes, whereas init-cluster refuses a state that turns out to be corrupt.
             log.warning("the state of this node could not be checked, retrying: %s", failure.message)

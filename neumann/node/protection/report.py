@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from neumann.backup.archive.writer import SECOND_WRITER
 from neumann.backup.files.check_records import DRILL, Check
 from neumann.backup.restore.losses import Losses
+from neumann.error_flags import IN_REPOSITORY
 from neumann.errors import ColdObject, DiskFull, NeumannError, RefusedByState, WrongHistory
 from neumann.format.status import DamageStatus, Problem, ProtectionStatus, RestorableWindow, StepResult
 from neumann.node.node import Node
@@ -172,7 +173,7 @@ class Report:
         return Problem("starting", f"the leader has not yet confirmed the log in {self._location}", _WAIT)
 
     def _remedy(self, error: NeumannError) -> str:
-        if "in_repository" in error.detail:
+        if IN_REPOSITORY in error.detail:
             return free_repository(self._location, self._node.config.backup.encryption_key_file)
         if isinstance(error, ColdObject):  # a record, or a manifest that expiry needs
             return f"change the bucket's lifecycle rule so that it moves only old log, and {error.remedy}"

@@ -21,6 +21,7 @@ from neumann.backends.base import Backend
 from neumann.backup.archive import claim, writer
 from neumann.backup.archive.log_keys import first_index_of, key_of
 from neumann.env.files import read_file, size_of
+from neumann.error_flags import MISSING_HISTORY
 from neumann.errors import ArchiveGap, Corrupt, NeumannError, Unavailable, WrongHistory
 from neumann.format import names
 from neumann.format.frame import FrameHeader
@@ -274,7 +275,7 @@ class Stream:
         """Withdraw the report of a missing volume once it is back. On a slow link, attaching and the next
         upload can take minutes, in which the status must not advise `backup --init`."""
         error = self._failures.error("upload")
-        if error is not None and "missing_history" in error.detail:
+        if error is not None and MISSING_HISTORY in error.detail:
             await self._calls.run(lambda: writer.ensure_history(self.backend(), self._history), _PATIENCE_S)
             self._covered_ns = None  # Nothing is known yet about the log on that volume.
             self._failures.clear("upload")

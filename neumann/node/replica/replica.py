@@ -25,8 +25,8 @@ from typing import Protocol
 from neumann.config import Config
 from neumann.env import Entropy, Env
 from neumann.env.files import is_full, write_durable
+from neumann.error_flags import CLEANUP_AT_EXIT, LOST_DIRECTORY
 from neumann.errors import (
-    CLEANUP_AT_EXIT,
     Corrupt,
     DiskFull,
     NeumannError,
@@ -386,7 +386,7 @@ class Replica(Context):
             error = directory_lost(self.paths.root, f"{error.filename} was deleted")
         if (
             isinstance(error, StorageFailed)
-            and "lost_directory" in error.detail
+            and LOST_DIRECTORY in error.detail
             and self.archiving.expects_cleanup
         ):
             error.detail[CLEANUP_AT_EXIT] = True

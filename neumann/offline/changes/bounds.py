@@ -18,6 +18,7 @@ from neumann.backup.restore.plan import Plan, Request
 from neumann.backup.restore.prepare import planned
 from neumann.backup.restore.survey import oldest_with_log
 from neumann.env.interfaces import Env
+from neumann.error_flags import OLDEST
 from neumann.errors import BadInput, BeyondArchive, WrongHistory
 from neumann.format.history import History
 from neumann.format.manifest import Manifest
@@ -104,7 +105,7 @@ class Planner(ExitStack):
             first = self._plan_start(since, last)
         except BeyondArchive as refusal:
             target, _ = target_of(since, self._now_ns)
-            if "oldest" not in refusal.detail or not target.is_relative:
+            if OLDEST not in refusal.detail or not target.is_relative:
                 raise
             first = self.oldest(last)
             if is_default or not first.path.cut.index:
@@ -163,7 +164,7 @@ class Planner(ExitStack):
             raise BeyondArchive(
                 f"{target.text} is before {event}, at {time_text(oldest.time_ns or created_ns)}",
                 remedy=f"to start there, pass since={oldest.point.index}",
-                detail={"oldest": oldest.point.index},
+                detail={OLDEST: oldest.point.index},
             ) from refusal
 
     def _plan(self, target: Target, timeline: str) -> Plan:
