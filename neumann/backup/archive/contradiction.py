@@ -37,12 +37,12 @@ def committed_end(catalog: Catalog, timeline: Timeline) -> LogPoint | None:
     return None if scan.end is End.OPEN and not catalog.reader.is_partial(newest) else scan.last
 
 
-def differs_at(log: Catalog, timeline: Timeline, point: LogPoint) -> bool:
-    """Whether this log has the index of that point, but other entries up to it."""
+def has_point(log: Catalog, timeline: Timeline, point: LogPoint) -> bool | None:
+    """Whether this log leads to that point. None if it begins after that index, or ends before it."""
     if (segment := log.last_to_begin(timeline, point.index + 1)) is None:
-        return False
+        return None
     ends = [segment.previous, *(header.end for header in log.reader.headers(segment))]
-    return ends[-1].index >= point.index and point not in ends
+    return point in ends if ends[-1].index >= point.index else None
 
 
 def _is_contradicted(catalog: Catalog, manifest: Manifest) -> bool:

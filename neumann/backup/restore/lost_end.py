@@ -60,16 +60,21 @@ LostTimelines = Callable[[Catalog, int], list[LostTimeline]]
 
 
 def evidence_beyond(
-    catalog: Catalog, path: RecoveryPath, directory: str, recorded: RecordedEvidence | None
+    catalog: Catalog,
+    path: RecoveryPath,
+    directory: str,
+    recorded: RecordedEvidence | None,
+    diverged: Iterable[str] = (),
 ) -> Evidence | None:
-    """The evidence that reaches furthest beyond the cut, from the backups in `directory` and the records."""
+    """The evidence that reaches furthest beyond the cut, from the backups in `directory` and the records.
+    The backups with the `diverged` ids are known to come from a different log."""
     cut = path.cut
     listed = catalog.disk.list(directory) if directory else []
     later = [name for name in listed if (point := names.parse_snapshot(name)) and point[0] > cut.index]
     evidence: list[Evidence] = []
-    foreign: set[str] = set()
+    foreign = set(diverged)
     for backup in list_published(catalog.disk, directory, later) if later else ():
-        if backup.manifest is None:
+        if backup.manifest is None or backup.id in foreign:
             continue
         if backup.manifest.history == cut.history and contradiction(catalog, backup.manifest) is None:
             evidence.append(Evidence(backup.index, f"the damaged backup {backup.path}"))

@@ -19,7 +19,6 @@ from neumann.backends.router import parallel_reads
 from neumann.backup.archive import backups_only, claim, sources, timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.compressed import MISSING_LOG, compressed_error, compressed_files
-from neumann.backup.archive.contradiction import committed_end, differs_at
 from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.targets import Target, TargetKind
@@ -28,6 +27,7 @@ from neumann.backup.restore import lost_end, newest_backup
 from neumann.backup.restore.base_tables import check_tables, require_listed_tables
 from neumann.backup.restore.bases import CANDIDATES, has_nearer_base, unlikely_backups
 from neumann.backup.restore.clock_errors import refuse_unreliable_time
+from neumann.backup.restore.divergence import Divergence, find_divergence
 from neumann.backup.restore.membership import Membership
 from neumann.backup.restore.notes import notes_on_missing_log, notes_on_path, warnings_in
 from neumann.backup.restore.path import (
@@ -132,6 +132,7 @@ class Choice(NamedTuple):
     notes: list[str]
     has_snapshots: bool
     memberships: tuple[Membership, ...]
+    divergence: Divergence
 
 
 class PathFinder:
@@ -188,7 +189,7 @@ class PathFinder:
         notes += notes_on_path(catalog, path, NOT_RUNNING if request.timeline else request.running)
         is_first_attempt = lost is None
         if lost is None:
-            evidence, lost = self._read_evidence(request, archive, path)
+            evidence, lost = self._read_evidence(request, archive, path, choice.divergence)
         if (refusal := _refusal_for_loss(request, catalog, path, evidence, lost)) is not None:
             if is_first_attempt:  # A running cluster may have written the records after the log was listed.
                 return self.plan(request, None, corrupt, evidence, lost)
@@ -199,11 +200,14 @@ class PathFinder:
         return Plan(request, catalog, path, tuple(notes), self, corrupt, choice.memberships)
 
     def _read_evidence(
-        self, request: Request, archive: Archive, path: RecoveryPath
+        self, request: Request, archive: Archive, path: RecoveryPath, divergence: Divergence
     ) -> tuple[lost_end.Evidence | None, list[LostTimeline]]:
         evidence, after_index = None, path.seen.index
         if request.target.kind is TargetKind.LATEST:
-            evidence = lost_end.evidence_beyond(archive.catalog, path, archive.backups, self._recorded)
+            diverged = [one.manifest.snapshot_id for one in divergence.snapshots]
+            evidence = lost_end.evidence_beyond(
+                archive.catalog, path, archive.backups, self._recorded, diverged
+            )
             after_index = path.cut.index
         return evidence, self._lost_timelines(archive.catalog, after_index) if self._lost_timelines else []
 
@@ -327,7 +331,8 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
     catalog, target = archive.catalog, request.target
     backups, incomplete = snapshots_in(env.backends, archive.backups, archive.listed)
     notes = list(incomplete)
-    snapshots = _candidates(env, request, catalog, backups, notes)
+    snapshots, divergence = _candidates(env, request, catalog, backups, notes)
+    notes += divergence.warnings
     memberships = tuple(Membership.of(snapshot.manifest) for snapshot in snapshots)
     corruption: Corrupt | None = None
     while True:
@@ -341,13 +346,13 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
                 corruption.remedy = f"copy it again; without it: {refusal}"
                 raise corruption from refusal
             if isinstance(refusal, ArchiveGap | BeyondArchive):
-                refusal.remedy = "; ".join(filter(None, [refusal.remedy, *incomplete]))
+                refusal.remedy = "; ".join(filter(None, [refusal.remedy, *incomplete, *divergence.warnings]))
             raise
         snapshot = path.snapshot
         try:
             if snapshot.directory:
                 check(env.backends, snapshot)
-            return Choice(path, notes, bool(backups), memberships)
+            return Choice(path, notes, bool(backups), memberships, divergence)
         except (Corrupt, FileNotFoundError) as error:
             notes.append(f"snapshot {snapshot.manifest.snapshot_id} is corrupt and not used: {error}")
             corruption = corruption or Corrupt(f"{snapshot.kind} {snapshot.directory} is corrupt: {error}")
@@ -373,19 +378,22 @@ def _path_to_target(request: Request, catalog: Catalog, bases: list[Snapshot]) -
 
 def _candidates(
     env: Env, request: Request, catalog: Catalog, backups: list[Snapshot], notes: list[str]
-) -> list[Snapshot]:
+) -> tuple[list[Snapshot], Divergence]:
     """The backups and local snapshots that the request allows. Adds their timelines to the catalog."""
-    snapshots = list(backups)
+    snapshots, divergence = list(backups), Divergence()
     clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
     if request.data_dir and not _means_newest_backup(request, catalog):
         paths = Paths(request.data_dir)
         local = _local_snapshots(env, paths, clusters, notes)
-        is_latest = request.target.kind is TargetKind.LATEST
-        snapshots += _without_diverged(env, paths, catalog, local, notes) if is_latest else local
+        if request.target.kind is TargetKind.LATEST and not catalog.tail:
+            divergence = find_divergence(env.disk, paths, catalog, local, backups)
+        snapshots = [one for one in backups + local if one not in divergence.snapshots]
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
     snapshots = [one for one in snapshots if one.manifest.snapshot_id != request.without]
-    return _select_cluster(catalog, snapshots, request.timeline, notes) if request.timeline else snapshots
+    if request.timeline:
+        snapshots = _select_cluster(catalog, snapshots, request.timeline, notes)
+    return snapshots, divergence
 
 
 def _check_target(request: Request, archive: Archive, choice: Choice) -> list[str]:
@@ -465,24 +473,3 @@ def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[s
             f"{len(snapshots) - len(own)} snapshots in {paths.root} are of another cluster: not used"
         )
     return own
-
-
-def _without_diverged(
-    env: Env, paths: Paths, catalog: Catalog, local: list[Snapshot], notes: list[str]
-) -> list[Snapshot]:
-    """A node that has run since a rollback may have the snapshot with the highest index. As `latest`, that
-    would drop the archived writes which the restore is meant to bring back."""
-    if not local or not env.disk.exists(paths.wal):
-        return local
-    newest = max((snapshot.manifest for snapshot in local), key=lambda manifest: manifest.point.index)
-    timeline = newest.history.timeline
-    if (end := committed_end(catalog, timeline)) is None or newest.point.index <= end.index:
-        return local
-    try:
-        if not differs_at(Catalog(env.disk, "", paths.wal), timeline, end):
-            return local
-    except (NeumannError, OSError) as error:  # An unreadable log may be the reason for this restore.
-        notes.append(f"the log in {paths.wal} can't be compared with the archive: {error}")
-        return local
-    notes.append(f"the log in {paths.root} differs from the archive, so its newer snapshots are not used")
-    return [snapshot for snapshot in local if snapshot.manifest.point.index <= end.index]

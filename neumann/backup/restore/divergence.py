@@ -1,0 +1,67 @@
+"""Keeps the snapshots that a node has taken since a rollback out of `latest`.
+
+Such a snapshot can lie beyond the end of the archive, where only the node's own log shows that it lacks the
+archived writes. A node whose copy reached the archive first looks the same, so the operator gets a warning.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.contradiction import committed_end, has_point
+from neumann.backup.restore.notes import WARNING
+from neumann.backup.restore.path import Snapshot
+from neumann.env.interfaces import Disk
+from neumann.errors import NeumannError
+from neumann.format.names import Paths
+
+
+class Divergence(NamedTuple):
+    """The snapshots that do not continue the archive, and the warnings for the operator."""
+
+    snapshots: tuple[Snapshot, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+def find_divergence(
+    disk: Disk, paths: Paths, archive: Catalog, local: list[Snapshot], backups: list[Snapshot]
+) -> Divergence:
+    """Examine the snapshots beyond the archive's end. A cron job may have copied some into `backups`."""
+    if not local or not disk.exists(paths.wal):
+        return Divergence()
+    timeline = max(local, key=lambda one: one.manifest.point.index).manifest.history.timeline
+    if (end := committed_end(archive, timeline)) is None:
+        return Divergence()
+    beyond = [
+        one
+        for one in local + backups
+        if one.manifest.history.timeline == timeline and one.manifest.point.index > end.index
+    ]
+    if not beyond:
+        return Divergence()
+    problem = f"it lacks index {end.index}"
+    try:
+        log = Catalog(disk, "", paths.wal)
+        is_continued = has_point(log, timeline, end)
+        if is_continued:
+            return Divergence()
+        own = [one for one in beyond if one in local or has_point(log, timeline, one.manifest.point)]
+    except (NeumannError, OSError) as error:  # An unreadable log may be the reason for this restore.
+        is_continued, problem = None, str(error)
+        own = [one for one in beyond if one in local]
+    if not own:
+        return Divergence()
+    if is_continued is None:
+        warning = (
+            f"{paths.root} has a snapshot beyond the end of the archive, and its log cannot be compared with "
+            f"the archive ({problem}); if this node was rolled back, that snapshot lacks the archived "
+            f"writes, so restore with --until-index {end.index} instead"
+        )
+        return Divergence(warnings=(WARNING + warning,))
+    warning = (
+        f"the log in {paths.root} differs from the archive, so this node was rolled back, or a copy of it "
+        "has written there; `latest` follows the archive, and leaves out the rows that only this node has "
+        "written; the old state that a restore moves to aside/ still has them"
+    )
+    return Divergence(tuple(own), (WARNING + warning,))
