@@ -244,6 +244,23 @@ async def test_latest_uses_a_newer_local_snapshot_only_if_it_continues_the_archi
     assert ("since 0" in rows) is not is_rolled_back
 
 
+@simulated
+async def test_a_corrupt_archive_takes_no_row_from_an_image(app):
+    instance = await app.open_idle("old")
+    await instance.put("in the image", 0)
+    image = app.machine.disk.fork()
+    await instance.put("later", 0)
+    assert await instance.wait_protected(30) is None
+    instance.end()
+    app.machine.disk = image
+    objects = app.bucket.objects
+    [key] = (key for key in objects if b"in the image" in objects[key])
+    objects[key] = objects[key].replace(b"in the image", b"in the imagE")
+    instance = await app.open()
+    assert "in the image" in await instance.keys(ROWS)
+    instance.end()
+
+
 @pytest.mark.parametrize("has_parts", [True, False])
 @simulated
 async def test_the_check_costs_an_ordinary_start_no_request(app, has_parts, monkeypatch):
