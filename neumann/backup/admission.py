@@ -10,8 +10,9 @@ from neumann.backends.router import Backends
 from neumann.backup.archive import claim, ownership
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import contradiction
+from neumann.backup.archive.other_log import rollback_remedy
 from neumann.backup.archive.timelines import options_for
-from neumann.backup.archive.writer import may_be_unmounted, undo_rollback, write_history
+from neumann.backup.archive.writer import may_be_unmounted, write_history
 from neumann.backup.files.extent import had_log
 from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import RepositoryFiles
@@ -107,6 +108,9 @@ def _check_prefix(catalog: Catalog, manifest: Manifest, writer: Writer) -> None:
         raise WrongHistory(
             f"no backup was stored: the log of timeline {timeline} in {catalog.directory} differs from this "
             "cluster's log, so it was rolled back, or two copies of one cluster use that repository",
-            remedy=f"{undo_rollback(options_for(catalog))}; otherwise give each copy its own repository; "
-            "create copies with " + admin_command("restore", "--as-new-cluster"),
+            remedy=rollback_remedy(
+                options_for(catalog),
+                "give each copy its own repository; create copies with "
+                + admin_command("restore", "--as-new-cluster"),
+            ),
         )

@@ -328,11 +328,11 @@ def archive_problem(replica: Replica, archiver: Archiver) -> Problem | None:
     status, lag, timeout_s = archiver.status, archiver.lag(), config.wal.archive_timeout
     if status.failures_in_a_row >= _FAILURES_MAX:
         cause = f"the archive has failed {status.failures_in_a_row} times in a row: {status.last_error}"
-        return Problem("archive", cause, _FIX_COMMAND)
+        return Problem("archive", cause, status.remedy or _FIX_COMMAND)
     if timeout_s and lag.seconds > _LAG_TIMEOUTS_MAX * max(timeout_s, _ARCHIVE_TIMEOUT_S_MIN):
         why = status.last_error or "archive_command has not finished"
         cause = f"the archive is {lag.seconds:.0f} s behind (archive_timeout {timeout_s} s): {why}"
-        return Problem("archive", cause, _FIX_COMMAND)
+        return Problem("archive", cause, status.remedy or _FIX_COMMAND)
     # The leader cannot see the backups, but each one starts by requesting a snapshot.
     if (break_index := replica.applier.lag.break_index) > replica.snapshots.requested_index:
         cause = f"archiving was interrupted before index {break_index}, and no later base backup is known"

@@ -132,16 +132,22 @@ def test_the_page(site: Site) -> None:
     assert not site.problems, "\n\n".join(site.problems)
 
 
+@pytest.mark.parametrize("uses_cp", [False, True])
 @pytest.mark.parametrize("nodes", [1, *in_release("procedures", [3])])
-def test_machines_were_rolled_back(site: Site, nodes: int) -> None:
+def test_machines_were_rolled_back(site: Site, nodes: int, uses_cp: bool) -> None:
     """The images run, and take a snapshot beyond the end of the archive. The restore must not use it."""
-    ids = NODES[:nodes]
-    cluster = site.cluster = Cluster(site.root, ids, {"backup": {"protect": str(site.repository)}})
-    site.repository.mkdir(parents=True)
+    ids, wal = NODES[:nodes], site.repository / "wal"
+    sections = {"backup": {"protect": str(site.repository)}}
+    if uses_cp:
+        sections = {"wal": {"archive_command": f"cp %p {wal}/%f", "archive_timeout": 1}}
+        site.replaced["--until latest"] = f"--until latest --wal-dir {wal}"
+    cluster = site.cluster = Cluster(site.root, ids, sections)
+    (wal if uses_cp else site.repository).mkdir(parents=True)
     cluster.start("--bootstrap")
     cluster.wait_voters(nodes)
     site.put("before", 1)
-    wait_backed_up(site)
+    if not uses_cp:
+        wait_backed_up(site)
     cluster.stop()
     for member in cluster.members:
         shutil.copytree(member.data, site.root / f"image-{member.id}")

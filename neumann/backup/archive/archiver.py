@@ -44,7 +44,7 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from neumann.backup.archive import copy_command
-from neumann.backup.archive.other_log import has_other_log, rollback_remedy
+from neumann.backup.archive.other_log import OWN_ARCHIVE, has_other_log, rollback_remedy
 from neumann.config.keys import PLAIN_PATH
 from neumann.env.files import read_file, write_durable
 from neumann.env.interfaces import CommandEnd, Env
@@ -479,7 +479,8 @@ class Archiver:
                 return _timed_out(end)
             if end.reason == "ok" and await self._log.run_blocking(partial(self._contradicts, fetched, path)):
                 problem = "the archive has a different log under this name, which is not overwritten"
-                return _Failure("exit", problem + _SEE_LOG, archived, rollback_remedy("ARCHIVE"))
+                remedy = rollback_remedy(["--wal-dir", "ARCHIVE"], OWN_ARCHIVE)
+                return _Failure("exit", problem + _SEE_LOG, archived, remedy)
             why = "" if end.reason == "ok" else end.stderr_tail  # it is empty if there is no such file
         except Corrupt as error:
             return _Failure("damaged", str(error))

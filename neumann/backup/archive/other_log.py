@@ -6,10 +6,17 @@ archived. The archived files are then the only copy of the writes after the imag
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from neumann.errors import Corrupt, FormatTooNew
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.remedy import admin_command
 from neumann.storage.wal.segment_file import intact_frames
+
+OWN_ARCHIVE = (
+    "point archive_command at NEW_REPOSITORY/wal, reload, and run "
+    "neumann-admin backup --init --repo NEW_REPOSITORY"
+)
 
 
 def has_other_log(archived: bytes, segment: bytes) -> bool:
@@ -21,16 +28,16 @@ def has_other_log(archived: bytes, segment: bytes) -> bool:
     return end > SEGMENT_HEADER_BYTES and not segment.startswith(archived[:end])
 
 
-def rollback_remedy(archive: str) -> str:
-    """The operator's choice between the log in this archive and the cluster's own.
+def rollback_remedy(restore_options: Sequence[str], separation: str) -> str:
+    """The operator's choice between the archived log and the cluster's own. `separation` is the step that
+    gives this cluster another repository.
 
-    `rejoin` comes first, or a snapshot that the node has taken since the rollback could count as `latest`.
+    The restoring node does not `rejoin`: a sole voter cannot, and it may have the only base snapshot.
     """
-    restore = admin_command("restore", "--until", "latest", "--wal-dir", archive)
+    restore = admin_command("restore", "--until", "latest", *restore_options)
     return (
-        "if this cluster was rolled back to images of its disks, the archive has the later writes: to return "
-        "to them, and lose the writes since the rollback, stop all nodes, run neumann-admin rejoin on each, "
-        f"and then {restore} on one; to keep the present rows instead, or if a copy of this cluster "
-        "archives there, point archive_command at NEW_REPOSITORY/wal, reload, and run "
-        "neumann-admin backup --init --repo NEW_REPOSITORY"
+        "after a rollback, to bring the later writes back and lose those made since the rollback, stop "
+        f"every node, and run on one: {restore}; then run neumann-admin rejoin on any others "
+        "(docs/runbook.md, Machines were rolled back); to keep the present rows instead, or if two copies of "
+        f"this cluster exist, {separation}"
     )

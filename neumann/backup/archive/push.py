@@ -15,7 +15,7 @@ from typing import NamedTuple
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
 from neumann.backup.archive import backups_only, ownership, writer
-from neumann.backup.archive.other_log import has_other_log, rollback_remedy
+from neumann.backup.archive.other_log import OWN_ARCHIVE, has_other_log, rollback_remedy
 from neumann.env.files import FULL, read_file
 from neumann.env.interfaces import Files
 from neumann.errors import (
@@ -192,7 +192,7 @@ def _other_bytes(archive: str, file: _File, old: bytes) -> NeumannError:
         ownership.require_own(path, [read.header.cluster_id], file.cluster_id)
         if read.end is not End.SEALED and not has_other_log(old, file.data):
             return _corrupt_file(what, read.corruption)
-        remedy = rollback_remedy(archive)
+        remedy = rollback_remedy(["--wal-dir", archive], OWN_ARCHIVE)
     return RefusedByState(
         f"{what}; they differ from byte {_first_difference(old, file.data)} on: two logs of one timeline",
         remedy=remedy,

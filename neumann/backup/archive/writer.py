@@ -24,12 +24,12 @@ from neumann.backends import bad_sectors
 from neumann.backends.base import Backend, Stored
 from neumann.backup.archive import backups_only, claim, ownership
 from neumann.backup.archive.log_keys import NO_END, after_index, key_of, parse_name
+from neumann.backup.archive.other_log import rollback_remedy
 from neumann.errors import Corrupt, FormatTooNew, Unavailable, WrongHistory
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
-from neumann.remedy import admin_command
 from neumann.storage.wal.segment_file import (
     End,
     scan_segment,
@@ -98,19 +98,8 @@ def second_writer(
     return WrongHistory(
         f"the log of timeline {timeline} in {backend.location} differs from this cluster's log at index "
         f"{index}: this cluster was rolled back to an image, or two copies of it use that repository",
-        remedy=f"{undo_rollback(restore_options)}; to keep this state instead, or if it is a copy, "
-        f"{OWN_REPOSITORY}",
+        remedy=rollback_remedy(restore_options, OWN_REPOSITORY),
         detail={"reason": SECOND_WRITER},
-    )
-
-
-def undo_rollback(restore_options: Sequence[str]) -> str:
-    """The remedy for a cluster whose disks were rolled back, while its repository was not."""
-    restore = admin_command("restore", *restore_options, "--until", "latest")
-    return (
-        "after a rollback, to bring the later writes back and lose those made since the rollback, stop "
-        f"every node and run: {restore}; any other members must then rejoin (docs/runbook.md, Machines were "
-        "rolled back)"
     )
 
 

@@ -178,10 +178,10 @@ def rolled_back(site: Site) -> Iterator[State]:
     )
     for node_id in VOTERS:
         site[node_id].stop()  # An orderly stop tries to archive too.
-    for node_id in VOTERS:
-        site.must(node_id, "rejoin --yes")
     source = "--wal-dir {repo}/wal" if site.archiving == "command" else ""
     site.must("n1", f"restore --until latest {source} --yes")
+    for node_id in VOTERS[1:]:
+        site.must(node_id, "rejoin --yes")
     site.boot(*VOTERS)
     site.wait_voters(len(VOTERS))
     site.take_first_backup("n1")
