@@ -269,7 +269,7 @@ def _offering_oldest() -> Iterator[None]:
         yield
     except BeyondArchive as error:
         if OLDEST in error.detail:
-            error.remedy = f"to start there, run {this_command(since=error.detail['oldest'], confirm=None)}"
+            error.remedy = f"to start there, run {this_command(since=error.detail[OLDEST], confirm=None)}"
         raise
 
 
