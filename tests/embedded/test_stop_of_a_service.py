@@ -14,7 +14,8 @@ from tests.embedded.jobs import (
     settings_for,
 )
 from tests.embedded.outage import is_uploaded
-from tests.support.apps import App
+from tests.support.apps import App, cluster_settings
+from tests.support.cluster import BIN
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
@@ -154,3 +155,18 @@ def test_a_cleanup_after_the_stop_of_a_node_with_peers_is_reported(tmp_path):
     peers = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
     member = f"settings.update(node_id='n1', listen='{peers['n1']}', peers={peers}, wait_s=0)"
     assert reports_missing_writes(run_service(tmp_path, "protect", member, CLEANUP, NO_RESTART, OPEN, STOP))
+
+
+def test_a_cleanup_after_the_stop_of_a_store_that_has_gained_a_voter_is_reported(tmp_path):
+    """Its settings have no peers, but its stop no longer confirms the upload."""
+    first, second = cluster_settings("n1", "n2").values()
+    alone = f"settings.update(node_id='n1', listen='{first['listen']}')"
+    admin = [str(BIN / "neumann-admin"), "--data-dir", str(tmp_path / "data")]
+    grow = f"""
+import subprocess
+db.wait_protected()
+subprocess.run([*{admin}, "member-add", "n2={second["listen"]}", "--learner"], check=True)
+until(lambda: subprocess.run([*{admin}, "member-promote", "n2"]).returncode == 0)
+"""
+    with App(tmp_path / "second", **second):
+        assert reports_missing_writes(run_service(tmp_path, "protect", alone, CLEANUP, OPEN, grow, STOP))
