@@ -208,6 +208,7 @@ _FOR_THE_BACKENDS = {
     "env.files",
     "env.interfaces",
     "env.owner",
+    "error_flags",
     "errors",
     "format",
 }
