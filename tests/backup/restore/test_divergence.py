@@ -7,59 +7,50 @@ from pathlib import Path
 import pytest
 
 import neumann.sync
-from tests.embedded.driving import keys
-from tests.support.cluster import BIN, Cluster, run
+from tests.backup.restore.restoring import DISK
+from tests.support.cli import run_admin
+from tests.support.histories import Cluster, rows_in, segment_files
 
 pytestmark = pytest.mark.integration
 
 SOURCES = ["--repo repo", "--wal-dir repo/wal"]
 
 
-@pytest.fixture(scope="module")
-def incident(tmp_path_factory):
-    """The archive begins after the row "old", so a restore needs a snapshot. Only the node has any."""
-    root = tmp_path_factory.mktemp("rollback")
-    wal = root / "files/repo/wal"
-    wal.mkdir(parents=True)
-    cluster = Cluster(root, ["n1"], {"wal": {"archive_command": f"cp %p {wal}/%f"}})
-    node = cluster["n1"]
-
-    def serve(rows, *operations):
-        try:
-            cluster.start("--bootstrap")
-            for key in rows:
-                node.must_request("PUT", f"/kv/t/{key}", 1)
-            for operation in operations:
-                node.must_request("POST", f"/admin/{operation}")
-        finally:
-            cluster.stop()
-
-    serve(["old"], "archive/flush", "snapshot")
-    shutil.copytree(node.data, root / "image")
-    serve(["later"], "archive/flush")
-    shutil.rmtree(node.data)
-    (root / "image").rename(node.data)
-    serve(["since"] * 30, "snapshot")
-    min(wal.glob("*.wal")).unlink()
-    node.data.rename(root / "files/data")
-    return root / "files"
-
-
 @pytest.fixture(autouse=True)
-def _in_a_copy(incident, tmp_path, monkeypatch):
-    monkeypatch.chdir(shutil.copytree(incident, tmp_path / "copy"))
+def _in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def _rolled_back(tmp_path):
+    """The archive begins after the row "old", so a restore needs a snapshot. Only the node has any."""
+    # With the same seed, both write the same log up to the image.
+    original = Cluster.fresh(DISK, f"{tmp_path}/original", archive=f"{tmp_path}/repo/wal")
+    image = Cluster.fresh(DISK, f"{tmp_path}/image")
+    for cluster in (original, image):
+        cluster.put("old", 1)
+        cluster.snapshot()
+    original.put("later", 1)
+    original.seal()
+    image.wall_ns = original.wall_ns
+    for _ in range(3):
+        image.put("since", 1)
+    image.snapshot()
+    segment_files(original.archive)[0].unlink()
+    Path(image.root).rename("data")
 
 
 def restore(options):
-    return run([BIN / "neumann-admin", "restore", "--data-dir", "data", "--quiet", *options.split()])
+    words = ("restore", "--data-dir", "data", "--quiet", *options.split())
+    return run_admin(words, {}, pytest.MonkeyPatch())
 
 
 def rows():
-    with neumann.sync.open("data", node_id="n1") as db:
-        return keys(db)
+    return sorted(key for _, key in rows_in(DISK, str(Path("data").absolute())))
 
 
 @pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.usefixtures("_rolled_back")
 def test_the_nodes_older_snapshot_is_the_base_and_a_quiet_restore_warns(source):
     ended = restore(f"{source} --until latest")
     assert ended.code == 0 and "aside/" in ended.err
@@ -67,6 +58,7 @@ def test_the_nodes_older_snapshot_is_the_base_and_a_quiet_restore_warns(source):
 
 
 @pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.usefixtures("_rolled_back")
 def test_a_copy_of_the_newer_snapshot_in_the_repository_is_not_used(source):
     shutil.move("data/raft/snapshots", "repo/snapshots")
     ended = restore(f"{source} --until latest")
@@ -78,6 +70,7 @@ def test_a_copy_of_the_newer_snapshot_in_the_repository_is_not_used(source):
     assert rows() == ["later", "new", "old"]
 
 
+@pytest.mark.usefixtures("_rolled_back")
 def test_without_the_nodes_log_a_warning_names_the_end_of_the_archive():
     shutil.copytree("data/raft/snapshots", "repo/snapshots")
     for segment in Path("data/raft/wal").glob("*.wal"):
@@ -87,6 +80,7 @@ def test_without_the_nodes_log_a_warning_names_the_end_of_the_archive():
     assert rows() == ["later", "old"]
 
 
+@pytest.mark.usefixtures("_rolled_back")
 def test_without_an_older_snapshot_the_restore_is_refused():
     shutil.rmtree("data/raft/snapshots")
     ended = restore("--repo repo --until latest")
@@ -94,6 +88,7 @@ def test_without_an_older_snapshot_the_restore_is_refused():
     assert not list(Path("data").glob("aside/*"))
 
 
+@pytest.mark.usefixtures("_rolled_back")
 def test_include_tail_keeps_the_nodes_own_rows():
     ended = restore("--repo repo --until latest --include-tail data")
     assert ended.code == 0, ended.err
