@@ -11,17 +11,25 @@ from typing import NamedTuple
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import committed_end, has_point
 from neumann.backup.restore.notes import WARNING
-from neumann.backup.restore.path import Snapshot
+from neumann.backup.restore.path import CutPoint, Snapshot
 from neumann.env.interfaces import Disk
 from neumann.errors import NeumannError
+from neumann.format.ids import Timeline
 from neumann.format.names import Paths
 
 
 class Divergence(NamedTuple):
-    """The snapshots that do not continue the archive, and the warnings for the operator."""
+    """The snapshots that do not continue the archive, and the warnings about their timeline."""
 
     snapshots: tuple[Snapshot, ...] = ()
     warnings: tuple[str, ...] = ()
+    timeline: Timeline | None = None
+
+    def warnings_for(self, cut: CutPoint | None) -> tuple[str, ...]:
+        """The warnings for a restore that ends at `cut`, or for a refused one. A mere doubt matters only on
+        its own timeline: anywhere else, the index that it names would undo the writes of later timelines."""
+        is_on_timeline = cut is not None and cut.history.timeline == self.timeline
+        return self.warnings if self.snapshots or is_on_timeline else ()
 
 
 def find_divergence(
@@ -58,10 +66,10 @@ def find_divergence(
             f"the archive ({problem}); if this node was rolled back, that snapshot lacks the archived "
             f"writes, so restore with --until-index {end.index} instead"
         )
-        return Divergence(warnings=(WARNING + warning,))
+        return Divergence(warnings=(WARNING + warning,), timeline=timeline)
     warning = (
         f"the log in {paths.root} differs from the archive, so this node was rolled back, or a copy of it "
         "has written there; `latest` follows the archive, and leaves out the rows that only this node has "
         "written; the old state that a restore moves to aside/ still has them"
     )
-    return Divergence(tuple(own), (WARNING + warning,))
+    return Divergence(tuple(own), (WARNING + warning,), timeline)

@@ -332,7 +332,6 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
     backups, incomplete = snapshots_in(env.backends, archive.backups, archive.listed)
     notes = list(incomplete)
     snapshots, divergence = _candidates(env, request, catalog, backups, notes)
-    notes += divergence.warnings
     memberships = tuple(Membership.of(snapshot.manifest) for snapshot in snapshots)
     corruption: Corrupt | None = None
     while True:
@@ -346,12 +345,14 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
                 corruption.remedy = f"copy it again; without it: {refusal}"
                 raise corruption from refusal
             if isinstance(refusal, ArchiveGap | BeyondArchive):
-                refusal.remedy = "; ".join(filter(None, [refusal.remedy, *incomplete, *divergence.warnings]))
+                warnings = divergence.warnings_for(None)
+                refusal.remedy = "; ".join(filter(None, [refusal.remedy, *incomplete, *warnings]))
             raise
         snapshot = path.snapshot
         try:
             if snapshot.directory:
                 check(env.backends, snapshot)
+            notes += divergence.warnings_for(path.cut)
             return Choice(path, notes, bool(backups), memberships, divergence)
         except (Corrupt, FileNotFoundError) as error:
             notes.append(f"snapshot {snapshot.manifest.snapshot_id} is corrupt and not used: {error}")

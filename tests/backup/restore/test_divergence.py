@@ -93,3 +93,35 @@ def test_include_tail_keeps_the_nodes_own_rows():
     ended = restore("--repo repo --until latest --include-tail data")
     assert ended.code == 0, ended.err
     assert rows() == ["old", "since"]
+
+
+@pytest.fixture
+def lagging(tmp_path):
+    """Nothing was rolled back. Archiving has stopped after "old", and the node has pruned its log since."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), archive=f"{tmp_path}/repo/wal")
+    for key in ("old", "unarchived"):
+        cluster.put(key, 1)
+        cluster.snapshot()
+    segment_files(cluster.archive)[1].unlink()
+    for segment in segment_files(cluster.paths.wal)[:2]:
+        segment.unlink()
+    Path(cluster.root).rename("data")
+    return cluster
+
+
+@pytest.mark.usefixtures("lagging")
+def test_a_snapshot_that_cannot_be_compared_is_used():
+    ended = restore("--repo repo --until latest")
+    assert ended.code == 0 and "--until-index" in ended.err
+    assert rows() == ["old", "unarchived"]
+
+
+@pytest.mark.parametrize("fork_index", [2, 4])
+def test_no_warning_leads_back_from_a_later_timeline(lagging, tmp_path, fork_index):
+    assert restore(f"--repo repo --until-index {fork_index} --to next").code == 0
+    successor = Cluster.restored(lagging, f"{tmp_path}/next", {})
+    successor.put("new", 1)
+    successor.seal()
+    ended = restore("--repo repo --until latest")
+    assert ended.code == 0 and "new" in rows()
+    assert "--until-index" not in ended.err
