@@ -63,13 +63,14 @@ def find_divergence(
     if is_continued is None:
         warning = (
             f"{paths.root} has a snapshot beyond the end of the archive, and its log cannot be compared with "
-            f"the archive ({problem}); if this node was rolled back, that snapshot lacks the archived "
-            f"writes, so restore with --until-index {end.index} instead"
+            f"the archive ({problem}); this is harmless if the archive is only behind; if this node was "
+            "rolled back to an image, that snapshot lacks the archived writes: to bring them back, and lose "
+            f"the writes that were not archived, restore with --until-index {end.index}"
         )
         return Divergence(warnings=(WARNING + warning,), timeline=timeline)
     warning = (
         f"the log in {paths.root} differs from the archive, so this node was rolled back, or a copy of it "
         "has written there; `latest` follows the archive, and leaves out the rows that only this node has "
-        "written; the old state that a restore moves to aside/ still has them"
+        "written; they remain in that directory, under aside/ if a restore replaces its state"
     )
     return Divergence(tuple(own), (WARNING + warning,), timeline)
