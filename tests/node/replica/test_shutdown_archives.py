@@ -101,6 +101,28 @@ async def test_a_shutdown_does_not_replace_an_archived_segment_with_a_corrupt_on
     assert (archive / segment.name).read_bytes() == good
 
 
+async def test_the_last_step_of_a_shutdown_replaces_an_interrupted_copy(tmp_path, monkeypatch):
+    """The file in the way is examined after the archiver and its I/O thread have stopped."""
+    (archive := tmp_path / "archive").mkdir()
+    (mounted := tmp_path / "mounted").touch()
+    command = f"test -e {mounted} && cp %p {archive}/%f"
+    async with one_node(config_of(tmp_path, archive_command=command)) as node:
+        await node.archive_flush()
+        mounted.unlink()
+        await write_rows(node, range(3))
+        await node.snapshot()
+        segment = node.replica.wal.segments()[-2]
+        (archive / segment.name).write_bytes(Path(segment.path).read_bytes()[:-1])
+        finish = node.replica.archiving.finish
+
+        async def mount_and_finish():
+            mounted.touch()
+            await finish()
+
+        monkeypatch.setattr(node.replica.archiving, "finish", mount_and_finish)
+    assert archived_entries(archive) == 3
+
+
 async def test_a_shutdown_does_not_leave_half_a_segment(tmp_path):
     (archive := tmp_path / "archive").mkdir()
     command = f"head -c 70 %p > {archive}/%f; sleep 0.3; cp %p {archive}/%f"
