@@ -23,8 +23,10 @@ def has_other_log(archived: bytes, segment: bytes) -> bool:
     """Whether the readable frames of an archived file are not a prefix of this intact segment."""
     try:
         end = intact_frames(archived, "the archived file").bytes
-    except (Corrupt, FormatTooNew):  # without a header, no frame is readable
+    except Corrupt:  # without a header, no frame is readable
         return False
+    except FormatTooNew:  # the header is intact, and a later release wrote it
+        return True
     return end > SEGMENT_HEADER_BYTES and not segment.startswith(archived[:end])
 
 

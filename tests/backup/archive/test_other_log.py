@@ -13,6 +13,7 @@ from neumann.backup.archive.archiver import Settings
 from neumann.config import Config
 from neumann.env.files import read_file, write_new
 from neumann.errors import OutcomeUnknown
+from neumann.format import segment as segment_format
 from tests.backup.archive.archiving import RealLog, World
 from tests.sim.formed import LIMIT_S, formed, write
 from tests.sim.settings import ARCHIVE, make_config
@@ -69,6 +70,14 @@ async def test_other_log_is_kept(real, segment, later_log, command, damage):
     archived = DAMAGE[damage](later_log)
     assert await attempt(real, segment, archived) == (False, archived)
     assert "neumann-admin restore --until latest" in real.archiver.status.remedy
+
+
+async def test_a_segment_of_a_newer_format_is_kept(real, segment, later_log, monkeypatch):
+    header = segment_format.decode_header(later_log, "the later log")
+    with monkeypatch.context() as newer_release:
+        newer_release.setattr(segment_format, "SEGMENT_VERSION", segment_format.SEGMENT_VERSION + 1)
+        archived = segment_format.encode_header(header) + later_log[segment_format.SEGMENT_HEADER_BYTES :]
+    assert await attempt(real, segment, archived) == (False, archived)
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
