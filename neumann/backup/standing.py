@@ -13,6 +13,7 @@ from typing import NamedTuple
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.conflict import Conflict
+from neumann.backup.archive.contradiction import has_point
 from neumann.backup.archive.search import client_writes
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.archive.writes import Span, Writes, last_index, writes_in
@@ -191,11 +192,7 @@ def _is_continued(own: Catalog, archive: Catalog, timeline: Timeline) -> bool:
     unsealed_index = end.index + 1 if scan.end is End.SEALED else newest.first_index
     if max(archive.first_indexes(timeline), default=0) < unsealed_index:
         return False  # The names show this, so an ordinary start downloads no segment.
-    if last_index(archive, timeline) <= end.index:
-        return False
-    if (segment := archive.last_to_begin(timeline, end.index + 1)) is None:
-        return False
-    return segment.previous == end or any(frame.end == end for frame in archive.reader.headers(segment))
+    return last_index(archive, timeline) > end.index and has_point(archive, timeline, end) is True
 
 
 class _Split(NamedTuple):

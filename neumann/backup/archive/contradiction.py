@@ -8,12 +8,13 @@ missing log is not a contradiction: the log of old backups has expired.
 from __future__ import annotations
 
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.archive.timelines import options_for
 from neumann.errors import WrongHistory
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.manifest import Manifest
 from neumann.remedy import admin_command
-from neumann.storage.wal.segment_file import End
+from neumann.storage.wal.segment_file import End, SegmentScan
 
 
 def contradiction(catalog: Catalog, manifest: Manifest) -> WrongHistory | None:
@@ -34,15 +35,22 @@ def committed_end(catalog: Catalog, timeline: Timeline) -> LogPoint | None:
     if (newest := catalog.last_to_begin(timeline)) is None or catalog.reader.is_tail(newest):
         return None
     scan = catalog.scan(newest, bodies=False)
-    return None if scan.end is End.OPEN and not catalog.reader.is_partial(newest) else scan.last
+    return None if _may_be_uncommitted(catalog, newest, scan) else scan.last
 
 
 def has_point(log: Catalog, timeline: Timeline, point: LogPoint) -> bool | None:
     """Whether this log leads to that point. None if it begins after that index, or ends before it."""
     if (segment := log.last_to_begin(timeline, point.index + 1)) is None:
         return None
+    if segment.previous == point:
+        return True  # without a download of the segment
     ends = [segment.previous, *(header.end for header in log.reader.headers(segment))]
     return point in ends if ends[-1].index >= point.index else None
+
+
+def _may_be_uncommitted(catalog: Catalog, segment: SegmentFile, scan: SegmentScan) -> bool:
+    """A copy of an open segment may end with uncommitted entries. An archived part never does."""
+    return scan.end is End.OPEN and not catalog.reader.is_partial(segment)
 
 
 def _is_contradicted(catalog: Catalog, manifest: Manifest) -> bool:
@@ -53,7 +61,7 @@ def _is_contradicted(catalog: Catalog, manifest: Manifest) -> bool:
     if segment.first_index == point.index + 1:
         return segment.previous != point
     scan = catalog.scan(segment, bodies=False)
-    if scan.end is End.OPEN and not catalog.reader.is_partial(segment):  # its entries may be uncommitted
+    if _may_be_uncommitted(catalog, segment, scan):
         return False
     if scan.last.index > point.index:
         return all(header.end != point for header in catalog.reader.headers(segment))
