@@ -1,0 +1,38 @@
+"""A connection to a node process that is cancelled while it is being made."""
+
+import asyncio
+import os
+
+import pytest
+import uvloop
+
+from neumann.client.rpc.contact import Cluster, Contact
+from neumann.env import local
+
+
+@pytest.mark.parametrize("turns", [1, 2, 3, 4])
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_a_cancelled_connection_closes_its_descriptor_once(tmp_path, monkeypatch, run, turns):
+    """If the socket still had the closed descriptor, its finalizer would close the next file to get it."""
+    data_dir = str(tmp_path)
+    os.mkdir(local.run_directory(data_dir))
+
+    async def connect_and_cancel(node_end):
+        connecting = asyncio.create_task(Contact(Cluster([local.SCHEME + data_dir]), 60).link())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        connecting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await connecting
+        async with asyncio.timeout(30):
+            while await asyncio.get_running_loop().sock_recv(node_end, 4096):
+                pass
+
+    with local.listen(data_dir, local.RPC) as listening:
+        client_end = local.connect(data_dir)
+        monkeypatch.setattr(local, "connect", lambda _: client_end)
+        node_end, _ = listening.accept()
+        with node_end:
+            node_end.setblocking(False)
+            run(connect_and_cancel(node_end))
+    assert client_end.detach() == -1
