@@ -235,8 +235,11 @@ class _Group(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        is_option = args[0].startswith("-")  # After `--`, click still handles --help and --version here.
-        if args[0] not in _BY_NAME and not is_option and not ctx.resilient_parsing:
+        if ctx.resilient_parsing:
+            return super().resolve_command(ctx, args)
+        if args[0].startswith("-"):
+            self.parse_args(ctx, list(args))  # This handles `-- --help`, which click 8.1 does not.
+        if args[0] not in _BY_NAME:
             # A restore replaces a node's state, so a mistyped backup command must not lead to it.
             known = [name for name in _BY_NAME if name != "backup-restore"]
             remedy = hint(args[0], known, see=f"{PROGRAM} --help-all", synonyms=_SYNONYMS)
