@@ -19,8 +19,11 @@ PAGE = DOCS / "internals/performance.md"
 
 
 def test_every_named_benchmark_exists() -> None:
-    named = set(re.findall(r"^\| (\w+) \|", PAGE.read_text(), re.MULTILINE)) - {"name"}
-    assert named and named <= benchmarks().keys()
+    text = PAGE.read_text()
+    in_tables = set(re.findall(r"^\| (\w+) \|", text, re.MULTILINE)) - {"name"}
+    in_lists = set(re.findall(r"^- `(\w+)[^`]*`:", text, re.MULTILINE))
+    assert in_tables and in_lists
+    assert in_tables | in_lists <= benchmarks().keys()
 
 
 @pytest.mark.release("benchmarks")
