@@ -25,7 +25,9 @@ def raw_bytes(data):
 
 
 def files_with(directory, secret):
-    return [path for path in directory.rglob("*") if path.is_file() and secret in path.read_bytes()]
+    """Search for the middle of the secret, because LZ4 may compress its ends with the bytes around it."""
+    middle = secret[8:-8]
+    return [path for path in directory.rglob("*") if path.is_file() and middle in path.read_bytes()]
 
 
 def megabyte(part):
@@ -33,7 +35,7 @@ def megabyte(part):
 
 
 def test_erasing_as_the_security_guide_describes_it(tmp_path):
-    secret = os.urandom(64)
+    secret = os.urandom(63) + b"\x92"  # LZ4 compresses this last byte with the start of the next value.
     with neumann.sync.open(tmp_path, timeout_s=60) as db:
         for key in "deleted", "replaced":
             db.put("users", key, secret)
