@@ -67,6 +67,7 @@ def rows_of_day(day):
     return {f"k{one}": one for one in range(1, day + 1)} | {"last": day}
 
 
+@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_sixty_weekly_copies_transfer_nothing_twice_and_keep_a_year(months, offsite):
     storage = Storage()

@@ -235,7 +235,7 @@ def live(world: World, what: str, number: int, part: float = 1.0) -> None:
     world.check()
 
 
-@pytest.mark.integration
+@pytest.mark.release
 @settings(max_examples=12, deadline=None)
 @given(st.lists(STEPS, min_size=1, max_size=8))
 def test_every_promised_time_can_be_restored_and_nothing_else_stays_for_long(steps):

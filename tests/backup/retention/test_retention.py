@@ -28,6 +28,7 @@ from tests.backup.retention.expiring import HOUR, KEEP, check_restores, run_expi
 from tests.support.cluster import BIN, must
 from tests.support.histories import T0, segment_files
 from tests.support.months import DAY, Months, files_in
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -52,6 +53,7 @@ def test_two_runs_delete_what_the_first_one_marks(tmp_path: Path) -> None:
     assert months.repository().read_records(MARKED) == {}
 
 
+@pytest.mark.parametrize("location", ["directory", *in_release("long", ["host", "store"])], indirect=True)
 def test_a_copy_on_every_backend_expires(repository: RepositoryFiles, tmp_path: Path) -> None:
     """A directory, a host over ssh, an object store. No table is left that no backup needs."""
     months = Months(tmp_path / "source")
