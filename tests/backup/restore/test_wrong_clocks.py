@@ -10,7 +10,13 @@ from tests.backup.restore.wrong_clocks import KINDS, WrongResult, run_clocks
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param(kind, marks=pytest.mark.release) if kind == "one clock of three" else kind
+        for kind in KINDS
+    ],
+)
 def test_fixed_seeds(kind: str) -> None:
     counted = run_clocks(2, kind) + run_clocks(16, kind)
     assert counted["moments"] == counted["moments reached"] + counted["moments refused"]
