@@ -17,6 +17,7 @@ import neumann
 import neumann.sync
 from neumann import errors
 from tests.support.cli import Server, run_admin
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -66,6 +67,7 @@ asyncio.run(main(sys.argv[1]))
 """
 
 
+@pytest.mark.parametrize("location", ["directory", *in_release("long", ["host", "store"])], indirect=True)
 def test_the_example(location: str, tmp_path: Path) -> None:
     """A directory needs only the base dependencies. The blocking calls run inside an event loop."""
     (tmp_path / "copy").mkdir()
