@@ -32,6 +32,14 @@ def db(tmp_path: Path) -> Iterator[neumann.sync.Store]:
         yield store
 
 
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[neumann.sync.Store, Path]]:
+    """A store and its data directory, for the tests that only preview a revert of their own writes."""
+    directory = tmp_path_factory.mktemp("shared")
+    with program("shop.py", directory) as store:
+        yield store, directory / "data"
+
+
 def program(name: str, directory: Path) -> neumann.sync.Store:
     return neumann.sync.open(directory / "data", protect=directory / "backups", timeout_s=120, writer=name)
 
@@ -148,12 +156,13 @@ def test_nested_damage_is_found_and_repaired_from_the_shell(db, tmp_path):
         (0, 3600, [], True),
     ],
 )
-def test_which_updates_are_alike(db, tmp_path, old, expires_in, options, is_mixed):
+def test_which_updates_are_alike(shared, old, expires_in, options, is_mixed):
+    db, data_dir = shared
     db.put("orders", "usual", {"total": 5})
     since = db.put("orders", "odd", {"total": old})
     db.put("orders", "usual", {"total": 0})
     db.put("orders", "odd", {"total": 0}, expires_in=expires_in)
-    revert = [BIN / "neumann-admin", "revert", "--data-dir", tmp_path / "data", "--format", "json"]
+    revert = [BIN / "neumann-admin", "revert", "--data-dir", data_dir, "--format", "json"]
     preview = json.loads(must([*revert, "--from", str(since), *options]))
     assert (preview["planned"], bool(preview["warnings"])) == (2, is_mixed)
 
@@ -180,32 +189,35 @@ def test_the_program_also_did_good_work(db, tmp_path):
 @pytest.mark.parametrize(
     ("good", "is_mixed"), [({"total": 0, "coupon": "free"}, True), ({"total": 0}, False)]
 )
-def test_where_does_not_hide_an_update_of_more_fields(db, tmp_path, good, is_mixed):
+def test_where_does_not_hide_an_update_of_more_fields(shared, good, is_mixed):
+    db, data_dir = shared
     since = db.batch([neumann.Put("orders", key, {"total": 5}) for key in ("bad", "good")])
     db.put("orders", "bad", {"total": 0})
     db.put("orders", "good", good)
-    revert = [BIN / "neumann-admin", "revert", "--data-dir", tmp_path / "data", "--format", "json"]
+    revert = [BIN / "neumann-admin", "revert", "--data-dir", data_dir, "--format", "json"]
     preview = json.loads(must([*revert, "--from", str(since), "--where", "total=0", "--field", "total"]))
     assert (preview["planned"], bool(preview["warnings"])) == (2, is_mixed)
 
 
-def test_a_separate_write_to_another_field_causes_no_warning(db, tmp_path):
+def test_a_separate_write_to_another_field_causes_no_warning(shared, tmp_path):
+    db, data_dir = shared
     since = db.batch([neumann.Put("orders", key, {"total": 5, "status": "new"}) for key in "ab"])
     db.batch([neumann.Put("orders", key, {"total": 0, "status": "new"}) for key in "ab"])
     db.put("orders", "b", {"total": 0, "status": "paid"})
     db.put("orders", "b", {"total": 1, "status": "paid"})
-    admin = [BIN / "neumann-admin", "--data-dir", tmp_path / "data"]
+    admin = [BIN / "neumann-admin", "--data-dir", data_dir]
     must([*admin, "diff", "--from", str(since), "--output", tmp_path / "diff"])
     for source in (["--from", str(since)], ["--input", tmp_path / "diff"]):
         preview = json.loads(must([*admin, "revert", *source, "--field", "total", "--format", "json"]))
         assert (preview["planned"], preview["warnings"]) == (2, [])
 
 
-def test_a_good_update_before_a_bad_one_causes_a_warning_in_a_file_too(db, tmp_path):
+def test_a_good_update_before_a_bad_one_causes_a_warning_in_a_file_too(shared, tmp_path):
+    db, data_dir = shared
     since = db.put("orders", "a", {"total": 20, "discount": 0})
     db.put("orders", "a", {"total": 15, "discount": 5})
     db.put("orders", "a", {"total": 1500, "discount": 5})
-    admin = [BIN / "neumann-admin", "--data-dir", tmp_path / "data", "--format", "json"]
+    admin = [BIN / "neumann-admin", "--data-dir", data_dir, "--format", "json"]
     (tmp_path / "all").write_text(must([*admin, "history", "orders", "--from", str(since)]))
     for source in (["--from", str(since)], ["--input", tmp_path / "all"]):
         assert json.loads(must([*admin, "revert", *source, "--field", "total"]))["warnings"]
