@@ -66,13 +66,24 @@ class Upgrade(NamedTuple):
         return [json.loads(line) for line in output.splitlines()]
 
 
+@pytest.fixture(scope="module")
+def this_release(tmp_path_factory):
+    return copy_this(tmp_path_factory.mktemp("this"))
+
+
+@pytest.fixture(scope="module")
+def next_release(tmp_path_factory):
+    return copy_as_next(tmp_path_factory.mktemp("next"), RENAMED)
+
+
 @pytest.fixture(params=[*LEGACY, *in_release("upgrades", BETWEEN), LAST, *THIS])
-def upgrade(request, tmp_path):
-    installed, wheel = tmp_path / "site-packages", tmp_path / "wheel"
+def upgrade(request, tmp_path, this_release, next_release):
+    """The tests share the new release, because they replace only the files of the old one."""
+    installed = tmp_path / "site-packages"
     installed.mkdir()
     if request.param not in THIS:
-        return Upgrade(check_out(installed, request.param), copy_this(wheel))
-    return Upgrade(copy_this(installed), copy_as_next(wheel, RENAMED))
+        return Upgrade(check_out(installed, request.param), this_release)
+    return Upgrade(copy_this(installed), next_release)
 
 
 def restored_rows(repository, data, **options):
