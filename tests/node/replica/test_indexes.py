@@ -154,7 +154,9 @@ def test_a_malformed_request_builds_nothing():
     on_one_node(scenario)
 
 
-def test_only_an_unused_index_makes_room():
+def test_only_an_unused_index_makes_room(monkeypatch):
+    monkeypatch.setattr(indexes, "IDLE_S", 3 * indexes.IN_USE_S)  # An idle node's ticks cost CPU time too.
+
     async def scenario(node):
         assert await count(node, a=0) == ROWS
         for _ in range(3):
