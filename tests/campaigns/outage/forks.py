@@ -42,6 +42,8 @@ def preload() -> None:
         package = importlib.import_module(f"neumann.{name}")
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
+    for name in ("ctypes", "tomllib"):  # Nearly every command imports these inside a function.
+        importlib.import_module(name)
     gc.freeze()
 
 
