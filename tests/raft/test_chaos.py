@@ -141,7 +141,7 @@ def run_seed(seed: int, voters: str, blank: str) -> World:
     return world
 
 
-@pytest.mark.parametrize("group", [*range(3), *in_release("campaigns", range(3, 8))])
+@pytest.mark.parametrize("group", [0, *in_release("campaigns", range(1, 8))])
 @pytest.mark.parametrize(("voters", "blank"), [("abc", "de"), ("abcde", ""), ("ab", "c"), ("a", "bc")])
 def test_random_schedules_keep_every_invariant_and_recover(voters: str, blank: str, group: int) -> None:
     """Figure 3."""

@@ -16,7 +16,7 @@ ONLY_A_KILLED_START_IS_LEFT = 137
 """Both sides of a conflict are retired. `latest` then means a first timeline that never uploaded any log."""
 
 
-@pytest.mark.parametrize("seed", [*range(3), *in_release("campaigns", range(3, 8))])
+@pytest.mark.parametrize("seed", [1, *in_release("campaigns", [0, *range(2, 8)])])
 def test_the_rule_holds(seed):
     simulate(seed)
 

@@ -9,7 +9,7 @@ from tests.support.tiers import in_release
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("seed", [*range(3), *in_release("campaigns", range(3, 8))])
+@pytest.mark.parametrize("seed", [1, 2, *in_release("campaigns", [0, *range(3, 8)])])
 def test_a_seed(seed, tmp_path):
     counts = simulate(seed, new_key_file(tmp_path) if seed % 2 else "", kind=Lasting).counts
     assert counts["backups restored"] and counts["times restored"]

@@ -32,7 +32,7 @@ def check(report: Report) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [100, *in_integration([101, 102]), *in_release("campaigns", range(103, 110))]
+    "seed", [100, *in_integration([102]), *in_release("campaigns", [101, *range(103, 110)])]
 )
 def test_a_seed(seed: int) -> None:
     """These seeds are an arbitrary sample. Any change of timing changes what a seed does, so a seed that has

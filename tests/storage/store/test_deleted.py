@@ -15,6 +15,7 @@ from neumann.storage.store.store import LsmTree
 from neumann.storage.store.table_reader import Table
 from tests.support.rows import in_order, live, manifest_of
 from tests.support.tables import write_table
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -68,7 +69,7 @@ def keys(table, numbers):
 
 
 @pytest.mark.parametrize("level", [2, 3])
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [*range(3), *in_release("long", range(3, 8))])
 def test_scans_equal_the_model_while_ranges_are_deleted_and_refilled(tmp_path, monkeypatch, seed, level):
     monkeypatch.setattr(view, "TOMBSTONES_MIN", 1)
     monkeypatch.setattr("neumann.storage.store.memtable._SCAN_RUN_ROWS_MIN", 2)
