@@ -68,6 +68,7 @@ def test_the_simulation_finds_a_planted_bug(fault, owner, name, bug, monkeypatch
             simulate(seed, faults=[fault])
 
 
+@pytest.mark.release("planted")
 def test_the_simulation_finds_an_ignored_timeline(monkeypatch):
     """The cluster is idle, because a second check reports the timeline as soon as `latest` lacks a write."""
     monkeypatch.setattr(World, "client", lambda self: asyncio.Event().wait())

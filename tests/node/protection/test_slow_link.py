@@ -216,7 +216,7 @@ async def test_a_restarted_node_downloads_its_last_part_once(it):
     assert SIZE < link.carried_bytes["down"] < 1.1 * SIZE
 
 
-@pytest.mark.integration
+@pytest.mark.release("planted")
 def test_the_campaign_finds_a_node_that_expects_a_faster_link(monkeypatch):
     assert simulate(0, faults=["bulk"], with_bandwidth=True).counts["slow links"]
     monkeypatch.setattr("neumann.node.protection.hedging._SLOWEST_BYTES_PER_S", 8 * MBIT)
