@@ -10,8 +10,22 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import must, run
+from tests.support.releases import change
 
 ROOT = Path(__file__).parents[1]
+BACKEND = r"""
+from zipfile import ZipFile
+
+def build_editable(directory, *settings):
+    name = "sample-1-py3-none-any.whl"
+    with ZipFile(f"{directory}/{name}", "w") as wheel:
+        wheel.writestr("sample.py", "")
+        wheel.writestr("sample-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: sample\nVersion: 1")
+        wheel.writestr("sample-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true")
+        wheel.writestr("sample-1.dist-info/RECORD", "")
+    return name
+"""
+"""A build backend that needs no download."""
 
 
 @pytest.fixture
@@ -58,6 +72,20 @@ def test_a_venv_without_pip_gets_it_and_keeps_its_files(checkout):
     must([checkout / "scripts/setup", "peers"], {"PYTHON": ""})
     must([checkout / ".venv/bin/pip", "--version"])
     assert (checkout / ".venv/kept").exists()
+
+
+@pytest.mark.integration
+def test_a_pip_that_cannot_be_upgraded_installs_the_project(checkout):
+    """A directory of wheels, or a private index, need not have pip."""
+    (checkout / "pyproject.toml").write_text(
+        '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]'
+    )
+    (checkout / "backend.py").write_text(BACKEND)
+    setup = checkout / "scripts/setup"
+    change(setup, r'"pip>=\d+"', '"pip>=9999"')  # The interpreter may come with a recent pip.
+    ended = run([setup, "drill"], {"PIP_NO_INDEX": "1", "PYTHON": sys.executable})
+    assert ended.code == 0 and "install.log" in ended.err
+    must([checkout / ".venv/bin/python", "-c", "import sample"])
 
 
 @pytest.mark.integration
