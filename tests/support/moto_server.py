@@ -11,6 +11,10 @@ _FIXED_DATE = b"2010-11-10T20:48:33"
 
 
 class _Application(server.DomainDispatcherApplication):
+    def get_backend_for_host(self, host):
+        """moto would list its package directory for each request, to find out which service is meant."""
+        return "s3"
+
     def __call__(self, environ, start_response):
         body = super().__call__(environ, start_response)
         if environ["REQUEST_METHOD"] != "GET" or "uploads" not in environ["QUERY_STRING"].split("&"):
