@@ -22,6 +22,7 @@ from tests.support.process import open_files
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.release
 def test_a_short_program_gets_its_rows_back_on_each_new_disk(tmp_path):
     code = """
 import neumann.sync, sys
