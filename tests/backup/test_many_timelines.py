@@ -64,6 +64,7 @@ def bucket(tmp_path: Path, monkeypatch):
         yield served
 
 
+@pytest.mark.release
 def test_a_run_reads_few_files_of_earlier_runs(bucket, tmp_path):
     write_starts(bucket.root, 60)
     expire.expire(opened(LOCATION), Keep(), time.time_ns, confirm=True)
