@@ -1,4 +1,4 @@
-"""moto's S3 server, with one correction: it dates every multipart upload 2010.
+"""moto's server, for S3 only, and with a correction: moto dates every multipart upload 2010.
 
 A backup aborts uploads that are a day old, so it would abort those that another process has just started.
 """
