@@ -31,6 +31,7 @@ def test_the_files_of_every_release_are_there() -> None:
         "v4.1",
         "v4.2",
         "v4.3",
+        "v4.4",
     ]
 
 

@@ -28,6 +28,7 @@ RELEASED = {
     "0.9.0": ("6a6f8df", 4),
     "0.10.0": ("221b15a", 4),
     "0.11.0": ("5c25db4", 4),
+    "0.12.0": ("54b84cf", 4),
 }
 """Version -> its commit and its feature level, oldest first."""
 VERSION_PATTERN = r'(?m)^__version__ = ".*"$'
