@@ -7,7 +7,7 @@ all:
     n3: {ansible_host: n3.example.org, neumann_address: 10.0.0.3}
   vars:
     # Made by `python -m build --wheel`. A path on this machine; a relative one begins at the directory of site.yml.
-    neumann_wheel: ../../dist/neumann-0.12.0-py3-none-any.whl
+    neumann_wheel: ../../dist/neumann-0.13.0-py3-none-any.whl
     # The backup repository; see docs/guides/repositories.md.
     neumann_protect: /mnt/backup
     # For Prometheus use an address that it can reach; others can reach it too (../prometheus/scrape.yml).
