@@ -12,7 +12,17 @@ from pathlib import Path
 
 import pytest
 
-PARTS = ("planted", "upgrades", "campaigns", "procedures", "benchmarks", "containers", "hosts", "pods", "long")
+PARTS = (
+    "planted",
+    "upgrades",
+    "campaigns",
+    "procedures",
+    "benchmarks",
+    "containers",
+    "hosts",
+    "pods",
+    "long",
+)
 
 _TESTS = Path(__file__).resolve().parents[1]
 _MARK_OF_A_FILE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(integration|release)\b", re.MULTILINE)
