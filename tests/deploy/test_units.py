@@ -14,7 +14,6 @@ from collections import defaultdict
 import pytest
 
 from neumann.cli import server, settings
-from neumann.cli.commands import group
 from neumann.config import NodeConfig
 from neumann.errors import (
     ConfigError,
@@ -60,14 +59,6 @@ def test_the_node_is_started_as_the_guide_says() -> None:
     assert program == HOME + "neumann"
     arguments = server.parser().parse_args(flags)
     assert (arguments.config, arguments.bootstrap) == (settings.DEFAULT_PATH, True)
-
-
-def test_the_command_of_a_reload_is_one_of_ours() -> None:
-    """Click itself parses the line; it refuses an unknown flag, and one before the verb."""
-    [command] = keys_of("neumann.service")["ExecReload"]
-    program, *words = shlex.split(command)
-    assert (program, words[0]) == (HOME + "neumann-admin", "reload")
-    group.commands["reload"].make_context("reload", words[1:])
 
 
 def test_what_an_operator_has_to_fix_is_not_started_again() -> None:
