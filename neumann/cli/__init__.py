@@ -1,6 +1,7 @@
 """The two programs: `neumann`, the server, and `neumann-admin`, the operator's tool.
 
 server.py       `neumann`
+server_log.py   the format of its log
 admin.py        the entry point of `neumann-admin`
 healthcheck.py  the HEALTHCHECK of the image
 commands.py     its commands, and the module of each

@@ -9,7 +9,6 @@ import argparse
 import asyncio
 import contextlib
 import importlib
-import json
 import logging
 import os
 import sys
@@ -19,12 +18,13 @@ import uvloop
 
 from neumann import __version__
 from neumann.cli import extras, output, security, settings
-from neumann.config import Config, LogConfig, unknown_names
-from neumann.env import daemon
+from neumann.cli.server_log import begin_log
+from neumann.config import Config, unknown_names
+from neumann.env import daemon, systemd
 from neumann.errors import BadInput, NeumannError, StorageFailed
-from neumann.format.times import time_text
 from neumann.node.lifecycle.explain import explain_start
 from neumann.server.running import running
+from neumann.server.service_status import reporting_status
 
 log = logging.getLogger("neumann")
 
@@ -37,9 +37,7 @@ def main() -> None:
         source = _Settings(arguments)
         config = source.read()
         for name in unknown_names(os.environ):
-            _write(
-                sys.stderr, f"neumann: environment: {name} has no effect; keys are like NEUMANN_NODE__ID\n"
-            )
+            _complain(f"environment: {name} has no effect; keys are like NEUMANN_NODE__ID", logging.WARNING)
         if arguments.check_config:
             security.check_files(config)
             sys.stdout.write(f"the configuration of node {config.node.id} is correct\n")
@@ -59,8 +57,12 @@ def main() -> None:
 
 
 def _end(error: NeumannError) -> NoReturn:
-    _write(sys.stderr, f"neumann: {output.one_line(error)}\n")
+    _complain(output.one_line(error), logging.ERROR)
     sys.exit(error.exit_code)
+
+
+def _complain(text: str, level: int) -> None:
+    _write(sys.stderr, systemd.with_priority(f"neumann: {text}", level) + "\n")
 
 
 def _write(stream: TextIO | None, text: str) -> None:
@@ -146,6 +148,7 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
     stop, reload_wanted = asyncio.Event(), asyncio.Event()
     daemon.on_stop_signals(stop.set)
     daemon.on_reload_signal(reload_wanted.set)
+    notifier = systemd.take_notifier()
     with extras.needed("neumann", "server"):
         importlib.import_module("neumann.server.admin")
     for warning in security.insecure_settings(config):
@@ -161,40 +164,5 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
             f"neumann {__version__} node {own.id} ready: rpc {own.listen}, admin {own.admin_listen}, "
             f"data {own.data_dir}\n",
         )
-        daemon.notify_systemd()
-        await server.until(stop)
-
-
-# --- the log -------------------------------------------------------------------------------------
-
-
-class _Text(logging.Formatter):
-    def format(self, record: logging.LogRecord) -> str:
-        line = f"{_time(record)} {record.levelname:<7} {record.name}: {output.one_line(record.getMessage())}"
-        if not record.exc_info:
-            return line
-        return f"{line}\n{output.printable(self.formatException(record.exc_info))}"
-
-
-class _Json(logging.Formatter):
-    def format(self, record: logging.LogRecord) -> str:
-        line = {
-            "time": _time(record),
-            "level": record.levelname.lower(),
-            "logger": record.name,
-            "message": record.getMessage(),
-        }
-        if record.exc_info:
-            line["traceback"] = self.formatException(record.exc_info)
-        return json.dumps(line)
-
-
-def begin_log(config: LogConfig) -> None:
-    """Send the messages of this process to standard error, from `config.level` up."""
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(_Json() if config.format == "json" else _Text())
-    logging.basicConfig(handlers=[handler], level=config.level.upper(), force=True)
-
-
-def _time(record: logging.LogRecord) -> str:
-    return time_text(int(record.created * 1_000_000_000), 3)
+        with reporting_status(server.node, notifier):
+            await server.until(stop)

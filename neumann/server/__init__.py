@@ -1,6 +1,7 @@
 """A running node serves MessagePack-RPC and HTTP.
 
 running.py            starts and stops a node with its servers
+service_status.py     tells systemd whether it serves
 listener.py           a port that accepts plaintext and TLS
 access.py, tokens.py  authentication and roles on both ports
 audit.py              the log of admin operations and denied requests

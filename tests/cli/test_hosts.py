@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 import time
 from pathlib import Path
@@ -122,27 +121,6 @@ def test_names_in_the_environment_without_effect_are_reported(
     words = [NEUMANN, "--config", file, "--check-config"]
     ended = subprocess.run(words, env=environ, capture_output=True, text=True)
     assert ended.returncode == 2 and "did you mean NEUMANN_NODE__DATA_DIR?" in ended.stderr
-
-
-def test_systemd_learns_when_a_node_is_ready(tmp_path: Path) -> None:
-    """Bug: `systemctl start` succeeded for a node that refused to run."""
-    socket_path, config = tmp_path / "notify", Server(tmp_path).config
-    words = [NEUMANN, "--config", config, "--bootstrap"]
-    environ = {"PATH": "/usr/bin:/bin", "NOTIFY_SOCKET": str(socket_path)}
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
-        notify.bind(str(socket_path))
-        notify.settimeout(20)
-        with subprocess.Popen(words, env=environ) as process:
-            try:
-                assert notify.recv(100) == b"READY=1"
-                refused = subprocess.run(words, env=environ, capture_output=True, text=True)
-            finally:
-                process.terminate()
-        assert process.returncode == 0
-        notify.setblocking(False)
-        with pytest.raises(BlockingIOError):
-            notify.recv(100)
-    assert refused.returncode == 7, refused.stderr
 
 
 @pytest.mark.parametrize("added", ["[wal\n", "[wal]\narchive_comand = 'cp'\n", "# f\xfcr uns\n"])

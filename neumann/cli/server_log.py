@@ -1,0 +1,50 @@
+"""The log of `neumann`: lines of text or JSON on standard error."""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+from typing import TextIO
+
+from neumann.cli import output
+from neumann.config import LogConfig
+from neumann.env import systemd
+from neumann.format.times import time_text
+
+
+class _Text(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        line = f"{_time(record)} {record.levelname:<7} {record.name}: {output.one_line(record.getMessage())}"
+        if not record.exc_info:
+            return line
+        return f"{line}\n{output.printable(self.formatException(record.exc_info))}"
+
+
+class _Json(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        line = {
+            "time": _time(record),
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            "message": record.getMessage(),
+        }
+        if record.exc_info:
+            line["traceback"] = self.formatException(record.exc_info)
+        return json.dumps(line)
+
+
+class _Handler(logging.StreamHandler[TextIO]):
+    def format(self, record: logging.LogRecord) -> str:
+        return systemd.with_priority(super().format(record), record.levelno)
+
+
+def begin_log(config: LogConfig) -> None:
+    """Send the messages of this process to standard error, from `config.level` up."""
+    handler = _Handler(sys.stderr)
+    handler.setFormatter(_Json() if config.format == "json" else _Text())
+    logging.basicConfig(handlers=[handler], level=config.level.upper(), force=True)
+
+
+def _time(record: logging.LogRecord) -> str:
+    return time_text(int(record.created * 1_000_000_000), 3)

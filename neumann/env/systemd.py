@@ -1,0 +1,59 @@
+"""The two protocols between a service and systemd: notifications, and the priorities of the journal."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+from dataclasses import dataclass
+
+_STDERR = 2
+_PRIORITIES = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}
+_DEBUG_PRIORITY = 7
+_STATUS_CHARS_MAX = 1000
+"""systemd drops a notification of more than 4096 bytes, and a character has up to four."""
+
+
+@dataclass(frozen=True, slots=True)
+class Notifier:
+    """The socket of a unit with Type=notify. Its methods raise OSError."""
+
+    address: str
+
+    def send_ready(self) -> None:
+        """End the unit's start. This waits for a busy systemd, or the start would never end."""
+        self._send("READY=1")
+
+    def send_status(self, text: str) -> None:
+        """Set the line that `systemctl status` shows. This never waits."""
+        line = " ".join(text.split())[:_STATUS_CHARS_MAX]
+        self._send(f"STATUS={line}", socket.MSG_DONTWAIT)
+
+    def _send(self, message: str, flags: int = 0) -> None:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            sender.sendto(message.encode(errors="replace"), flags, self.address)
+
+
+def take_notifier() -> Notifier | None:
+    """The notifier, if systemd has started this process. Children such as archive_command will not get it."""
+    address = os.environ.pop("NOTIFY_SOCKET", "")
+    if not address:
+        return None
+    return Notifier("\0" + address[1:] if address.startswith("@") else address)
+
+
+def with_priority(text: str, level: int) -> str:
+    """The text for standard error. If that is the journal, each line gets the priority of this logging level
+    as a prefix, which the journal removes."""
+    if not _writes_to_journal():
+        return text
+    priority = next((value for least, value in _PRIORITIES.items() if level >= least), _DEBUG_PRIORITY)
+    return "\n".join(f"<{priority}>{line}" for line in text.split("\n"))
+
+
+def _writes_to_journal() -> bool:
+    """The variable alone does not tell: a process also inherits it if its output is redirected."""
+    if not (journal := os.environ.get("JOURNAL_STREAM")):
+        return False
+    stream = os.fstat(_STDERR)
+    return journal == f"{stream.st_dev}:{stream.st_ino}"

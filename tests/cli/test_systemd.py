@@ -1,0 +1,94 @@
+"""What `neumann` tells systemd and the journal. The campaign `hosts` checks it beside the real ones."""
+
+import json
+import logging
+import os
+import re
+import socket
+import subprocess
+
+import pytest
+
+from neumann.env import systemd
+from tests.support.cli import NEUMANN
+from tests.support.cluster import Cluster, run
+from tests.support.polling import wait_until
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def notifications(tmp_path):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
+        receiver.bind(str(tmp_path / "notify"))
+        receiver.settimeout(60)
+        yield receiver
+
+
+def stream_id(file):
+    stat = os.stat(file)
+    return f"{stat.st_dev}:{stat.st_ino}"
+
+
+def test_systemd_learns_whether_a_node_serves(tmp_path, notifications):
+    """Bug: `systemctl start` succeeded for a node that refused to run, and a node without a quorum looked
+    like any other in `systemctl status`."""
+
+    def wait_for(status):
+        wait_until(lambda: notifications.recv(4096).decode().startswith(f"STATUS={status}"), status)
+
+    launcher = ("env", f"NOTIFY_SOCKET={notifications.getsockname()}", NEUMANN)
+    with Cluster(tmp_path, ids=("n1", "n2")) as cluster:
+        n1, n2 = cluster.members
+        n1.start("--bootstrap", launcher=launcher)
+        assert notifications.recv(4096) == b"READY=1"
+        assert notifications.recv(4096).startswith(b"STATUS=not serving: ")
+        n2.start("--bootstrap")
+        wait_for("serving")
+        cluster.wait_voters(2)
+        n2.kill()
+        wait_for("not serving: ")
+        assert n1.stop() == 0
+        wait_for("not serving: a stop")
+
+        with socket.create_server((n1.host, n1.admin_port)):
+            assert run([*launcher, "--config", n1.config]).code == 7
+    notifications.setblocking(False)
+    with pytest.raises(BlockingIOError):
+        notifications.recv(4096)
+
+
+def test_a_status_is_one_line_that_systemd_accepts(notifications):
+    systemd.Notifier(notifications.getsockname()).send_status(
+        "a\nMAINPID=1 \udcff" + "\N{FLOPPY DISK}" * 5000
+    )
+    message = notifications.recv(100_000)
+    assert len(message) < 4096 and len(message.decode().splitlines()) == 1
+
+
+def test_the_journal_gets_the_priority_of_each_line(tmp_path):
+    """Bug: `journalctl -p warning` showed none of the node's warnings."""
+    with Cluster(tmp_path, ids=("n1",), sections={"log": {"format": "json"}}) as cluster:
+        node = cluster["n1"]
+        node.log.touch()
+        cluster.start("--bootstrap", launcher=("env", f"JOURNAL_STREAM={stream_id(node.log)}", NEUMANN))
+        node.config.write_text(node.config.read_text().replace(f":{node.admin_port}", ":1"))
+        assert node.must_request("POST", "/admin/reload")["needs_restart"]
+    lines = re.findall(r"(?m)^(.*?)(\{.*)", node.log.read_text())
+    assert {(prefix, json.loads(line)["level"]) for prefix, line in lines} == {
+        ("<4>", "warning"),
+        ("<6>", "info"),
+    }
+
+
+@pytest.mark.parametrize(("journal", "prefix"), [("errors", "<3>"), (".", "")])
+def test_only_the_journal_gets_the_priority_of_a_refusal(tmp_path, journal, prefix):
+    with (tmp_path / "errors").open("w") as errors:
+        environ = {**os.environ, "JOURNAL_STREAM": stream_id(tmp_path / journal)}
+        assert subprocess.run([NEUMANN, "--unknown"], env=environ, stderr=errors).returncode == 2
+    assert (tmp_path / "errors").read_text().startswith(f"{prefix}neumann: ")
+
+
+def test_all_lines_of_a_traceback_have_its_priority(monkeypatch):
+    monkeypatch.setenv("JOURNAL_STREAM", stream_id(2))
+    assert systemd.with_priority("Traceback\n  File", logging.ERROR) == "<3>Traceback\n<3>  File"
