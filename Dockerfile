@@ -18,6 +18,10 @@ COPY pyproject.toml README.md LICENSE ./
 COPY neumann neumann
 RUN /opt/neumann/bin/pip install --no-cache-dir ".[all]" \
  && /opt/neumann/bin/pip uninstall --yes setuptools pip
+# The kernel discards a SIGTERM for process 1 until it has a handler, and a node sets its own only after its imports.
+# Python runs this line before those. 143 is the exit code of any other process that SIGTERM ends.
+RUN cd /opt/neumann/lib/python3*/site-packages \
+ && echo 'import os, _signal; os.getpid() == 1 and _signal.signal(_signal.SIGTERM, lambda *_: os._exit(143))' >sigterm.pth
 
 FROM ${BASE}
 # Repositories at host:path need ssh. A build without a Debian mirror can pass --build-arg PACKAGES=

@@ -117,6 +117,11 @@ serve_wheels() {
     export PIP_NO_INDEX=1 PIP_FIND_LINKS=http://127.0.0.1:8000/
 }
 
+build_image() { # tag, build context
+    docker build --quiet --network host --build-arg PIP_NO_INDEX --build-arg PIP_FIND_LINKS \
+        --build-arg PACKAGES= --tag "$1" "$2" # this engine reaches no Debian mirror
+}
+
 stop_engine() {
     kill "$engine_pid" 2>/dev/null || true
     wait "$engine_pid" || true
