@@ -38,6 +38,7 @@ spec:
             - {name: TARGET, value: "s3://offsite/neumann"}
             - {name: AWS_CONFIG_FILE, value: /run/neumann/aws-config}
             - {name: TMPDIR, value: /var/tmp}
+            resources: {requests: {cpu: 500m, memory: 512Mi}} # a ResourceQuota refuses a pod without them
             securityContext:
               readOnlyRootFilesystem: true
               allowPrivilegeEscalation: false

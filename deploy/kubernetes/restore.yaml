@@ -1,4 +1,4 @@
-# Never scheduled: the template of the Job that restores the volume of neumann-0 to the time in UNTIL.
+# Never scheduled: the template of the Job that restores the volume of neumann-0 to the target in UNTIL.
 apiVersion: batch/v1
 kind: CronJob
 metadata: {name: neumann-restore}
@@ -23,13 +23,15 @@ spec:
           containers:
           - name: restore
             image: neumann
-            args: [neumann-admin, restore, --until, $(UNTIL)]
+            args: [neumann-admin, restore, $(UNTIL_FLAG), $(UNTIL)]
             env:
+            - {name: UNTIL_FLAG, value: --until} # or --until-name, or --until-index
             - {name: NEUMANN_NODE__ID, value: neumann-0}
             - {name: NEUMANN_SECURITY__TLS_CERT_FILE, value: /run/neumann/neumann-0.pem}
             - {name: NEUMANN_SECURITY__TLS_KEY_FILE, value: /run/neumann/neumann-0.key}
             - {name: TMPDIR, value: /var/tmp}
             envFrom: [{secretRef: {name: neumann-s3}}]
+            resources: {requests: {cpu: 500m, memory: 512Mi}} # a ResourceQuota refuses a pod without them
             securityContext:
               readOnlyRootFilesystem: true
               allowPrivilegeEscalation: false
