@@ -1,1 +1,1 @@
-"""deploy/kubernetes and its guide, on an emulated StatefulSet."""
+"""deploy/kubernetes and its guide, on a real Kubernetes or an emulated StatefulSet."""

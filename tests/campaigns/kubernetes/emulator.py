@@ -6,6 +6,7 @@ Its name resolves a while later. Use it inside a world (soak/world.py), from one
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import http.client
 import itertools
@@ -15,6 +16,7 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import ssl
 import subprocess
 import time
@@ -23,15 +25,20 @@ from pathlib import Path
 import yaml
 
 import neumann
-from tests.campaigns.soak.world import Network, must
+from tests.campaigns.soak.world import CLIENTS, Network, must
 from tests.support.cluster import BIN
 from tests.support.polling import wait_until
 
 DNS_DELAY_S = 2.0
 LIMIT_S = 240.0
 JOBS = ("restore", "offsite")
-KUBECTL = '() { echo "${*@Q}" >&$REQUESTS; read -r reply; echo "$reply"; }'
-"""A bash function that passes each call to `Kubernetes.run_script`."""
+KUBECTL = r"""() {
+    [[ ${!#} != - ]] || set -- "$@" "$(tr -d '\n')"
+    echo "${*@Q}" >&$EMULATOR
+    read -r -d '' -u $EMULATOR reply
+    echo "$reply"
+}"""
+"""A bash function that passes each call to `Emulator.run`. The input of `-f -` becomes the last word."""
 
 
 class Pod:
@@ -44,6 +51,12 @@ class Pod:
     def pid(self):
         """Of the container's process 1."""
         return int(Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text())
+
+    def handles_sigterm(self):
+        """Outside the image, process 1 would miss the signal during its imports."""
+        with contextlib.suppress(ValueError):  # it has not been forked yet
+            caught = re.search(r"SigCgt:\s+(\w+)", Path(f"/proc/{self.pid}/status").read_text())[1]
+            return int(caught, 16) & 1 << (signal.SIGTERM - 1)
 
     def is_ready(self):
         probe = self.template["spec"]["containers"][0]["readinessProbe"]
@@ -61,15 +74,17 @@ class Pod:
             connection.close()
 
 
-class Kubernetes:
+class Emulator:
     """`work` is the operator's copy of deploy/kubernetes. The logs of the pods are in `root`."""
 
     def __init__(self, root, work):
         self.root, self.work = root, work
         self.network = Network([*(f"neumann-{n}" for n in range(5)), *JOBS])  # fails outside a world
+        self.host = self.network.address(CLIENTS)
         self.pods, self.secrets, self.objects = {}, {}, {}
-        self.replicas, self.job, self._terminating = 0, None, ""
+        self.replicas, self.job, self._terminating = 0, None, []
         self._addresses = (f"10.78.0.{n}" for n in itertools.count(10))
+        self._config_maps = {}
         self._resolved = None
         self._rolled_out = None
         # These mounts are private to the world, so the machine's own /etc and /var/lib do not change.
@@ -111,7 +126,9 @@ class Kubernetes:
             shutil.rmtree(path, ignore_errors=True)
             path.mkdir()
             secret = source.get("secret", {})
-            files = self.secrets[secret["secretName"]] if secret else source.get("files", {})
+            files = self.secrets[secret["secretName"]] if secret else {}
+            if "configMap" in source:
+                files = self._config_maps[source["configMap"]["name"]]
             for name, data in files.items():
                 (path / name).write_bytes(data)
                 (path / name).chmod(secret.get("defaultMode", 0o644))
@@ -155,11 +172,15 @@ class Kubernetes:
     def stop(self, names, *, is_graceful=True):
         pods = [self.pods.pop(name) for name in names]
         for pod in pods:
+            self.until(pod.handles_sigterm, f"the start of {pod.name}")
             os.kill(pod.pid, signal.SIGTERM if is_graceful else signal.SIGKILL)
         for pod in pods:
             code = pod.process.wait(pod.template["spec"]["terminationGracePeriodSeconds"])
             assert code == 0 or not is_graceful, f"{pod.name} stopped with {code}"
         self._publish_names()
+
+    def kill_all_pods(self):
+        self.stop(list(self.pods), is_graceful=False)
 
     # --- the controller --------------------------------------------------------------------------
 
@@ -198,11 +219,14 @@ class Kubernetes:
             for one in yaml.safe_load_all((self.work / file).read_text()):
                 self.objects[f"{one['kind'].lower()}/{one['metadata']['name']}"] = one
         (generator,), (image,) = kustomization["configMapGenerator"], kustomization["images"]
+        files = {name: (self.work / name).read_bytes() for name in generator["files"]}
+        config_map = f"config-{hash(repr(files))}"
+        self._config_maps[config_map] = files
         for template in (self._spec["template"], *map(self._job_template, JOBS)):
             template["spec"]["containers"][0]["image"] = f"{image['newName']}:{image['newTag']}"
             for volume in template["spec"]["volumes"]:
                 if volume.get("configMap") == {"name": generator["name"]}:
-                    volume["files"] = {name: (self.work / name).read_bytes() for name in generator["files"]}
+                    volume["configMap"] = {"name": config_map}
         self.replicas = kustomization["replicas"][0]["count"]
 
     @property
@@ -224,22 +248,27 @@ class Kubernetes:
                 return hash(repr(self._spec["template"]))
             case ".metadata.labels.controller-revision-hash":
                 return hash(repr(pod.template)) if pod else ""
+            case ".spec.containers[0].image":
+                return pod.template["spec"]["containers"][0]["image"]
             case ".metadata.deletionTimestamp":
                 return ""
             case '.status.conditions[?(@.type=="Ready")].status':
                 return pod.is_ready() if pod else ""
         raise AssertionError(f"not emulated: {path} of {resource}")
 
-    def run_script(self, command):
-        """Run a bash script whose `kubectl` is this emulator."""
-        reading, writing = os.pipe()
-        environ = {"PATH": os.environ["PATH"], "BASH_FUNC_kubectl%%": KUBECTL, "REQUESTS": str(writing)}
-        options = {"cwd": self.work, "env": environ, "pass_fds": [writing], "text": True}
-        with subprocess.Popen(command, stdin=subprocess.PIPE, **options) as script, open(reading) as requests:
-            os.close(writing)
+    def run(self, line):
+        """The output of a shell command that must succeed. Its `kubectl` is this emulator."""
+        ours, theirs = socket.socketpair()
+        environ = os.environ | {"BASH_FUNC_kubectl%%": KUBECTL, "EMULATOR": str(theirs.fileno())}
+        options = {"cwd": self.work, "env": environ, "pass_fds": [theirs.fileno()], "text": True}
+        shell = subprocess.Popen(["bash", "-o", "pipefail", "-ec", line], stdout=subprocess.PIPE, **options)
+        theirs.close()
+        with ours, ours.makefile() as requests:
             for request in requests:
-                print(self.kubectl(*shlex.split(request)), file=script.stdin, flush=True)
-        assert script.returncode == 0
+                ours.sendall(f"{self.kubectl(*shlex.split(request))}\0".encode())
+        output, _ = shell.communicate()
+        assert shell.returncode == 0, f"{line} ended with {shell.returncode}: {output}"
+        return output
 
     def _exec(self, pod, command):
         enter = ["nsenter", f"--target={pod.pid}", "--mount", "--net", "--wd", *pod.user]
@@ -249,7 +278,9 @@ class Kubernetes:
 
     def kubectl(self, *words):
         match words:
-            case ("apply", "-f", "namespace.yaml") | ("config", "set-context", *_):
+            case ("apply", "-f", "namespace.yaml") | ("config", "set-context", *_) | ("create", "quota", *_):
+                pass
+            case "replace", "-f", "-", _:  # the dry run before it has stored the secret
                 pass
             case "create", "secret", "generic", name, "--from-file", directory, *_:
                 self.secrets[name] = {
@@ -277,22 +308,27 @@ class Kubernetes:
                 assert self.reconcile() and not self.pods
             case "exec", name, "--", *command:
                 return self._exec(self.pods[name], command)
-            case "delete", "pvc", claim, "--wait=false":  # it stays until its pod is deleted
-                self._terminating = claim
-            case "delete", "pod", name:
-                self.stop([name])
-                self.kubectl("delete", "pvc", self._terminating)
+            case "delete", "pvc", *claims, "--wait=false":  # they stay until their pods are deleted
+                self._terminating = claims
+            case "delete", "pod", *names:
+                self.stop(names)
+                self.kubectl("delete", "pvc", *self._terminating)
+            case "wait", "--for", "condition=PodScheduled", *_:
+                self.reconcile()
             case "delete", "pvc", *claims:
                 for claim in claims:
                     assert claim.removeprefix("data-") not in self.pods, f"{claim} is in use"
                     shutil.rmtree(self.root / claim)
-            case "set", "env", "cronjob/neumann-restore", assignment:
-                name, value = assignment.split("=")
-                self._job_template("restore")["spec"]["containers"][0]["env"].append(
-                    {"name": name, "value": value}
-                )
+            case "set", "env", "cronjob/neumann-restore", *assignments:
+                [container] = self._job_template("restore")["spec"]["containers"]
+                for name, value in (assignment.split("=") for assignment in assignments):
+                    container["env"].append({"name": name, "value": value})
             case "create", "job", name, "--from", source if source == f"cronjob/neumann-{name}":
                 self.job = self._start(name, copy.deepcopy(self._job_template(name)))
+            case "create", "job", "restore", "--from", _, "--dry-run=client", "--output", "json":
+                return json.dumps(self._job_template("restore"), indent=4)
+            case "create", "-f", "-", template:
+                self.job = self._start("restore", json.loads(template))
             case "wait", "--for", "jsonpath={.status.conditions[0].status}=True", _, "--timeout", _:
                 self.job.process.wait(LIMIT_S)
             case "wait", "--for", "condition=complete", _, "--timeout", _:

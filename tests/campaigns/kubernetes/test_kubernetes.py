@@ -1,4 +1,4 @@
-"""The guide on the emulated StatefulSet, and the manifests at a real API server and its controllers."""
+"""The guide on both clusters, and the manifests at a real API server and its controllers."""
 
 import contextlib
 import json
@@ -11,7 +11,9 @@ import sys
 import time
 
 import pytest
+import yaml
 
+from tests.campaigns.kubernetes.real import cluster as real
 from tests.campaigns.soak.world import why_impossible
 from tests.support import programs
 from tests.support.pages import DOCS
@@ -22,19 +24,42 @@ pytestmark = pytest.mark.integration
 BASE = DOCS.parent / "deploy/kubernetes"
 
 
+def follow_the_guide(directory, *flags):
+    command = ["setpriv", "--pdeathsig=KILL", sys.executable, "-m", __package__, directory, *flags]
+    code = subprocess.run(command, cwd=DOCS.parent).returncode
+    paths = sorted([*directory.glob("*.log"), *directory.glob("machines/*/log/pods/*/*/*.log")])
+    assert code == 0, "".join(f"\n{path}:\n{path.read_text()[-3000:]}" for path in paths)
+
+
 @pytest.mark.skipif(why_impossible() != "", reason=why_impossible())
 @pytest.mark.parametrize(
     "flags",
     [
-        pytest.param([], marks=pytest.mark.release("campaigns")),
-        pytest.param(["--all"], marks=[pytest.mark.release, pytest.mark.timeout(1500)]),
+        pytest.param(["--scenes", "all_volumes"], marks=pytest.mark.release("campaigns")),
+        pytest.param([], marks=[pytest.mark.release, pytest.mark.timeout(1500)]),
     ],
 )
-def test_the_guide(tmp_path, flags):
-    command = [sys.executable, "-m", "tests.campaigns.kubernetes", tmp_path, *flags]
-    done = subprocess.run(command, cwd=DOCS.parent, capture_output=True, text=True)
-    logs = "".join(f"\n{path.name}:\n{path.read_text()[-3000:]}" for path in sorted(tmp_path.glob("*.log")))
-    assert done.returncode == 0, done.stdout + done.stderr + logs
+def test_the_guide_on_the_emulator(tmp_path, flags):
+    follow_the_guide(tmp_path, *flags)
+
+
+@pytest.mark.release("pods")
+@pytest.mark.timeout(3600)
+def test_the_guide_on_a_real_cluster(tmp_path):
+    if reason := real.why_impossible(tmp_path):
+        pytest.skip(reason)
+    follow_the_guide(tmp_path, "--real")
+
+
+@pytest.mark.parametrize("file", ["restore.yaml", "offsite.yaml"])
+def test_a_quota_that_admits_the_nodes_admits_the_job(file):
+    def stated_resources(owner):
+        [container] = owner["spec"]["template"]["spec"]["containers"]
+        return {kind: set(amounts) for kind, amounts in container["resources"].items()}
+
+    nodes, _ = yaml.safe_load_all((BASE / "statefulset.yaml").read_text())
+    job = yaml.safe_load((BASE / file).read_text())["spec"]["jobTemplate"]
+    assert stated_resources(job) == stated_resources(nodes)
 
 
 @pytest.fixture
@@ -192,7 +217,7 @@ def test_a_rollout_stops_no_healthy_pod_while_another_is_down(kubectl, apply):
 @pytest.mark.release
 def test_the_guide_waits_only_until_the_restore_has_ended(kubectl, apply):
     guide = (DOCS / "guides/kubernetes.md").read_text()
-    ended, completed = map(shlex.split, re.findall(r"kubectl (wait .* job/restore .*)", guide))
+    ended, completed = map(shlex.split, dict.fromkeys(re.findall(r"kubectl (wait .* job/restore .*)", guide)))
     apply("old")
     for phase in ("Failed", "Succeeded"):
         kubectl("create", "job", "restore", "--from", "cronjob/neumann-restore")

@@ -1,0 +1,1 @@
+"""A real Kubernetes on one machine. `cluster.py` runs the scripts of this directory."""
