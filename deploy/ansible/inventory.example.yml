@@ -1,16 +1,34 @@
 # Copy this file and change every value. It has only the nodes, so that `ansible all -m systemd -a "name=neumann
 # state=stopped"` stops the nodes and no other machine. The names are the node ids; never change them later.
+# The wheel and the secrets are on this machine. A relative path begins at the directory of site.yml.
 all:
   hosts:
     n1: {ansible_host: n1.example.org, neumann_address: 10.0.0.1}
     n2: {ansible_host: n2.example.org, neumann_address: 10.0.0.2}
     n3: {ansible_host: n3.example.org, neumann_address: 10.0.0.3}
   vars:
-    # Made by `python -m build --wheel`. A path on this machine; a relative one begins at the directory of site.yml.
+    ansible_become: true # also for the `ansible` commands of the runbook
+    # Made by `python -m build --wheel`.
     neumann_wheel: ../../dist/neumann-0.13.0-py3-none-any.whl
-    # The backup repository; see docs/guides/repositories.md.
-    neumann_protect: /mnt/backup
-    # For Prometheus use an address that it can reach; others can reach it too (../prometheus/scrape.yml).
-    neumann_admin_listen: 127.0.0.1:9090
-    # A file on this machine with the token for HTTP, or "" for none. With a token, every curl needs its header.
+    # The HTTP address, which Prometheus must reach (../prometheus/scrape.yml).
+    neumann_admin_listen: "{{ neumann_address }}:9090"
+
+    # The backup repository (docs/guides/repositories.md). Mount a directory on every node first, for the user neumann.
+    neumann_protect: s3://backups/neumann
+    # Or, in its place, a command that archives the log (docs/guides/standard-tools.md):
+    # neumann_archive_command: rsync -a %p backup:/backups/neumann/wal/%f
+
+    # The rest is optional. Files may be encrypted with ansible-vault.
+    # The service's environment, with the credentials for S3.
+    neumann_environment_file: ~/secrets/environment
+    # The directory from docs/guides/deploy.md#create-keys. With it, the next three default to these values.
+    neumann_secrets: ~/secrets
+    neumann_tls: require # or off, accept, prefer; uses ca.pem, ID.pem and ID.key
+    neumann_tokens: true # uses tokens
+    neumann_encryption: true # uses backup.key
+    # A file with one shared token for HTTP. Without TLS, neumann_tokens needs it for neumann-admin.
     neumann_token_file: ""
+    # Further keys by section (docs/reference/config.md), such as {backup: {keep_full_days: 60}}.
+    neumann_config: {}
+    # How long to wait for SAFE before and after each node's turn.
+    neumann_wait_s: 120

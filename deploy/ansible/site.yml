@@ -1,36 +1,40 @@
-# Installs a cluster, upgrades it, or changes its configuration. You can run it again at any time:
+# Installs a cluster, upgrades it, or changes its configuration and secrets. You can run it again at any time:
 #   ansible-playbook -i inventory.yml site.yml
-# 1. It copies package, configuration and unit to all nodes.
-# 2. It starts all nodes that do not run, at the same time, because a new cluster forms only when every node has
-#    answered that it belongs to none.
-# 3. It restarts the nodes whose files are newer than their process, one at a time. It stops at the first node after
-#    which the cluster is not safe again.
-- name: Install the files
+- name: Install the files on all nodes
   hosts: all
   become: true
-  vars:
-    neumann_home: "/opt/{{ neumann_wheel | basename | splitext | first }}"
+  vars_files: [vars.yml]
   tasks:
-    - name: The package
+    - name: Prepare the change
+      ansible.builtin.import_tasks: tasks/prepare.yml
+    - name: Install the release
       ansible.builtin.import_tasks: tasks/install.yml
-    - name: The configuration
+    - name: Configure the node
       ansible.builtin.import_tasks: tasks/configure.yml
 
+# They start together, because a new cluster forms only when every node has reported that it belongs to none.
 - name: Start the stopped nodes
   hosts: all
   become: true
+  gather_facts: false
   tasks:
-    - name: The service
-      ansible.builtin.systemd:
-        name: neumann
-        state: started
-        enabled: true
-        daemon_reload: true
+    - name: Start the node
+      ansible.builtin.import_tasks: tasks/start.yml
 
-- name: Restart the nodes with newer files
+- name: Apply the changes, one node at a time
   hosts: all
   become: true
+  gather_facts: false
   serial: 1
   tasks:
-    - name: One node
+    - name: Restart or reload the node
       ansible.builtin.import_tasks: tasks/restart.yml
+
+- name: Check the result
+  hosts: all
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Wait until every node reports SAFE
+      neumann_wait:
+        seconds: "{{ neumann_wait_s | default(120) }}"

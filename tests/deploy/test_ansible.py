@@ -1,13 +1,16 @@
-"""deploy/ansible: what its template makes is a configuration, by the reader that every start uses.
+"""deploy/ansible: the settings that an inventory gives, and the changes that the playbook refuses.
 
-`scripts/deploy-check` has Ansible itself read the playbook.
+The playbook itself runs in tests/campaigns/hosts.
 """
 
 from __future__ import annotations
 
-import re
+import itertools
+import json
+import runpy
 import tomllib
-from typing import Any
+from dataclasses import replace
+from types import SimpleNamespace
 
 import jinja2
 import pytest
@@ -18,70 +21,127 @@ from tests.deploy import DEPLOY
 from tests.support.pages import DOCS, blocks
 
 ANSIBLE = DEPLOY / "ansible"
+# An import would leave bytecode in deploy/.
+steps = SimpleNamespace(**runpy.run_path(str(ANSIBLE / "module_utils/neumann_steps.py")))
 INVENTORY = yaml.safe_load((ANSIBLE / "inventory.example.yml").read_text())["all"]
-NODES = list(INVENTORY["hosts"])
+EXAMPLE = INVENTORY["vars"] | {"neumann_admin_listen": "10.0.0.1:9090"}
+MINIMAL = {"neumann_admin_listen": "10.0.0.1:9090"}
+[GUIDE] = [tomllib.loads(each.text) for each in blocks(DOCS / "guides/deploy.md") if each.language == "toml"]
 
 
-def rendered(node: str, **changed: str) -> str:
-    """As Ansible's template module does it, with its settings."""
-    environment = jinja2.Environment(
-        undefined=jinja2.StrictUndefined, trim_blocks=True, keep_trailing_newline=True
+def settings(variables):
+    """The configuration of n1, rendered with Ansible's settings. A start must accept it."""
+    hosts = INVENTORY["hosts"]
+    variables = (
+        variables | hosts["n1"] | {"inventory_hostname": "n1", "groups": {"all": hosts}, "hostvars": hosts}
     )
-    template = environment.from_string((ANSIBLE / "templates/config.toml.j2").read_text())
-    shared = INVENTORY["vars"] | changed
-    variables: dict[str, Any] = shared | INVENTORY["hosts"][node]
-    hostvars = {name: shared | own for name, own in INVENTORY["hosts"].items()}
-    return template.render(inventory_hostname=node, groups={"all": NODES}, hostvars=hostvars, **variables)
+    environment = jinja2.Environment(undefined=jinja2.StrictUndefined, trim_blocks=True)
+    environment.filters.update(bool=bool, to_json=json.dumps)
+    derived = yaml.safe_load((ANSIBLE / "vars.yml").read_text())
+    for name in ("neumann_has_secrets", "neumann_tls_mode", "neumann_has_tokens", "neumann_has_key"):
+        variables[name] = environment.compile_expression(derived[name].strip("{}"))(variables)
+    text = environment.from_string((ANSIBLE / "templates/config.toml.j2").read_text()).render(variables)
+    config.load(text, "config.toml", {}, {})
+    return tomllib.loads(text)
 
 
-@pytest.mark.parametrize("node", NODES)
-def test_each_node_gets_a_configuration_that_a_start_takes(node: str) -> None:
-    loaded = config.load(rendered(node), "config.toml", {}, {})
-    assert loaded.node.id == node and len(loaded.node.others) == 2
-    assert loaded.node.advertise == loaded.node.peers[node]
+def test_the_example_inventory_gives_the_configuration_of_the_guide():
+    assert settings(EXAMPLE) == GUIDE
+    assert settings(MINIMAL | {"neumann_protect": "s3://backups/neumann", "neumann_secrets": "s"}) == GUIDE
 
 
-def test_it_is_the_configuration_of_the_guide_without_tls_and_encryption() -> None:
-    [printed] = [block.text for block in blocks(DOCS / "guides/deploy.md") if block.language == "toml"]
-    assert tomllib.loads(rendered("n1", neumann_admin_listen="10.0.0.1:9090")) == {
-        "node": tomllib.loads(printed)["node"],
+@pytest.mark.parametrize(("token", "keys"), [("", {}), ("t", {"token_file": "/etc/neumann/token"})])
+def test_an_inventory_of_0_12_0_gives_the_same_settings(token, keys):
+    assert settings(MINIMAL | {"neumann_protect": "/mnt/backup", "neumann_token_file": token}) == {
+        "node": GUIDE["node"],
         "backup": {"protect": "/mnt/backup"},
-        "security": {"insecure": True},
+        "security": {"insecure": True, **keys},
     }
 
 
-def test_with_a_token_it_may_be_reached_from_elsewhere() -> None:
-    text = rendered("n2", neumann_admin_listen="0.0.0.0:9090", neumann_token_file="token")
-    loaded = config.load(text, "config.toml", {}, {})
-    assert loaded.security.token_file == "/etc/neumann/token"
-    copied = (ANSIBLE / "tasks/configure.yml").read_text()
-    assert f"dest: {loaded.security.token_file}" in copied
+def test_tls_and_encryption_are_each_optional():
+    plain = settings(EXAMPLE | {"neumann_tls": False, "neumann_tokens": False})
+    assert plain == GUIDE | {"security": {"insecure": True}}
+    unencrypted = settings(EXAMPLE | {"neumann_encryption": False})
+    assert unencrypted == GUIDE | {"backup": {"protect": "s3://backups/neumann"}}
 
 
-def test_what_the_playbook_names_is_there() -> None:
-    """Files that it imports and copies, and the variables of the example inventory, no more and no fewer."""
-    texts = {path: path.read_text() for path in (ANSIBLE / "site.yml", *(ANSIBLE / "tasks").iterdir())}
-    for text in texts.values():
-        assert yaml.safe_load(text)
-        for name in re.findall(r"import_tasks: (\S+)", text):
-            assert (ANSIBLE / name).exists()
-        for name in re.findall(r"\{\{ playbook_dir \}\}/(\S+)\"", text):
-            assert (ANSIBLE / name).exists()
-    text = "".join(texts.values()) + (ANSIBLE / "templates/config.toml.j2").read_text()
-    given = {*INVENTORY["vars"], *(name for own in INVENTORY["hosts"].values() for name in own)}
-    defined = set(re.findall(r"(?m)^ +(neumann_\w+): ", text))
-    assert set(re.findall(r"\bneumann_\w+", text)) - defined == given - {"ansible_host"}
+def test_an_archive_command_and_further_keys():
+    command = 'cp "%p" /mnt/März\\ 1/%f'
+    further = {"wal": {"archive_timeout": 5}, "raft": {"auto_promote": False}}
+    result = settings(MINIMAL | {"neumann_archive_command": command, "neumann_config": further})
+    assert result["wal"] == {"archive_command": command, "archive_timeout": 5}
+    assert result["raft"] == further["raft"] and "backup" not in result
 
 
-def test_nodes_are_restarted_one_at_a_time() -> None:
-    [*_, last] = yaml.safe_load((ANSIBLE / "site.yml").read_text())
-    assert last["serial"] == 1 and last["tasks"][0]["ansible.builtin.import_tasks"] == "tasks/restart.yml"
-    names = [task["name"] for task in yaml.safe_load((ANSIBLE / "tasks/restart.yml").read_text())]
-    assert names.index("The cluster is safe") < names.index("Restart it") < len(names) - 1
+def test_a_misspelled_variable_does_not_turn_the_backups_off():
+    with pytest.raises(jinja2.UndefinedError):
+        settings(MINIMAL | {"neumann_protetc": "/mnt/backup"})
 
 
-def test_the_interpreter_is_the_distribution_s() -> None:
-    """Bug: `python3` was the first of root's PATH, once below /root, where the service may not look."""
-    tasks = yaml.safe_load((ANSIBLE / "tasks/install.yml").read_text())
-    [argv] = [task["ansible.builtin.command"]["argv"] for task in tasks if "virtual" in task["name"]]
-    assert argv[:3] == ["/usr/bin/python3", "-m", "venv"]
+def node(tls="require", authorities=b"A", certificate=b"A1", *, has_tokens=True):
+    """An authority is a letter, and it has signed the certificates that begin with it."""
+    return steps.Security(tls, has_tokens, authorities, certificate)
+
+
+def tls_refusal(old, new, *, is_applied=True):
+    return steps.skipped_tls_step(old, new, lambda trusted, own: own[0] in trusted, is_applied=is_applied)
+
+
+WITHOUT_TOKENS = [steps.Security(), node("accept", has_tokens=False), node("prefer", has_tokens=False)]
+PROCEDURES = {
+    steps.ROLL_OUT: [*WITHOUT_TOKENS, node("prefer"), node()],
+    steps.AUTHORITY: [
+        node(),
+        node("require", b"AB"),
+        node("require", b"AB", b"B1"),
+        node("require", b"B", b"B1"),
+    ],
+}
+
+
+@pytest.mark.parametrize("procedure", PROCEDURES, ids=["roll-out", "authority"])
+def test_a_run_takes_one_step_forward_or_back(procedure):
+    for (start, old), (end, new) in itertools.product(enumerate(PROCEDURES[procedure]), repeat=2):
+        refusal = tls_refusal(old, new)
+        assert refusal is None if abs(end - start) <= 1 else procedure in refusal, (start, end)
+
+
+def test_tls_is_not_required_before_clients_have_tokens():
+    assert steps.ROLL_OUT in tls_refusal(WITHOUT_TOKENS[-1], node(has_tokens=False))
+
+
+def test_a_certificate_is_renewed_and_an_expired_authority_replaced_in_one_run():
+    assert tls_refusal(node(), node(certificate=b"A2")) is None
+    assert tls_refusal(node(authorities=b""), node("require", b"B", b"B1")) is None
+
+
+def test_an_interrupted_step_is_finished_before_the_next():
+    assert tls_refusal(node("prefer"), node("prefer"), is_applied=False) is None
+    assert steps.FINISH in tls_refusal(node("prefer"), node(), is_applied=False)
+
+
+@pytest.mark.parametrize(
+    ("old_keys", "new_keys", "repositories", "error", "procedure"),
+    [
+        ("a", "ab", ("R", "R"), "unreachable", None),
+        ("ab", "b", ("R", "R"), "", None),
+        ("ab", "b", ("R", "R"), "wrong key", steps.CHANGE_KEY),
+        ("ab", "b", ("R", "R"), "unreachable", steps.CHANGE_KEY),
+        ("a", "b", ("R", "R"), "wrong key", steps.CHANGE_KEY),
+        ("a", "b", ("R", "R"), "", None),  # The installed key was the wrong one.
+        ("a", "b", ("R", "S"), "wrong key", steps.CHANGE_KEY),
+        ("a", "ba", ("R", "S"), "", None),
+        ("a", "b", ("", ""), "", steps.CHANGE_KEY),
+        ("ab", "b", ("", ""), "", None),
+        ("", "a", ("R", "R"), "not encrypted", steps.CONVERT),
+        ("a", "", ("R", "R"), "encrypted", steps.CONVERT),
+        ("", "a", ("R", "S"), "not encrypted", None),
+        ("", "a", ("", "R"), "", None),
+    ],
+)
+def test_the_repository_stays_readable(old_keys, new_keys, repositories, error, procedure):
+    old = steps.Security(repository=repositories[0], backup_keys=frozenset(old_keys))
+    new = replace(old, repository=repositories[1], backup_keys=frozenset(new_keys))
+    refusal = steps.skipped_key_step(old, new, lambda: error)
+    assert procedure in refusal if procedure else refusal is None

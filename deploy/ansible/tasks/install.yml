@@ -1,49 +1,48 @@
 # For Debian 12. Each wheel gets its own virtual environment, and /opt/neumann is a link to the one for the next start.
 # So a running node never loads modules of another release. A new build needs a new version number.
-- name: System packages
+- name: Install the system packages
   ansible.builtin.apt:
-    name: [python3, python3-venv, curl, rsync, openssh-client]
+    name: [python3, python3-venv, curl, rsync, openssh-client, openssl, iproute2]
     update_cache: true
     cache_valid_time: 3600
 
-- name: The user of the service; its home is the data directory, which the unit makes
+- name: Create the user of the service
   ansible.builtin.user:
     name: neumann
     system: true
     home: /var/lib/neumann
-    create_home: false
+    create_home: false # It is the data directory, which the unit creates.
     shell: /usr/sbin/nologin
 
-- name: The wheel
+- name: Copy the wheel
   ansible.builtin.copy:
     src: "{{ neumann_wheel }}"
-    dest: "/opt/{{ neumann_wheel | basename }}"
+    dest: "{{ neumann_home }}.whl"
     mode: "0644"
 
-- name: A virtual environment for it
-  ansible.builtin.command:
-    argv: [/usr/bin/python3, -m, venv, "{{ neumann_home }}"]
-    creates: "{{ neumann_home }}/bin/pip"
-
-- name: The package and its extras
-  ansible.builtin.command:
-    argv: ["{{ neumann_home }}/bin/pip", install, "/opt/{{ neumann_wheel | basename }}[all]"]
+# The service must be able to read the files and the interpreter, whatever root's umask and PATH are.
+- name: Install the wheel into its own virtual environment
+  ansible.builtin.shell:
+    cmd: |
+      set -e
+      umask 022
+      /usr/bin/python3 -m venv {{ neumann_home | quote }}
+      {{ neumann_home | quote }}/bin/pip install {{ neumann_home | quote }}'.whl[all]'
     creates: "{{ neumann_home }}/bin/neumann"
 
-- name: The link for the next start
+- name: Link the release and its commands
   ansible.builtin.file:
-    src: "{{ neumann_home }}"
-    dest: /opt/neumann
+    src: "{{ item.src }}"
+    dest: "{{ item.dest }}"
     state: link
+    follow: false
+    force: "{{ ansible_check_mode }}" # --check has not created the target.
+  loop:
+    - {src: "{{ neumann_home }}", dest: /opt/neumann}
+    - {src: /opt/neumann/bin/neumann, dest: /usr/local/bin/neumann}
+    - {src: /opt/neumann/bin/neumann-admin, dest: /usr/local/bin/neumann-admin}
 
-- name: The commands in PATH
-  ansible.builtin.file:
-    src: "/opt/neumann/bin/{{ item }}"
-    dest: "/usr/local/bin/{{ item }}"
-    state: link
-  loop: [neumann, neumann-admin]
-
-- name: The unit
+- name: Install the unit
   ansible.builtin.copy:
     src: "{{ playbook_dir }}/../systemd/neumann.service"
     dest: /etc/systemd/system/neumann.service

@@ -1,23 +1,25 @@
-# Restarts one node if its files are newer than its process, and only while the cluster is SAFE. An archive that makes
-# no progress prevents that too; `neumann-admin cluster-status` says why. An overdue off-site copy does not.
-- name: Find newer files
-  ansible.builtin.shell: |
-    find /opt/neumann /etc/systemd/system/neumann.service /etc/neumann/config.toml -maxdepth 0 \
-        -newermt "$(systemctl show --property=ActiveEnterTimestamp --value neumann)"
-  register: newer
-  changed_when: false
+# Changes a node only while the cluster is SAFE. An archive that makes no progress prevents that too, but an overdue
+# off-site copy does not. The playbook stops at the first node after which the cluster is not SAFE again.
+- name: Apply the files that the node has not read yet
+  when: neumann_node.needs_restart or neumann_node.needs_reload
+  block:
+    - name: Wait until the cluster is SAFE
+      neumann_wait: &safe
+        seconds: "{{ neumann_wait_s | default(120) }}"
+        # Only a restart applies new credentials, so a repository that rejects the old ones must not prevent it.
+        ignore_repository: "{{ neumann_node.has_new_environment and not neumann_health.safe | default(true) }}"
 
-- name: The cluster is safe
-  ansible.builtin.command: &safe
-    argv: [/opt/neumann/bin/neumann-admin, cluster-status, --wait, "120", --for, healthy]
-  changed_when: false
+    - name: Restart the node, or reload it if only certificates or tokens have changed
+      ansible.builtin.systemd:
+        name: neumann
+        state: "{{ 'restarted' if neumann_node.needs_restart else 'reloaded' }}"
 
-- name: Restart it
-  ansible.builtin.systemd:
-    name: neumann
-    state: restarted
-  when: newer.stdout | length > 0
+    - name: Record the time of the reload
+      ansible.builtin.file:
+        path: /run/neumann-reloaded
+        state: touch
+        mode: "0644"
+      when: not neumann_node.needs_restart
 
-- name: The cluster is safe again, as this node says
-  ansible.builtin.command: *safe
-  changed_when: false
+    - name: Wait until the cluster is SAFE again
+      neumann_wait: *safe

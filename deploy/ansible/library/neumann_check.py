@@ -1,0 +1,87 @@
+"""Compares the new files with the installed ones, and fails if they skip a step. It changes nothing."""
+
+import re
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+from ansible.module_utils import neumann_host as host
+from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.neumann_steps import ROLL_OUT, Security, skipped_key_step, skipped_tls_step
+
+_NOT_FOUND = 10
+
+
+def security_of(config: host.Config, secrets: dict[Path, bytes]) -> Security:
+    """A file that is not among the secrets stays as it is on the node."""
+
+    def content(path: str | None) -> bytes:
+        return (secrets.get(Path(path), host.read(Path(path))) or b"") if path else b""
+
+    security, backup = config["security"], config["backup"]
+    key_file = host.decode(content(backup.get("encryption_key_file")))
+    return Security(
+        tls=security.get("tls", "off"),
+        has_tokens=bool(security.get("tokens_file") or security.get("token_file")),
+        authorities=content(security.get("tls_ca_file")),
+        certificate=content(security.get("tls_cert_file")),
+        repository=(backup.get("protect") or backup.get("repo", "")).rstrip("/"),
+        backup_keys=frozenset(re.findall(r"(?m)^\s*(neumann-key-\w+)", key_file)),
+    )
+
+
+def trusts(authorities: bytes, certificate: bytes) -> bool:
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, "ca.pem").write_bytes(authorities)
+        Path(directory, "node.pem").write_bytes(certificate)
+        command = ["openssl", "verify", "-partial_chain", "-trusted", "ca.pem", "-untrusted", "node.pem"]
+        result = subprocess.run([*command, "node.pem"], cwd=directory, capture_output=True, check=False)
+    return result.returncode == 0
+
+
+def error_of_opening(old: Security, keys: frozenset[str]) -> str:
+    """Why the service cannot open the repository with these keys, or "" if it can."""
+    with tempfile.NamedTemporaryFile("w", dir="/run") as file:
+        file.write("\n".join(keys))
+        file.flush()
+        shutil.chown(file.name, "neumann")
+        options = "--repo", old.repository, "--encryption-key-file", file.name if keys else ""
+        result = host.admin("backup-list", *options, as_service=True)
+    # An empty repository fits any key. But it may only be unmounted, so it is no reason to overwrite a key.
+    if result.returncode == 0 or (result.returncode == _NOT_FOUND and not (old.backup_keys and keys)):
+        return ""
+    return (
+        result.stderr.replace(file.name, "backup.key").partition("\n")[0] or f"exit code {result.returncode}"
+    )
+
+
+def refusal(installed: host.Config, config: host.Config, secrets: dict[Path, bytes]) -> str | None:
+    old, new = security_of(installed, {}), security_of(config, secrets)
+    if new.has_tokens and new.tls in ("off", "accept") and not config["security"].get("token_file"):
+        return (
+            f'with tokens and tls = "{new.tls}", neumann-admin has no credential; '
+            f"set neumann_tokens: false and {ROLL_OUT}, or set neumann_token_file"
+        )
+    if host.main_pid() and host.CONFIG.exists():
+        is_applied = not host.changed_since_start(host.CONFIG) and not host.needs_reload()
+        if skipped := skipped_tls_step(old, new, trusts, is_applied=is_applied):
+            return skipped
+    return skipped_key_step(old, new, lambda: error_of_opening(old, new.backup_keys))
+
+
+def main() -> None:
+    module = AnsibleModule(host.NEW_FILES, supports_check_mode=True)
+    try:
+        installed, config = host.installed_config(), host.parse_config(module.params["config"])
+    except ValueError as error:
+        module.fail_json(f"nothing was changed: cannot compare the configurations: {error}")
+    if reason := refusal(installed, config, host.decode_secrets(module.params["secrets"])):
+        module.fail_json(f"nothing was changed: {reason}")
+    module.exit_json(
+        has_archive_command=any("archive_command" in each["wal"] for each in (installed, config))
+    )
+
+
+if __name__ == "__main__":
+    main()

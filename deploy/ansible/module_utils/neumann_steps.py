@@ -1,0 +1,68 @@
+"""Decides whether a change to a node skips a step of a security procedure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+ROLL_OUT = 'follow "Roll out TLS" in docs/guides/security.md, with one run for each step'
+AUTHORITY = 'follow "Replace the authority" in docs/guides/security.md, with one run for each step'
+CHANGE_KEY = 'follow "Change the key" in docs/guides/repositories.md, with one run for each step'
+CONVERT = 'name a new repository, or follow "Convert" in docs/guides/repositories.md'
+FINISH = "first finish that step: run the playbook with the previous values, or restart this node"
+
+_MODES = ("off", "accept", "prefer", "require")
+
+
+@dataclass(frozen=True)
+class Security:
+    """A node's settings, and the content of the files that they name."""
+
+    tls: str = "off"
+    has_tokens: bool = False
+    authorities: bytes = b""
+    certificate: bytes = b""
+    repository: str = ""
+    backup_keys: frozenset[str] = frozenset()
+
+
+def skipped_tls_step(
+    old: Security, new: Security, trusts: Callable[[bytes, bytes], bool], *, is_applied: bool
+) -> str | None:
+    """Nodes change one at a time, so a node with `new` must work with the peers and clients of `old`.
+
+    `trusts` takes authorities and a certificate. `is_applied` is whether the node has read `old`.
+    """
+    if new.tls not in _MODES:
+        return f"invalid TLS mode {new.tls!r}; use one of {', '.join(_MODES)}"
+    if abs(_MODES.index(new.tls) - _MODES.index(old.tls)) > 1:
+        return f'tls cannot go from "{old.tls}" to "{new.tls}" at once; {ROLL_OUT}'
+    if new.tls != old.tls and new.has_tokens != old.has_tokens:
+        return f"tls cannot change while tokens are turned on or off; {ROLL_OUT}"
+    if (old.tls, new.tls) == ("prefer", "require") and not old.has_tokens:
+        return f'tls = "require" would lock out all clients, which have no tokens yet; {ROLL_OUT}'
+    if (new.tls, new.authorities, new.certificate) == (old.tls, old.authorities, old.certificate):
+        return None
+    if {old.tls, new.tls} & {"prefer", "require"}:
+        if not trusts(old.authorities, old.certificate):
+            return None  # It has expired, so there is no working connection to preserve.
+        if not trusts(old.authorities, new.certificate):
+            return f"the installed ca.pem rejects the new certificate; {AUTHORITY}"
+        if not trusts(new.authorities, old.certificate):
+            return f"the new ca.pem rejects the installed certificate; {AUTHORITY}"
+        if not is_applied:
+            return f"this node may not have read the files of the previous step; {FINISH}"
+    return None
+
+
+def skipped_key_step(old: Security, new: Security, error_with_new_keys: Callable[[], str]) -> str | None:
+    """The repository that the node uses now must stay readable. `error_with_new_keys` tries to open it."""
+    if bool(old.backup_keys) != bool(new.backup_keys):
+        if old.repository and new.repository == old.repository and (error := error_with_new_keys()):
+            return f"encryption cannot be turned on or off for an existing repository ({error}); {CONVERT}"
+    elif old.backup_keys - new.backup_keys:
+        if not old.repository and not old.backup_keys & new.backup_keys:
+            return f"the new backup.key has none of the installed keys; {CHANGE_KEY}"
+        if old.repository and (error := error_with_new_keys()):
+            return f"the new backup.key drops a key, and does not open the repository ({error}); {CHANGE_KEY}"
+    return None

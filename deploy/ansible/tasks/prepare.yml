@@ -1,0 +1,31 @@
+# Runs before any file changes. A failure on one node stops the playbook for all.
+- name: Check that the change skips no step of a security procedure
+  neumann_check:
+    config: "{{ lookup('ansible.builtin.template', 'config.toml.j2') }}"
+    secrets: "{{ neumann_secret_files }}"
+  register: neumann_checked
+  any_errors_fatal: true
+
+- name: Find the running release
+  neumann_info:
+  register: neumann_before
+  any_errors_fatal: true
+
+# An interrupted upgrade, in which a node runs the new release already, has its restore point.
+- name: Set a restore point before the upgrade
+  vars:
+    homes: "{{ ansible_play_hosts | map('extract', hostvars, ['neumann_before', 'home']) | list }}"
+    running: "{{ ansible_play_hosts | zip(homes) | selectattr('1') | map('first') | list }}"
+  ansible.builtin.command:
+    argv:
+      - "{{ neumann_before.home }}/bin/neumann-admin"
+      - restore-point
+      - before-upgrade-{{ now(utc=true, fmt="%Y%m%dT%H%M%SZ") }}
+  environment:
+    NEUMANN_NODE__ADMIN_LISTEN: "{{ neumann_before.admin_listen }}"
+  when:
+    - inventory_hostname in running[:1]
+    - neumann_before.has_archive
+    - neumann_home not in homes
+  changed_when: true
+  any_errors_fatal: true
