@@ -1,22 +1,14 @@
-"""The leader gives committed, sealed segments to archive_command, oldest first, one at a time.
+"""The leader archives committed, sealed segments, oldest first, one at a time.
 
-The contract is PostgreSQL's: only exit status 0 means archived. After each success the leader proposes an
-`archived` entry. The log is thus the only record of how far the archive reaches, and every future leader has
-it. The first such entry switches archiving on (R7), and is committed before anything is archived.
+A `Sender` copies each file: `archive_command`, or the upload of `[backup] protect`. After each success the
+leader proposes an `archived` entry. The log is thus the only record of how far the archive reaches, and every
+future leader has it. The first such entry switches archiving on (R7), and is committed before anything is
+archived.
 
-Many commands refuse to overwrite a file, such as the one that PostgreSQL's manual recommends:
-`test ! -f DIR/%f && cp %p DIR/%f`. Running it twice for a segment would fail for ever. So until the entry is
-committed, this node notes each archived file in raft/archived, and skips it. There is no such note if
-another leader archived the file, or if this node crashed first. In that case, a file in DIR with the same
-bytes counts as archived.
-
-A plain `cp` overwrites, which repairs an interrupted or corrupt copy. After a rollback to images of the
-disks, it would destroy the later log. So a command that copies to a local path does not run if the file there
-has other log (other_log.py).
+A command may refuse a file that it has archived before. So until the entry is committed, this node notes the
+file in raft/archived, and skips it.
 
 A failed attempt is retried after a second. It is logged the first time and then at doubling intervals.
-
-With `[backup] protect` the files go to `ArchivedLog.upload` instead of a command.
 
 A timeline's history file is archived before its first segment, and marks a directory as the archive. Each new
 leader sends it, unless raft/archived lists it, until the first segment of the timeline is archived. Later
@@ -35,20 +27,16 @@ import asyncio
 import contextlib
 import hashlib
 import logging
-import posixpath
-import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from neumann.backup.archive import copy_command
-from neumann.backup.archive.other_log import OWN_ARCHIVE, has_other_log, rollback_remedy
-from neumann.config.keys import PLAIN_PATH
+from neumann.backup.archive.command import ArchiveCommand
+from neumann.backup.archive.sender import SEE_LOG, Failure, Sender, Settings, Upload
 from neumann.env.files import read_file, write_durable
-from neumann.env.interfaces import CommandEnd, Env
-from neumann.errors import Corrupt, NeumannError
+from neumann.env.interfaces import Env
+from neumann.errors import NeumannError
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.history import History
@@ -57,31 +45,13 @@ from neumann.format.names import Paths
 from neumann.format.node_files import decode_note, encode_note
 from neumann.format.special import Archived, Break
 from neumann.storage.wal.segment import SegmentInfo
-from neumann.storage.wal.segment_file import intact_frames
 
 _log = logging.getLogger(__name__)
-_PLACEHOLDER = re.compile("%([pf%])")
-_SEE_LOG = "; see the leader's log"
-_FETCHED = f"{names.SCRATCH}/archived-copy"
 _DIGEST = "sha256:"
 _RETRY_S = 1.0
 """No backoff: every second of it would add to the data loss after an outage."""
 _PROPOSE_RETRY_S = 1.0
 _REASON_CHARS_MAX = 128
-
-
-class Settings(NamedTuple):
-    """Where files go: to a command, or to the repository of `protect`. Each attempt reads the settings again,
-    so a reload takes effect."""
-
-    command: str
-    timeout_s: float
-    repository: str = ""
-
-    @property
-    def destination(self) -> str:
-        """The command or the repository; "" if archiving is not configured."""
-        return self.command or self.repository
 
 
 class PeerSearch(NamedTuple):
@@ -167,15 +137,6 @@ class ArchiveStatus:
     """For the last failure, if only an operator can resolve it."""
 
 
-class _Failure(NamedTuple):
-    """A failed attempt. `reason` labels the metric. `private` may quote the command: it is only logged."""
-
-    reason: str
-    message: str
-    private: str = ""
-    remedy: str = ""
-
-
 class Lag(NamedTuple):
     """What is not yet archived: sealed segments, their bytes, client entries, the age of the oldest of
     these."""
@@ -191,23 +152,9 @@ def is_held(history: History, archiving: Archiving) -> bool:
     return archiving == Archiving() and history.records[0].base_index > 0
 
 
-def substitute(command: str, path: str, name: str) -> str:
-    """The shell command that archives this file: %p is its path, %f its name, %% a percent sign.
-
-    The configuration accepts no other placeholder.
-    """
-    values = {"p": path, "f": name, "%": "%"}
-    return _PLACEHOLDER.sub(lambda match: values[match[1]], command)
-
-
 def _digest(command: str) -> str:
     """Identifies a command in raft/archived."""
     return _DIGEST + hashlib.sha256(command.encode(errors="surrogatepass")).hexdigest()
-
-
-def _timed_out(end: CommandEnd) -> _Failure:
-    advice = "if the command is only slow, raise [wal] archive_command_timeout_s"
-    return _Failure(end.reason, f"{end.stderr_tail}; {advice}")
 
 
 class Archiver:
@@ -222,6 +169,8 @@ class Archiver:
         self._env = env
         self._paths = paths
         self._log = log
+        self._command = ArchiveCommand(env, paths, log.run_blocking)
+        self._upload = Upload(log.upload)
         self._wakened = asyncio.Event()
         self._pushed_through = 0
         """The last index that this node has archived. Its `archived` entry may not be committed yet."""
@@ -229,8 +178,6 @@ class Archiver:
         """Whether an operator has allowed this cloned cluster to archive; see `begin`."""
         self._is_retry_due = False
         """Whether the next attempt skips the delay after a failure."""
-        self._unchecked = ""
-        """The last archived file that could not be fetched, so that retries do not repeat the warning."""
         self._hide_noted_command()
 
     @property
@@ -349,7 +296,7 @@ class Archiver:
         try:
             path = self._write_history()
         except (NeumannError, OSError) as error:
-            await self._failed(name, _Failure("disk", str(error)))
+            await self._failed(name, Failure("disk", str(error)))
             return False
         if not await self._push(path, name):
             return False
@@ -375,10 +322,10 @@ class Archiver:
             is_done = await self._push(oldest.path, oldest.name)
             # If the segment is intact now, it was intact while the command read it. If not, the command must
             # read it again.
-            if is_done and self._log.settings().command:
+            if is_done and not self._sender().verifies_bytes:
                 is_done = await self._log.verify_or_repair(oldest.path)
         except (NeumannError, OSError) as error:
-            await self._failed(oldest.name, _Failure("damaged", str(error)))
+            await self._failed(oldest.name, Failure("damaged", str(error)))
             return True
         if is_done:
             self._note(oldest.name)
@@ -393,7 +340,7 @@ class Archiver:
             search = await self._log.search_peers(first, last)
         except (NeumannError, OSError) as error:
             text = f"a peer has it, and it could not be fetched: {error}"
-            await self._failed(name, _Failure("missing", text))
+            await self._failed(name, Failure("missing", text))
             return
         if search.path:
             if await self._push(search.path, search.name):
@@ -404,7 +351,7 @@ class Archiver:
         elif search.silent:
             where = f"and {', '.join(search.silent)} did not report whether they have them"
             text = f"entries {first}..{last} are neither archived nor in the log here, {where}"
-            await self._failed(name, _Failure("missing", text))
+            await self._failed(name, Failure("missing", text))
         else:
             await self._break(first, search.gone_through, "no voter has them any more")
 
@@ -422,17 +369,16 @@ class Archiver:
             await self._failed(name, failure)
         return failure is None
 
-    async def _attempt(self, path: str, name: str) -> _Failure | None:
+    def _sender(self) -> Sender:
+        """The sender of the present settings. A reload can change it at any time."""
+        return self._command if self._log.settings().command else self._upload
+
+    async def _attempt(self, path: str, name: str) -> Failure | None:
         """Try once."""
-        settings = self._log.settings()
-        if not settings.command:
-            try:
-                await self._log.upload(path, name)
-            except (NeumannError, OSError) as error:
-                return _Failure("exit", str(error))  # the label that a failed wal-push has
-        elif name in self._read_note(settings.command):
+        settings, sender = self._log.settings(), self._sender()
+        if not sender.is_idempotent and name in self._read_note(settings.destination):
             return None
-        elif (failure := await self._run_command(settings, self._one_word(path), name)) is not None:
+        if (failure := await sender.send(settings, path, name)) is not None:
             return failure
         status = self.status
         if status.failures_in_a_row:
@@ -442,93 +388,6 @@ class Archiver:
         status.last_success_ns = self._env.clock.wall_ns()
         status.last_file = name
         status.last_error = status.remedy = ""
-        return None
-
-    async def _run_command(self, settings: Settings, path: str, name: str) -> _Failure | None:
-        if names.parse_history(name) is None:
-            for destination in copy_command.destinations(settings.command):
-                archived = substitute(destination, path, name)
-                if (refusal := await self._check_overwrite(archived, path, settings.timeout_s)) is not None:
-                    return refusal
-        command = substitute(settings.command, path, name)
-        end: CommandEnd = await self._env.run_command(command, self._paths.root, settings.timeout_s)
-        if end.reason == "ok":
-            return None
-        other = await self._find_other(settings, path, name)
-        if other is not None:
-            problem = "the archive has a different file with this name: move it away"
-            return _Failure(end.reason, problem + _SEE_LOG, other) if other else None
-        if end.reason == "timeout":
-            return _timed_out(end)
-        problem = f"exit status {end.status}"
-        private = end.stderr_tail.splitlines()[-1] if end.stderr_tail else ""
-        if private in ("", problem):
-            return _Failure(end.reason, problem)
-        return _Failure(end.reason, problem + _SEE_LOG, private)
-
-    async def _check_overwrite(self, archived: str, path: str, timeout_s: float) -> _Failure | None:
-        """Why the segment at `path` must not replace `archived` now; None if it may.
-
-        A file that cannot be fetched may be replaced: it may be a damaged copy, or this disk may be full, and
-        then only archiving frees space.
-        """
-        disk, fetched = self._env.disk, f"{self._paths.root}/{_FETCHED}"
-        try:
-            end = await self._fetch(archived, timeout_s)
-            if end.reason == "timeout":  # on a mount that hangs, the command would hang too
-                return _timed_out(end)
-            if end.reason == "ok" and await self._log.run_blocking(partial(self._contradicts, fetched, path)):
-                problem = "the archive has a different log under this name, which is not overwritten"
-                remedy = rollback_remedy(["--wal-dir", "ARCHIVE"], OWN_ARCHIVE)
-                return _Failure("exit", problem + _SEE_LOG, archived, remedy)
-            why = "" if end.reason == "ok" else end.stderr_tail  # it is empty if there is no such file
-        except Corrupt as error:
-            return _Failure("damaged", str(error))
-        except (NeumannError, OSError) as error:
-            why = str(error)
-        finally:
-            with contextlib.suppress(NeumannError, OSError):  # the next fetch replaces a leftover
-                disk.unlink(fetched)
-        if why and archived != self._unchecked:
-            self._unchecked = archived
-            _log.warning("%s cannot be checked, and archive_command may overwrite it: %s", archived, why)
-        return None
-
-    async def _fetch(self, archived: str, timeout_s: float) -> CommandEnd:
-        """Copy an archived file, if it exists, to `_FETCHED`. A shell does it, because it expands the path as
-        for the command, and can be killed."""
-        end = await self._env.run_command(f"test -f {archived}", self._paths.root, timeout_s)
-        if end.reason != "ok":
-            return end
-        await self._log.run_blocking(partial(self._env.disk.make_dirs, self._paths.scratch))
-        return await self._env.run_command(f"cp -f {archived} {_FETCHED}", self._paths.root, timeout_s)
-
-    def _contradicts(self, fetched: str, path: str) -> bool:
-        """Whether the fetched file has other log than the segment. Corrupt if the segment is at fault."""
-        segment = read_file(self._env.disk, posixpath.join(self._paths.root, path))
-        if not has_other_log(read_file(self._env.disk, fetched), segment):
-            return False
-        if intact_frames(segment, path).bytes < len(segment):
-            raise Corrupt(f"{path} has become corrupt since it was verified")
-        return True
-
-    def _one_word(self, path: str) -> str:
-        """The path for %p. A shell would split a path with a space, or see code in it. Then %p is the path
-        from the data directory, where the command runs: it has only names of ours, and needs no quotes."""
-        return path if PLAIN_PATH.fullmatch(path) else path.removeprefix(f"{self._paths.root}/")
-
-    async def _find_other(self, settings: Settings, path: str, name: str) -> str | None:
-        """The file that made the command refuse this one; "" if it has the same bytes. None if there is none,
-        or if the command does not say where it would be."""
-        guarded = copy_command.guarded_destination(settings.command)
-        if guarded is None:
-            return None
-        destination = substitute(guarded, path, name)
-        compare = f"test -f {destination} && cmp -s {path} {destination}"
-        for command, conflict in ((compare, ""), (f"test -f {destination}", destination)):
-            end = await self._env.run_command(command, self._paths.root, settings.timeout_s)
-            if end.reason == "ok":
-                return conflict
         return None
 
     def _read_note(self, command: str) -> list[str]:
@@ -554,8 +413,8 @@ class Archiver:
             self._write_note([_digest(lines[0]), *lines[1:]])
 
     def _note(self, name: str) -> None:
-        if command := self._log.settings().command:  # an upload is idempotent
-            self.note(name, command)
+        if not self._sender().is_idempotent:
+            self.note(name, self._log.settings().destination)
 
     def note(self, name: str, destination: str) -> None:
         """Note that a file was archived by this command, or in this repository."""
@@ -568,7 +427,7 @@ class Archiver:
         is_unreadable = not self._note_lines() and self._env.disk.exists(self._paths.archived)
         return is_unreadable or name in self._read_note(destination)
 
-    def _count_failure(self, name: str, failure: _Failure) -> None:
+    def _count_failure(self, name: str, failure: Failure) -> None:
         self.status.failures_in_a_row += 1
         self.status.failures[failure.reason] += 1
         self.status.last_failure_ns = self._env.clock.wall_ns()
@@ -579,12 +438,12 @@ class Archiver:
         )
         count = self.status.failures_in_a_row
         if count & (count - 1) == 0 or before != self.status.last_error:
-            text = self.status.last_error.removesuffix(_SEE_LOG)
+            text = self.status.last_error.removesuffix(SEE_LOG)
             text += f": {failure.private}" if failure.private else ""
             text += f"; {failure.remedy}" if failure.remedy else ""
             _log.warning("archiving fails, and is tried again (failure %d): %s", count, text)
 
-    async def _failed(self, name: str, failure: _Failure) -> None:
+    async def _failed(self, name: str, failure: Failure) -> None:
         """Count a failure and wait. An operator's request or a change of the settings ends the wait."""
         self._count_failure(name, failure)
         settings = self._log.settings()

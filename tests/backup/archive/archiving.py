@@ -8,7 +8,8 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
-from neumann.backup.archive.archiver import Archiver, PeerSearch, Settings
+from neumann.backup.archive.archiver import Archiver, PeerSearch
+from neumann.backup.archive.sender import Settings
 from neumann.backup.restore.adopt import empty_base
 from neumann.env import Env
 from neumann.env.disk import RealDisk
@@ -71,6 +72,9 @@ class Log:
 
     def run_blocking(self, work: Callable[[], object]) -> Awaitable[object]:
         return asyncio.to_thread(work)
+
+    async def upload(self, path: str, name: str) -> None:
+        raise AssertionError("these tests archive with a command")
 
     def sealed_segments(self, after_index: int) -> list[SegmentInfo]:
         return [s for s in self.segments if s.last_index > after_index]

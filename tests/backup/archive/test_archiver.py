@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup.archive.archiver import Archiver, PeerSearch, Settings, substitute
+from neumann.backup.archive.archiver import Archiver, PeerSearch
+from neumann.backup.archive.command import substitute
+from neumann.backup.archive.sender import Settings
 from neumann.env import Env
 from neumann.format import history as history_format
 from neumann.format.manifest import Archiving

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup.archive.archiver import Settings
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
+from neumann.backup.archive.sender import Settings
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap
 from tests.backup.archive.archiving import RealLog, World

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from neumann import config
-from neumann.backup.archive.archiver import Settings
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
+from neumann.backup.archive.sender import Settings
 from neumann.backup.restore.adopt import Fork, rebase
 from neumann.env.disk import RealDisk
 from neumann.errors import ConfigError, Corrupt, DiskFull, RefusedByState, Unavailable, WrongHistory

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from neumann.backup.archive.archiver import Settings
+from neumann.backup.archive.sender import Settings
 from neumann.config import Config
 from neumann.env.files import read_file, write_new
 from neumann.errors import OutcomeUnknown

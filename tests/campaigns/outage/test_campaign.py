@@ -55,7 +55,7 @@ def test_a_rolled_back_cluster_keeps_its_archive(tmp_path):
 @pytest.mark.release("planted")
 def test_it_finds_an_overwritten_archive(tmp_path):
     source = tmp_path / "source"
-    archiver = shutil.copytree(ROOT / "neumann", source / "neumann") / "backup/archive/archiver.py"
-    archiver.write_text(archiver.read_text().replace("copy_command.destinations(settings.command)", "()"))
+    command = shutil.copytree(ROOT / "neumann", source / "neumann") / "backup/archive/command.py"
+    command.write_text(command.read_text().replace("copy_command.destinations(settings.command)", "()"))
     code, output = run_campaign(tmp_path, "--only", "rolled-back-command", source=source)
     assert code == 1 and Fault.OVERWRITE in output, output

@@ -1,0 +1,155 @@
+"""Runs `archive_command` for one file. The contract is PostgreSQL's: only exit status 0 means archived.
+
+Many commands refuse to overwrite a file, such as the one that PostgreSQL's manual recommends:
+`test ! -f DIR/%f && cp %p DIR/%f`. Running it twice for a segment would fail for ever. The archiver skips the
+files that it has noted, but it has no note if another leader archived the file, or if this node crashed
+first. In that case, a file in DIR with the same bytes counts as archived.
+
+A plain `cp` overwrites, which repairs an interrupted or corrupt copy. After a rollback to images of the
+disks, it would destroy the later log. So a command that copies to a local path does not run if the file there
+has other log (other_log.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import posixpath
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from neumann.backup.archive import copy_command
+from neumann.backup.archive.other_log import OWN_ARCHIVE, has_other_log, rollback_remedy
+from neumann.backup.archive.sender import SEE_LOG, Failure, Settings
+from neumann.config.keys import PLAIN_PATH
+from neumann.env.files import read_file
+from neumann.env.interfaces import CommandEnd, Env
+from neumann.errors import Corrupt, NeumannError
+from neumann.format import names
+from neumann.format.names import Paths
+from neumann.storage.wal.segment_file import intact_frames
+
+_log = logging.getLogger("neumann.backup.archive.archiver")  # one name for all messages about archiving
+_PLACEHOLDER = re.compile("%([pf%])")
+_FETCHED = f"{names.SCRATCH}/archived-copy"
+
+
+class ArchiveCommand:
+    """The `Sender` of `[wal] archive_command`. `run_blocking` runs its argument in an I/O thread."""
+
+    is_idempotent = False
+    verifies_bytes = False
+
+    def __init__(
+        self, env: Env, paths: Paths, run_blocking: Callable[[Callable[[], Any]], Awaitable[Any]]
+    ) -> None:
+        self._env = env
+        self._paths = paths
+        self._run_blocking = run_blocking
+        self._unchecked = ""
+        """The last archived file that could not be fetched, so that retries do not repeat the warning."""
+
+    async def send(self, settings: Settings, path: str, name: str) -> Failure | None:
+        """Run the command for one file. Cancelling this kills the command's process group."""
+        path = self._one_word(path)
+        if names.parse_history(name) is None:
+            for destination in copy_command.destinations(settings.command):
+                archived = substitute(destination, path, name)
+                if (refusal := await self._check_overwrite(archived, path, settings.timeout_s)) is not None:
+                    return refusal
+        command = substitute(settings.command, path, name)
+        end = await self._env.run_command(command, self._paths.root, settings.timeout_s)
+        if end.reason == "ok":
+            return None
+        other = await self._find_other(settings, path, name)
+        if other is not None:
+            problem = "the archive has a different file with this name: move it away"
+            return Failure(end.reason, problem + SEE_LOG, other) if other else None
+        if end.reason == "timeout":
+            return _timed_out(end)
+        problem = f"exit status {end.status}"
+        private = end.stderr_tail.splitlines()[-1] if end.stderr_tail else ""
+        if private in ("", problem):
+            return Failure(end.reason, problem)
+        return Failure(end.reason, problem + SEE_LOG, private)
+
+    async def _check_overwrite(self, archived: str, path: str, timeout_s: float) -> Failure | None:
+        """Why the segment at `path` must not replace `archived` now; None if it may.
+
+        A file that cannot be fetched may be replaced: it may be a damaged copy, or this disk may be full, and
+        then only archiving frees space.
+        """
+        disk, fetched = self._env.disk, f"{self._paths.root}/{_FETCHED}"
+        try:
+            end = await self._fetch(archived, timeout_s)
+            if end.reason == "timeout":  # on a mount that hangs, the command would hang too
+                return _timed_out(end)
+            if end.reason == "ok" and await self._run_blocking(partial(self._contradicts, fetched, path)):
+                problem = "the archive has a different log under this name, which is not overwritten"
+                remedy = rollback_remedy(["--wal-dir", "ARCHIVE"], OWN_ARCHIVE)
+                return Failure("exit", problem + SEE_LOG, archived, remedy)
+            why = "" if end.reason == "ok" else end.stderr_tail  # it is empty if there is no such file
+        except Corrupt as error:
+            return Failure("damaged", str(error))
+        except (NeumannError, OSError) as error:
+            why = str(error)
+        finally:
+            with contextlib.suppress(NeumannError, OSError):  # the next fetch replaces a leftover
+                disk.unlink(fetched)
+        if why and archived != self._unchecked:
+            self._unchecked = archived
+            _log.warning("%s cannot be checked, and archive_command may overwrite it: %s", archived, why)
+        return None
+
+    async def _fetch(self, archived: str, timeout_s: float) -> CommandEnd:
+        """Copy an archived file, if it exists, to `_FETCHED`. A shell does it, because it expands the path as
+        for the command, and can be killed."""
+        end = await self._env.run_command(f"test -f {archived}", self._paths.root, timeout_s)
+        if end.reason != "ok":
+            return end
+        await self._run_blocking(partial(self._env.disk.make_dirs, self._paths.scratch))
+        return await self._env.run_command(f"cp -f {archived} {_FETCHED}", self._paths.root, timeout_s)
+
+    def _contradicts(self, fetched: str, path: str) -> bool:
+        """Whether the fetched file has other log than the segment. Corrupt if the segment is at fault."""
+        segment = read_file(self._env.disk, posixpath.join(self._paths.root, path))
+        if not has_other_log(read_file(self._env.disk, fetched), segment):
+            return False
+        if intact_frames(segment, path).bytes < len(segment):
+            raise Corrupt(f"{path} has become corrupt since it was verified")
+        return True
+
+    def _one_word(self, path: str) -> str:
+        """The path for %p. A shell would split a path with a space, or see code in it. Then %p is the path
+        from the data directory, where the command runs: it has only names of ours, and needs no quotes."""
+        return path if PLAIN_PATH.fullmatch(path) else path.removeprefix(f"{self._paths.root}/")
+
+    async def _find_other(self, settings: Settings, path: str, name: str) -> str | None:
+        """The file that made the command refuse this one; "" if it has the same bytes. None if there is none,
+        or if the command does not say where it would be."""
+        guarded = copy_command.guarded_destination(settings.command)
+        if guarded is None:
+            return None
+        destination = substitute(guarded, path, name)
+        compare = f"test -f {destination} && cmp -s {path} {destination}"
+        for command, conflict in ((compare, ""), (f"test -f {destination}", destination)):
+            end = await self._env.run_command(command, self._paths.root, settings.timeout_s)
+            if end.reason == "ok":
+                return conflict
+        return None
+
+
+def substitute(command: str, path: str, name: str) -> str:
+    """The shell command that archives this file: %p is its path, %f its name, %% a percent sign.
+
+    The configuration accepts no other placeholder.
+    """
+    values = {"p": path, "f": name, "%": "%"}
+    return _PLACEHOLDER.sub(lambda match: values[match[1]], command)
+
+
+def _timed_out(end: CommandEnd) -> Failure:
+    advice = "if the command is only slow, raise [wal] archive_command_timeout_s"
+    return Failure(end.reason, f"{end.stderr_tail}; {advice}")
