@@ -26,7 +26,7 @@ _RETRY_S = 0.25
 class Protection:
     """Works from `start` until the node stops. Without `protect` it only waits for a reload that sets it.
 
-    It is the node's `Protector` (replica/archiving.py), so the node's status and shutdown include it.
+    It is the node's `Protector` (replica/protector.py), so the node's status and shutdown include it.
     """
 
     def __init__(self, node: Node) -> None:

@@ -19,7 +19,8 @@ watchers.py    the watchers that wait for a change, by table and prefix
 ranges.py      whether a transaction's ranges were written to; written.py sorts a frame's writes for that
 indexes.py     the indexes of `find`; index.py builds one and keeps it current
 cold_lookups.py  serves lookups of a text from a scan while their index is being built
-archiving.py   the leader's side of the archive
+archiving.py   the leader's side of the archive; archived_log.py is the log as the archiver sees it
+command_tail.py  archives the end of the log with archive_command; protector.py is the interface of `protect`
 snapshots.py   takes and publishes snapshots; log_retention.py drops old log segments
 full_merge.py  decides when all table files are merged, to free the space of dead rows
 scrub.py       reads all files to detect corruption; repair.py fetches intact copies from peers

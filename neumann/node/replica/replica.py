@@ -47,7 +47,8 @@ from neumann.format.node_files import Diverged, SyncMark
 from neumann.format.special import Archived, Ended, Marker, Noop, Pause, Special
 from neumann.node.replica import flush_limits
 from neumann.node.replica.applier import Applier
-from neumann.node.replica.archiving import LeaderArchiving, Protector, ReplicaLog
+from neumann.node.replica.archived_log import ReplicaLog
+from neumann.node.replica.archiving import LeaderArchiving
 from neumann.node.replica.context import Context, IoThreads
 from neumann.node.replica.durability import Durability
 from neumann.node.replica.expiry import Expiry
@@ -59,6 +60,7 @@ from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.opening import DurableState
 from neumann.node.replica.peers import Peers
 from neumann.node.replica.proposer import Proposer
+from neumann.node.replica.protector import Protector
 from neumann.node.replica.reader import Reader
 from neumann.node.replica.reclaimer import Reclaimer
 from neumann.node.replica.repair import ReplicaRepair, SealedSegments

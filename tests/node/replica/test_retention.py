@@ -12,7 +12,7 @@ import pytest
 from neumann.config import SnapshotConfig
 from neumann.env import File
 from neumann.env.disk import RealDisk
-from neumann.node.replica import archiving
+from neumann.node.replica import archived_log
 from neumann.runtime import real_env
 from tests.support.nodes import config_of, one_node, put, unhandled_errors
 from tests.support.polling import until
@@ -27,13 +27,13 @@ async def test_nothing_is_dropped_while_archiving_is_being_switched_on(
     before this entry was applied was then missing in the archive, and archiving never went on (as in
     litestream#1084)."""
     is_open = asyncio.Event()
-    propose = archiving.ReplicaLog.propose
+    propose = archived_log.ReplicaLog.propose
 
-    async def late(self: archiving.ReplicaLog, special: object) -> int:
+    async def late(self: archived_log.ReplicaLog, special: object) -> int:
         await is_open.wait()
         return await propose(self, special)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(archiving.ReplicaLog, "propose", late)
+    monkeypatch.setattr(archived_log.ReplicaLog, "propose", late)
     (tmp_path / "archive").mkdir()
     command = f"cp %p {tmp_path}/archive/%f"
     async with one_node(config_of(tmp_path, retain_entries=0, archive_command=command)) as node:

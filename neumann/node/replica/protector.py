@@ -1,0 +1,75 @@
+"""What a replica needs from `[backup] protect`, and the part of it that `archive_command` provides too."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from neumann.format.status import Problem, ProtectionStatus
+from neumann.node.replica.context import Context
+
+
+class TailUploader(Protocol):
+    """Archives the end of the log for a shutdown, or for an application that exits (archiving.py)."""
+
+    async def flush(self) -> None:
+        """Wait until the repository can restore all that is committed, or until an attempt fails."""
+        ...
+
+    async def finish(self, replica: Context, through: int) -> None:
+        """Upload the halted replica's log through this index. Raises NeumannError or OSError on failure."""
+        ...
+
+    async def upload_before_exit(self, replica: Context, through: int) -> None:
+        """Like `finish`, for a replica that keeps running. `through` is its last client write."""
+        ...
+
+
+class Protector(TailUploader, Protocol):
+    """`[backup] protect` as a replica sees it. The package `protection` implements it."""
+
+    async def upload(self, path: str, name: str) -> None: ...
+
+    def status(self) -> ProtectionStatus | None:
+        """The current status, on a leader with `protect`."""
+        ...
+
+    async def refresh(self, index: int = 0) -> None:
+        """Bring the status up to date, if that takes no more than a short time. `index` is the one that the
+        caller is about to wait for."""
+        ...
+
+    def unprotected(self, index: int) -> str:
+        """Why a restore of `latest` is not known to reach this index, or ""."""
+        ...
+
+    def is_in_conflict(self) -> bool:
+        """Whether the last check found a conflict that only an operator can resolve. For example, a second
+        restore has started a rival timeline, so that a restore of `latest` would lack this node's writes."""
+        ...
+
+    async def look_for_conflict(self) -> Problem | None:
+        """Start checking the repository for rival timelines. If a conflict is already known, wait briefly for
+        the result, and return the conflict if it still exists."""
+        ...
+
+    async def refresh_copy(self) -> None:
+        """Bring the status of the off-site copy up to date, if that takes no more than a short time."""
+        ...
+
+    def hurry(self, through: int) -> None:
+        """Upload the log through this index without waiting for `upload_interval`."""
+        ...
+
+    def request_backup(self) -> bool:
+        """Start a backup. False unless this node leads and has `protect`."""
+        ...
+
+    def needs_overtime(self) -> bool:
+        """Whether the shutdown should wait up to OVERTIME_S longer. That is so if the log is uploaded, but
+        the first look for rivals, backup, verification or expiry after an automatic restore is unfinished.
+        A short job without a volume restarts that work in every run, and might never complete it."""
+        ...
+
+    async def close(self) -> None:
+        """Stop all work."""
+        ...
