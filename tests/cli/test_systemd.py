@@ -38,15 +38,16 @@ def test_systemd_learns_whether_a_node_serves(tmp_path, notifications):
         wait_until(lambda: notifications.recv(4096).decode().startswith(f"STATUS={status}"), status)
 
     launcher = ("env", f"NOTIFY_SOCKET={notifications.getsockname()}", NEUMANN)
-    with Cluster(tmp_path, ids=("n1", "n2")) as cluster:
-        n1, n2 = cluster.members
+    with Cluster(tmp_path) as cluster:
+        n1, n2, n3 = cluster.members
         n1.start("--bootstrap", launcher=launcher)
         assert notifications.recv(4096) == b"READY=1"
         assert notifications.recv(4096).startswith(b"STATUS=not serving: ")
-        n2.start("--bootstrap")
+        cluster.start("--bootstrap")
         wait_for("serving")
-        cluster.wait_voters(2)
+        cluster.wait_voters(3)
         n2.kill()
+        n3.kill()
         wait_for("not serving: ")
         assert n1.stop() == 0
         wait_for("not serving: a stop")
