@@ -158,8 +158,8 @@ The runbook also uses cluster-status, cluster-info, stats, pause-writes,
 resume-writes, verify-checksums, wal-replay and init-cluster.
 """
 
-_SYNONYMS = {"undo": "revert", "rollback": "revert"}
-"""Words that users try, and that resemble no command."""
+_SYNONYMS = {"undo": "revert", "rollback": "revert", "backups": "backup-list"}
+"""Words that users try, and that resemble no command, or the wrong one."""
 
 
 def example_of(name: str) -> str:
@@ -239,9 +239,12 @@ class _Group(click.Group):
             return super().resolve_command(ctx, args)
         if args[0].startswith("-"):
             self.parse_args(ctx, list(args))  # This handles `-- --help`, which click 8.1 does not.
+        # A restore replaces a node's state, so a mistyped backup command must not lead to it.
+        known = [name for name in _BY_NAME if name != "backup-restore"]
+        # `backup` takes no argument. After other commands, as in `delete all KEY`, the word may be one.
+        if args[0] == "backup" and args[1:] and (meant := f"backup-{args[1]}") in known:
+            raise BadInput(f"no such command 'backup {args[1]}'", remedy=hint(meant, known))
         if args[0] not in _BY_NAME:
-            # A restore replaces a node's state, so a mistyped backup command must not lead to it.
-            known = [name for name in _BY_NAME if name != "backup-restore"]
             remedy = hint(args[0], known, see=f"{PROGRAM} --help-all", synonyms=_SYNONYMS)
             raise BadInput(f"no such command {args[0]!r}", remedy=remedy)
         return super().resolve_command(ctx, args)

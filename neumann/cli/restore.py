@@ -214,7 +214,7 @@ def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) ->
         call.note(f"not compared with the running cluster: {error.message}")
         return
     if compare_restored(restored, summary["cluster_id"], summary["cut"]["timeline"], status, stats):
-        call.note(f"the running cluster has the same {output.count(restored.rows)} rows")
+        call.note(f"the running cluster has the same {output.row_count(restored.rows)}")
 
 
 def _execute(env: Env, plan: RestorePlan, roster: Roster, call: Call) -> RestoreReport:
@@ -364,7 +364,7 @@ def _report_text(report: RestoreReport, destination: Destination) -> str:
         following = f"start this node: a cluster of its own. It archives nothing before {begin}"
     lines = [
         f"restored   {output.count(restored.reached_index)}  {time_text(restored.reached_time_ns)}",
-        f"holds      {output.count(restored.rows)} rows, content digest {restored.digest.hex()}",
+        f"holds      {output.row_count(restored.rows)}, content digest {restored.digest.hex()}",
         f"is now     {cluster}timeline {restored.timeline}, index {output.count(restored.base_index)}, "
         f"sole voter {destination.node_id}",
         f"took       {report.seconds:.1f} s for {output.count(report.entries)} entries",

@@ -86,7 +86,9 @@ class _Parser(argparse.ArgumentParser):
     """Makes usage errors BadInput: one line and exit code 2."""
 
     def error(self, message: str) -> NoReturn:
-        raise BadInput(message, remedy="neumann --help lists the flags")
+        raise BadInput(
+            message, remedy="neumann --help lists the flags; commands such as status belong to neumann-admin"
+        )
 
 
 def parser() -> argparse.ArgumentParser:

@@ -141,9 +141,8 @@ class Dispatch:
 def _no_route(request: Request, allowed: list[str]) -> Reply:
     """404, or 405 if the path has other methods."""
     problem = "Method Not Allowed" if allowed else "Not Found"
-    error = BadInput(
-        f"{request.method} {request.path}: {problem}", remedy="GET /openapi.json lists the routes"
-    )
+    remedy = f"use {' or '.join(allowed)}" if allowed else "GET /openapi.json lists the routes"
+    error = BadInput(f"{request.method} {request.path}: {problem}", remedy=remedy)
     response = error_response(error, 405 if allowed else 404)
     if allowed:
         response.headers["Allow"] = ", ".join(allowed)

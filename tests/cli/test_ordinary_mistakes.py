@@ -8,6 +8,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.cli.commands import group
+from neumann.cli.server import parser
 from neumann.client.typed.models import FoundRow, TypedRow
 from neumann.config import from_names, load
 from neumann.errors import BadInput, ConfigError, Unavailable
@@ -38,6 +39,8 @@ def test_the_wrong_port_names_the_other_one(tmp_path, monkeypatch, has_tls):
     ("line", "meant"),
     [
         ("undo", "revert"),
+        ("backups", "backup-list"),
+        ("backup list", "backup-list"),
         ("restor", "restore"),
         ("histroy", "history"),
         ("history --since 5", "--from"),
@@ -132,3 +135,28 @@ def test_a_row_names_its_value_and_stays_a_tuple(kind):
         row[5]
     assert (row[2], row[-1], row[:2], row) == ({"a": 1}, 9, ("t", "k"), fields)
     assert pickle.loads(pickle.dumps(row)) == row
+
+
+def test_a_name_in_place_of_a_time_leads_to_its_option(admin, tmp_path):
+    ended = admin("restore", "--repo", tmp_path, "--data-dir", tmp_path / "data", "--until", "first")
+    assert ended.code == BadInput.exit_code and "--until-name first" in ended.err and "latest" in ended.err
+
+
+def test_a_command_for_the_server_leads_to_the_other_program():
+    with pytest.raises(BadInput) as caught:
+        parser().parse_args(["status"])
+    assert "neumann-admin" in caught.value.remedy
+
+
+@pytest.mark.integration
+def test_a_first_snapshot_and_backup(tmp_path):
+    with Cluster(tmp_path, ids=("n1",)) as cluster:
+        cluster.start("--bootstrap")
+        node = cluster["n1"]
+        refused = node.request("GET", "/admin/snapshot")
+        assert refused.status == 405 and "POST" in refused.body["remedy"]
+
+        node.must_request("PUT", "/kv/t/k", 1)
+        (tmp_path / "repo").mkdir()
+        for command in ("backup", "verify"):
+            assert re.search(r"\b1 row\b", node.must_admin(command, "--repo", tmp_path / "repo"))

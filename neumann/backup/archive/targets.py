@@ -31,6 +31,8 @@ _AGO = re.compile(
 )
 _SHIFTED_CLOCK = re.compile(r"\d *(?:[ap]\.?m\b|[a-z/]+ ?[+-]\d)", re.IGNORECASE)
 """As in 10:30 PM or 10:30 UTC+2. A hint that repeated those digits with a Z would name another time."""
+_NAME = re.compile(r"[A-Za-z][\w.-]*")
+"""No time has this form, but most names of backups and restore points do."""
 _UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
 _LATEST = "latest"
 _LIKE = "write it like 2024-01-15T10:30:00Z"
@@ -96,6 +98,11 @@ def parse_target(
         if exclusive:
             raise BadInput("--exclusive needs a target that is a specific point; latest is not")
         return LATEST
+    if _NAME.fullmatch(until):
+        raise BadInput(
+            f"invalid time {until!r}",
+            remedy=f"{_LIKE}, or use latest; for a backup or a restore point, use --until-name {until}",
+        )
     time_ns = parse_time(until, now_ns)
     is_relative = _AGO.fullmatch(until.strip()) is not None
     text = f"{time_text(time_ns)} ({until})" if is_relative else until

@@ -67,7 +67,7 @@ def _text(done: BackupResult) -> str:
     name = f" ({done.name})" if done.name else ""
     moved = f"{output.size(done.moved_bytes)} of {output.size(done.bytes)} moved"
     return (
-        f"{done.id}{name}  {time_text(done.time_ns)}  {output.count(done.rows)} rows  {moved}, read back  "
+        f"{done.id}{name}  {time_text(done.time_ns)}  {output.row_count(done.rows)}  {moved}, read back  "
         f"{output.duration(done.seconds)}"
     )
 

@@ -9,7 +9,7 @@ from neumann.cli.call import Call
 from neumann.cli.changes.command_line import NODE_OPTIONS, command_text, given_options, this_command
 from neumann.cli.changes.text import describe, listed_row, row_name, rows_text
 from neumann.cli.changes.undo_file import UndoFile
-from neumann.cli.rows.node_rows import count
+from neumann.cli.output import row_count
 from neumann.client.undo.conflicts import Conflict
 from neumann.client.undo.decision import Action, Decision, FieldConflict
 from neumann.client.undo.report import OUTCOMES
@@ -71,7 +71,7 @@ class RevertRun:
         if report.planned:
             lines.append("A revert undoes every selected change, including good ones.")
             action = "add --skip-conflicts to this command" if is_blocked else "run"
-            lines.append(f"To revert {count(report.planned)}, {action}:\n  {command}")
+            lines.append(f"To revert {row_count(report.planned)}, {action}:\n  {command}")
         self._show({"confirmed": False, "command": command, "planned_by_field": fields}, lines)
 
     def write(self, undo_path: str) -> None:
@@ -92,7 +92,7 @@ class RevertRun:
             except NeumannError as error:
                 raise self._stopped(error, journal) from error
         reverted = self._report.reverted
-        lines = [*self._conflict_lines(), *self._warnings(), f"{count(reverted)} reverted"]
+        lines = [*self._conflict_lines(), *self._warnings(), f"{row_count(reverted)} reverted"]
         if reverted and self._is_stopped:
             lines.append("The store is stopped, so its next start uploads this revert to the repository.")
         if reverted:
@@ -118,7 +118,7 @@ class RevertRun:
 
     def _by_value_hint(self) -> str:
         rows = self._report.same_value_conflicts()
-        return f"--by-value accepts {count(rows)} written again with the same value" if rows else ""
+        return f"--by-value accepts {row_count(rows)} written again with the same value" if rows else ""
 
     def _command_for_file(self, path: str, **replaced: object) -> str:
         """--writer and --changed imply --merge, which a command without them must spell out."""
@@ -156,7 +156,9 @@ class RevertRun:
             counts = counts_text(fields, rarest_first=True)
             lines.append(f"Conflicts by field in {output.one_line(table)}: {counts}")
         if report.deleted_later:
-            lines.append(f"Of the conflicts, {count(report.deleted_later)} had been deleted or had expired.")
+            lines.append(
+                f"Of the conflicts, {row_count(report.deleted_later)} had been deleted or had expired."
+            )
         if hint := self._by_value_hint():
             lines.append(f"{hint}, as after an undone revert.")
         return [f"Conflicts, which keep their later writes ({total:,}):", *lines]

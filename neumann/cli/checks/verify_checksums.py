@@ -278,4 +278,4 @@ def _state_lines(state: State | None) -> list[str]:
     if state is None:
         return []
     rows, digest = state.content
-    return [f"content   {output.count(rows)} rows as of index {output.count(state.index)}, {digest.hex()}"]
+    return [f"content   {output.row_count(rows)} as of index {output.count(state.index)}, {digest.hex()}"]

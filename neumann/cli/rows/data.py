@@ -13,8 +13,9 @@ import click
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
+from neumann.cli.output import row_count
 from neumann.cli.row_keys import KeyArgument, key_cell, key_json_option, key_of, key_text
-from neumann.cli.rows.node_rows import NodeRows, count, path_of
+from neumann.cli.rows.node_rows import NodeRows, path_of
 from neumann.config import parse_duration
 from neumann.errors import BadInput, NotFound, TooLarge, Unavailable
 from neumann.format import values
@@ -175,7 +176,7 @@ def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
     rows = NodeRows(call, "delete-all")
     total = sum(map(len, rows.pages(table, prefix)))
     if total:
-        call.confirm(f"Delete {count(total)} of {what}?", yes)
+        call.confirm(f"Delete {row_count(total)} of {what}?", yes)
     deleted = 0
     with output.progress("deleting", quiet=call.quiet) as advance:
         for page in rows.pages(table, prefix) if total else ():
@@ -183,7 +184,7 @@ def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
             deleted += len(page)
             if advance is not None:
                 advance(deleted, total)
-    call.show({"deleted": deleted}, lambda: f"deleted {count(deleted)} of {what}")
+    call.show({"deleted": deleted}, lambda: f"deleted {row_count(deleted)} of {what}")
 
 
 @subcommand("tables")

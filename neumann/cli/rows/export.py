@@ -19,7 +19,8 @@ from neumann.cli.options import (
     archive_options,
     target_options,
 )
-from neumann.cli.rows.node_rows import NodeRows, count
+from neumann.cli.output import row_count
+from neumann.cli.rows.node_rows import NodeRows
 from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.offline.tools.export_rows import export_rows
 from neumann.offline.tools.export_sources import Source
@@ -89,7 +90,7 @@ def export(
     if path is not None:
         _note_other_format(call, path, as_csv)
         expiring = f"; {done.expiring:,} of them expire" if done.expiring else ""
-        call.show({"rows": done.rows, "file": path}, lambda: f"{count(done.rows)} in {path}{expiring}")
+        call.show({"rows": done.rows, "file": path}, lambda: f"{row_count(done.rows)} in {path}{expiring}")
 
 
 def _note_other_format(call: Call, path: str, as_csv: bool) -> None:

@@ -11,7 +11,8 @@ import click
 
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.rows.node_rows import NodeRows, count
+from neumann.cli.output import row_count
+from neumann.cli.rows.node_rows import NodeRows
 from neumann.errors import BadInput, NeumannError
 from neumann.format import limits
 from neumann.offline.tools.import_records import Notice, Reading
@@ -82,7 +83,7 @@ def import_(
             done = work.run(file, Reading(key=key[0] if key else "", **given), advance or no_progress)
         except (NeumannError, KeyboardInterrupt) as error:
             if work.counts.written or not isinstance(error, BadInput):
-                call.note(f"{path}: {count(work.counts.written)} written; run it again for the rest")
+                call.note(f"{path}: {row_count(work.counts.written)} written; run it again for the rest")
             if isinstance(error, BadInput):
                 raise BadInput(
                     f"{path}: {error.message}", remedy=error.remedy, detail=error.detail
@@ -92,16 +93,17 @@ def import_(
     call.show(body, lambda: _summary(done, dry_run))
     if done.refused:
         raise NeumannError(
-            f"{count(done.refused)} of {path} refused", remedy="fix these lines and import again"
+            f"{row_count(done.refused)} of {path} refused", remedy="fix these lines and import again"
         )
 
 
 def _summary(done: Counts, dry_run: bool) -> str:
-    duplicates = f" ({count(done.duplicates)} with a duplicate key)" if done.duplicates else ""
+    duplicates = f" ({row_count(done.duplicates)} with a duplicate key)" if done.duplicates else ""
     if dry_run:
-        return f"{count(done.written)} can be imported{duplicates}, {done.refused:,} not; nothing was written"
+        importable = f"{row_count(done.written)} can be imported{duplicates}"
+        return f"{importable}, {done.refused:,} not; nothing was written"
     return (
-        f"{count(done.written)} written"
+        f"{row_count(done.written)} written"
         + (f", {done.kept:,} already there" if done.kept else "")
         + duplicates
     )

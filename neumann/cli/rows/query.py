@@ -12,8 +12,8 @@ from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.offline import open_state
 from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
+from neumann.cli.output import row_count
 from neumann.cli.row_keys import key_cell
-from neumann.cli.rows.node_rows import count
 from neumann.errors import TooLarge
 from neumann.format import values
 from neumann.offline.past import query_without_logging
@@ -61,7 +61,7 @@ def query(
     call.show(body, lambda: _table(body))
     for warning in () if call.as_json else body.get("warnings", ()):
         output.remark(f"warning: {output.one_line(warning)}")
-    call.note(f"{count(len(body['rows']))} at index {body['index']}")
+    call.note(f"{row_count(len(body['rows']))} at index {body['index']}")
 
 
 def _deadline(timeout_s: float) -> Callable[[], None]:
