@@ -20,7 +20,6 @@ import logging
 import os
 import posixpath
 import re
-import secrets
 import shlex
 import subprocess
 import tempfile
@@ -135,7 +134,7 @@ class _Shell:
 
     def __init__(self, command: Sequence[str], host: str) -> None:
         self.sftp: Sftp | None = None
-        self._token = secrets.token_hex(16).encode()
+        self._token = os.urandom(16).hex().encode()
         self._stderr: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - `close` ends it
         try:
             self._process = _start(

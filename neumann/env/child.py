@@ -43,10 +43,14 @@ def python_command(code: str) -> list[str]:
     """The command that runs `code` with this process's interpreter and import path.
 
     An application may find neumann through its own sys.path, as with `pip install --target`. The working
-    directory is searched only if this package came from there."""
+    directory is searched only if this package came from there.
+
+    The standard library comes first. The application's directory may have a types.py or an email.py that
+    does it no harm, because it has already loaded the standard module, or never needs it."""
     path = [os.path.abspath(entry) for entry in sys.path if entry and isinstance(entry, str)]
     if _PACKAGE_ROOT not in path:
         path.insert(0, _PACKAGE_ROOT)
+    path.sort(key=lambda entry: not _is_standard_library(entry))
     return [_interpreter(), "-P", "-c", f"import sys; sys.path[:] = {path!a}; {code}"]
 
 
@@ -69,6 +73,13 @@ def start_helper(code: str) -> tuple[Popen[bytes], socket]:
         except OSError:
             ours.close()
             raise
+
+
+def _is_standard_library(entry: str) -> bool:
+    """Whether this entry of the import path has its modules, its extension modules or its zip archive."""
+    archive = f"python{sys.version_info.major}{sys.version_info.minor}.zip"
+    directory = os.path.dirname(os.path.abspath(getattr(os, "__file__", "/")))
+    return entry == directory or os.path.basename(entry) in ("lib-dynload", archive)
 
 
 def _interpreter() -> str:

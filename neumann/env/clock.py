@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
+import os
+import random
 import sys
 import time
 from collections.abc import Callable
@@ -40,13 +41,15 @@ class RealClock:
 
 
 class RealEntropy:
-    """The operating system's source. Forked workers would inherit a generator, and draw the same delays."""
+    """The operating system's source. Forked workers would inherit a generator, and draw the same delays.
+
+    It does not use the module `secrets`, because many projects have a secrets.py of their own."""
 
     def token(self, length: int) -> bytes:
-        return secrets.token_bytes(length)
+        return os.urandom(length)
 
     def randrange(self, stop: int) -> int:
-        return secrets.randbelow(stop)
+        return random.SystemRandom().randrange(stop)
 
 
 def sleep(seconds: float) -> None:

@@ -10,7 +10,6 @@ import hashlib
 import math
 import os
 import re
-import secrets
 import stat
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
@@ -86,7 +85,7 @@ def create_token(name: str, role: str, expires: str = "", tokens_file: str = "")
     """Generate a token, and append its line to `tokens_file`. `expires` is a date, a time or a duration."""
     if not NODE_ID.fullmatch(name):
         raise BadInput(f"invalid token name {name!r}", remedy='use letters, digits, ".", "_" and "-"')
-    token = secrets.token_hex(32)
+    token = os.urandom(32).hex()
     line = f"{name} {role} {digest(token)}"
     if expires:
         line += f" {_expiry(expires):%Y-%m-%dT%H:%M:%SZ}"

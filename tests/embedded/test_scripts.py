@@ -151,3 +151,12 @@ def test_a_read_error_in_a_past_state(tmp_path, monkeypatch):
         for read in (lambda: past.get("t", "k"), lambda: list(past.scan("t")), past.tables):
             with pytest.raises(StorageFailed):
                 read()
+
+
+def test_the_modules_of_a_project_do_not_replace_the_standard_library(tmp_path):
+    """Bug: child processes imported them, and so did `open` for secrets.py. The path is set as by Streamlit."""
+    (project := tmp_path / "shop").mkdir()
+    for name in ("types", "email", "secrets", "_asyncio"):
+        (project / f"{name}.py").write_text(f"raise SystemExit('the own {name}.py was imported')")
+    code = f"import asyncio, sys; sys.path.insert(0, {str(project)!r}){USE}use(); use(protect='backups')"
+    assert run(code, cwd=tmp_path).stdout.split() == ["1", "1"]

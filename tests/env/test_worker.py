@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 import subprocess
+import sys
 
 import pytest
 
@@ -53,6 +54,14 @@ async def test_closing_survives_a_job_that_starts_meanwhile(tmp_path) -> None:
     finally:
         with pytest.raises(NeumannError):
             await late
+
+
+def test_a_child_searches_the_other_directories_in_the_order_of_its_parent(tmp_path, monkeypatch) -> None:
+    for directory in ("b", "a"):
+        (tmp_path / directory).mkdir()
+        (tmp_path / directory / "msgpack.py").write_text(f"print({directory!r})")
+    monkeypatch.setattr(sys, "path", [str(tmp_path / "b"), str(tmp_path / "a"), *sys.path])
+    assert subprocess.check_output(python_command("import msgpack")) == b"b\n"
 
 
 def test_a_job_of_another_release_is_refused_with_a_remedy() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 import shutil
 import stat
 import tempfile
@@ -48,7 +47,7 @@ def private_output(path: str) -> Iterator[TextIO]:
             yield file
         return
     path = os.path.realpath(path)
-    temporary = f"{path}.{secrets.token_hex(4)}.tmp"  # in /tmp, another user could plant a predictable name
+    temporary = f"{path}.{os.urandom(4).hex()}.tmp"  # in /tmp, another user could plant a predictable name
     try:
         number = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _OWNER_ONLY if old else _PRIVATE)
     except OSError as error:
