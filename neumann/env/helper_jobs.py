@@ -1,6 +1,8 @@
 """The real helper processes: they do heavy work on files, so that the event loop stays free.
 
 Each kind of job has its own process, which runs one job at a time, so a long merge does not delay a flush.
+Only a backup, its check and the expiry share one, because their imports often cost far more than their work.
+
 env/worker.py is the other end. A process starts with its first job, and again if it died. The job in which it
 died fails, and may run again, because jobs write only to temporary names.
 """
@@ -36,6 +38,10 @@ _AWAITED_JOBS = frozenset(
     {"flush", "flush_frames", "restore_latest", "list_backups", "summarize_changes", "search_members"}
 )
 """These keep the normal priority, because writes, a start, a command or the console wait for them."""
+_BACKUP_STEPS = ("take_backup", "verify_backup", "expire_backups")
+"""These run in this order, and never at the same time."""
+_NEXT_STEP_S = 5.0
+"""How long their process waits for the next one."""
 _AGAIN_S = 1.0
 _EXIT_S = 5.0
 """How long a helper that has closed its channel may take to exit."""
@@ -43,21 +49,28 @@ log = logging.getLogger(__name__)
 
 
 class RealJobs:
-    """Runs each kind of job in a helper process of its own."""
+    """Runs jobs in helper processes."""
 
     def __init__(self) -> None:
         self._helpers: dict[str, _Helper] = {}
 
     async def run(self, job: str, params: Mapping[str, object], *, is_idle: bool = False) -> dict[str, Any]:
+        kind = _BACKUP_STEPS[0] if job in _BACKUP_STEPS else job
         helper = self._helpers.setdefault(
-            job, _Helper(PROGRAM if job in _AWAITED_JOBS else BACKGROUND_PROGRAM)
+            kind, _Helper(PROGRAM if job in _AWAITED_JOBS else BACKGROUND_PROGRAM)
         )
         request = encode_job(job, params)
         async with helper.turn:
-            response = await helper.call(request, job)
-            if is_idle:
-                await helper.stop()
-        return decode_result(response)
+            expects_next_step = False
+            try:
+                result = decode_result(await helper.call(request, job))
+                expects_next_step = job in _BACKUP_STEPS[:-1]
+            finally:
+                if expects_next_step:
+                    await helper.stop_after(_NEXT_STEP_S)
+                elif is_idle:
+                    await helper.stop()
+        return result
 
     async def close(self) -> None:
         for helper in list(self._helpers.values()):  # A peer's request can start a job during the wait.
@@ -96,8 +109,10 @@ class _Helper:
         self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None  # only while the process waits for a job
         self._is_stopped = False
+        self._delayed_stop: asyncio.Task[None] | None = None
 
     async def call(self, request: bytes, job: str) -> bytes:
+        self._cancel_delayed_stop()
         if self._channel is not None and self._process is not None and self._process.poll() is not None:
             await self._report_death(job)
         if self._channel is None:
@@ -133,7 +148,28 @@ class _Helper:
         log.warning("%s", error)
         return error
 
+    async def stop_after(self, delay_s: float) -> None:
+        """Stop in the background, unless a job comes first."""
+
+        async def wait_and_stop() -> None:
+            await asyncio.sleep(delay_s)
+            await self._kill()
+
+        if self._is_stopped:  # The node stopped while the result was in flight, and no task may outlive it.
+            await self.stop()
+        else:
+            self._delayed_stop = asyncio.create_task(wait_and_stop())
+
+    def _cancel_delayed_stop(self) -> None:
+        if self._delayed_stop is not None:
+            self._delayed_stop.cancel()
+            self._delayed_stop = None
+
     async def stop(self) -> None:
+        self._cancel_delayed_stop()
+        await self._kill()
+
+    async def _kill(self) -> None:
         self._is_stopped = True
         if self._channel is not None:
             self._channel.close()

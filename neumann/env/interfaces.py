@@ -260,8 +260,9 @@ class Jobs(Protocol):
 
     async def run(self, job: str, params: Mapping[str, object], *, is_idle: bool = False) -> dict[str, Any]:
         """Run the job with this name in env/worker.py. MessagePack must be able to hold both mappings. With
-        `is_idle` its process ends with it, which frees the memory. If the process dies, or runs
-        out of memory or descriptors, this raises StorageFailed with a true `detail["transient"]`."""
+        `is_idle` its process ends with it, or with the last step of a backup, which frees the memory. If the
+        process dies, or runs out of memory or descriptors, this raises StorageFailed with a true
+        `detail["transient"]`."""
         ...
 
     async def close(self) -> None:

@@ -44,8 +44,8 @@ LARGE_FILES = 100
 
 
 async def submit(env: Env, config: Config, location: str, job: str, **params: object) -> dict[str, Any]:
-    """Run a job on the repository at `location`. Cancelling this kills the helper. Each kind of job has a
-    helper of its own, so a listing does not wait for a backup."""
+    """Run a job on the repository at `location`. Cancelling this kills the helper. A listing has a helper
+    of its own, so it does not wait for a backup."""
     request = {"config": encode_config(config), "location": location, **params}
     return await env.jobs.run(job, request, is_idle=True)
 
@@ -57,7 +57,8 @@ def open_backend(env: Env, config: BackupConfig, location: str) -> Backend:
 
 @contextlib.contextmanager
 def _opened(env: Env, params: Mapping[str, Any]) -> Iterator[tuple[RepositoryFiles, Config]]:
-    """The helper's side of `submit`."""
+    """The helper's side of `submit`. Jobs that share a process share no connection or cache: a check must
+    read what the repository has, with the current credentials."""
     config = decode_config(params["config"])
     try:
         yield open_repository(env, params["location"], config.backup.encryption_key_file), config
