@@ -13,7 +13,7 @@ import os
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.env.files import is_full, no_file
-from neumann.error_flags import HELD_LOCK
+from neumann.error_flags import HELD_LOCK, THIS_PROCESS
 from neumann.errors import InUse
 
 _UNSUPPORTED = frozenset({errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP})
@@ -26,12 +26,14 @@ _held: set[DirectoryLock] = set()
 class DirectoryLock:
     def __init__(self, path: str) -> None:
         self._path = path
+        self.directory: os.stat_result | None = None  # set once it is locked
         self._fds = [os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY)]
         _held.add(self)
         try:
             if not try_lock_directory(self._fds[0]):
                 raise self._in_use()
             self._lock_file()
+            self.directory = os.fstat(self._fds[0])
         except BaseException:
             self()
             raise
@@ -65,6 +67,9 @@ class DirectoryLock:
             raise
 
     def _in_use(self) -> InUse:
+        is_renewal = self.directory is not None
+        if not is_renewal and (refusal := refusal_of_own_lock(self._path)):
+            return refusal
         holder = ""
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
         with contextlib.suppress(OSError), open(os.open(self._path, flags), "rb") as file:  # for the message
@@ -72,9 +77,27 @@ class DirectoryLock:
         holder = holder or str(lock_holder(self._path) or "(unknown)")
         return InUse(
             f"{os.path.dirname(self._path)} is in use by process {holder}",
-            remedy="stop that server first",
+            remedy="stop that server first, or close the store in every program that has it open",
             detail={HELD_LOCK: self._path},
         )
+
+
+def refusal_of_own_lock(path: str) -> InUse | None:
+    """The error for a second use of a directory, if it is this process that holds the lock at `path`.
+
+    The id in the file cannot tell, because a process in another container may have the same one."""
+    data_dir = os.path.dirname(path)
+    try:
+        directory = os.stat(data_dir)
+    except OSError:  # The caller reports the conflict without this detail.
+        return None
+    if not any(lock.directory and os.path.samestat(lock.directory, directory) for lock in _held.copy()):
+        return None
+    return InUse(
+        f"{data_dir} is in use by this program",
+        remedy="close its store first",
+        detail={HELD_LOCK: path, THIS_PROCESS: True},
+    )
 
 
 def _write_holder(fd: int) -> None:

@@ -144,6 +144,20 @@ def test_a_store_that_is_still_in_use_is_not_closed_for_another(tmp_path):
         db.put("t", "k", 1)
 
 
+def test_a_refusal_does_not_take_this_program_for_another_process(tmp_path):
+    data, backups = tmp_path / "data", tmp_path / "backups"
+    backups.mkdir()
+    with neumann.sync.open(data) as db:
+        db.put("t", "k", 1)
+        db.backup(backups)
+        with pytest.raises(InUse) as opening:
+            neumann.sync.open(data, protect=backups)
+        with pytest.raises(InUse) as restoring:
+            neumann.Repository(backups).restore(data, until="latest")
+        assert opening.value.detail["this_process"] and restoring.value.detail["this_process"]
+        assert db.get("t", "k").value == 1
+
+
 def test_the_node_process_of_a_deleted_directory_leaves_its_successor_alone(tmp_path):
     data = tmp_path / "data"
     run('import neumann.sync, os; neumann.sync.open("data", shared=True); os._exit(0)', cwd=tmp_path)
