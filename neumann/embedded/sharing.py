@@ -44,6 +44,8 @@ class OpenStore:
         self.handles: WeakSet[object] = WeakSet()
         self.unclosed = 0
         self.error: NeumannError | None = None
+        self.is_outranked = False
+        self.has_warned = False
 
     @property
     def is_unused(self) -> bool:
@@ -65,6 +67,22 @@ class OpenStore:
                     raise self.error
                 if self.is_unused:
                     self.close()
+                self._warn_of_dropped_handles()
+
+    def _warn_of_dropped_handles(self) -> None:
+        """Only this warning depends on the garbage collector. The dropped handles may have other settings."""
+        remaining = [one for one in _open_in(self.path) if isinstance(one.store, Client)]
+        if any(one.handles or one.has_warned for one in remaining):
+            return
+        running = [one for one in remaining if one.is_healthy]
+        if running and any(one.store.transport.config.backup.protect for one in (self, *running)):
+            running[0].has_warned = True
+            log.warning(
+                "%s stays open until this program exits, because an earlier handle was never closed, as when "
+                "a notebook's cell runs twice, so close has not waited for the last upload; "
+                "close every handle, or call wait_protected before close",
+                self.path,
+            )
 
     def close(self) -> None:
         if self.process == os.getpid():
@@ -91,12 +109,14 @@ def join(store: Any, new_runner: Callable[[Any, str], Any], new_handle: Callable
         for other in _open_in(path):
             is_shared = isinstance(other.store, Client)
             is_healthy = other.is_healthy
-            if is_healthy and other.settings == settings:
+            if is_healthy and other.settings == settings and not other.is_outranked:
                 joined = other
             elif not (is_healthy or is_shared):
                 other.evict()  # it holds the lock
-            elif not is_healthy or (is_shared and _outranks(store, other.store)):
+            elif not is_healthy:
                 del _stores[other]
+            elif is_shared and _outranks(store, other.store):
+                other.is_outranked = True
         if joined is None:
             copy = _copy(store)
             joined = OpenStore(copy, new_runner(copy, path))

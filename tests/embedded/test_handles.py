@@ -140,6 +140,24 @@ db.put("t", "parent", 2)
     assert run(code, cwd=tmp_path).stdout.strip() == ("1" if shared else "parent")
 
 
+@pytest.mark.parametrize("changed", ["", "batch_rows_max=50"])
+def test_close_warns_once_if_only_a_dropped_handle_keeps_a_protected_store_open(tmp_path, changed):
+    code = f"""
+import logging, neumann.sync
+from neumann.env import local
+warnings = []
+logging.getLogger("neumann.embedded.sharing").addFilter(warnings.append)
+first = neumann.sync.open("data", protect="backups", backup_every=0)
+first.update("t", "k", lambda old: 1)
+for _ in range(3):
+    neumann.sync.open("data", protect="backups", backup_every=0, {changed}).close()
+    print(len(warnings))
+    first = None
+assert local.will_restart("data")
+"""
+    assert run(code, cwd=tmp_path).stdout.split() == ["0", "1", "1"]
+
+
 async def test_the_async_open_names_this_program(tmp_path):
     async with neumann.open(tmp_path):
         with pytest.raises(InUse) as refused:
