@@ -11,6 +11,7 @@ import importlib
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 from neumann.backends import bad_sectors
 from neumann.backends.base import Backend, Entry
@@ -21,6 +22,9 @@ from neumann.env.disk import RealDisk, inherit_owner
 from neumann.env.interfaces import Disk, Files, FileStat, ReadableFile
 from neumann.errors import AccessDenied, BadInput, WrongKey
 from neumann.format.names import ENCRYPTED, WAL
+
+if TYPE_CHECKING:  # PyInstaller bundles only the modules that an import statement names.
+    from neumann.backends import s3, ssh  # noqa: F401
 
 _COLD = Entry(0, is_cold=True)
 

@@ -22,6 +22,7 @@ import posixpath
 import re
 import shlex
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -488,9 +489,16 @@ def _run(shell: _Shell, script: str, path: str) -> bytes:
 
 def _start(arguments: list[str], **streams: int | IO[bytes]) -> subprocess.Popen[bytes]:
     try:
-        return subprocess.Popen(arguments, stdin=subprocess.PIPE, **streams)  # type: ignore[call-overload,no-any-return]
+        return subprocess.Popen(arguments, stdin=subprocess.PIPE, env=_environment(), **streams)  # type: ignore[call-overload,no-any-return]
     except FileNotFoundError as error:
         raise NeumannError(f"{arguments[0]} is not installed", remedy="install openssh-client") from error
+
+
+def _environment() -> dict[str, str] | None:
+    """Undo PyInstaller's change to the library path. The system's ssh may not run with a bundle's OpenSSL."""
+    if not hasattr(sys, "_MEIPASS"):
+        return None
+    return {**os.environ, "LD_LIBRARY_PATH": os.environ.get("LD_LIBRARY_PATH_ORIG", "")}
 
 
 def _parse(line: str, path: str) -> tuple[str, FileStat]:
