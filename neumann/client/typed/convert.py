@@ -10,9 +10,10 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date
 from functools import lru_cache
-from typing import Any, Literal, get_args, get_origin
+from typing import Any, Literal, NoReturn, get_args, get_origin
 
 from neumann.client.typed import dates, schema
+from neumann.format.command import numpy_remedy
 
 _BINARY = (bytes, bytearray)  # MessagePack holds them, so they need no base64
 
@@ -23,7 +24,7 @@ def dump(value: Any, in_pydantic: bool = False) -> Any:
         return _dump_pydantic(value)
     if schema.traits(value.__class__).has_pydantic_dataclass:
         value = _dump_dataclasses(value)
-    return _to_builtins(value, _dump_custom)
+    return _to_builtins(value, _dump_float_or_custom)
 
 
 def dump_part(value: Any) -> Any:
@@ -40,9 +41,23 @@ def _to_builtins(value: Any, hook: Callable[[Any], Any]) -> Any:
 def _dump_other(value: Any) -> Any:
     if isinstance(value, date):
         return dates.to_standard(value)
+    if hasattr(value, "get_secret_value"):
+        return value.get_secret_value()
     from pydantic_core import to_jsonable_python
 
-    return value.get_secret_value() if hasattr(value, "get_secret_value") else to_jsonable_python(value)
+    return to_jsonable_python(value, fallback=_refuse)
+
+
+def _refuse(value: Any) -> NoReturn:
+    problem, remedy = f"the type {type(value).__name__} can't be stored", numpy_remedy(value)
+    raise TypeError(f"{problem}; {remedy}" if remedy else problem)
+
+
+def _dump_float_or_custom(value: Any) -> Any:
+    """Also accept a subclass of float, such as NumPy's float64.
+
+    Pydantic's dataclasses must not get here: the subclass's serializer decides their stored form."""
+    return float(value) if isinstance(value, float) else _dump_custom(value)
 
 
 def _dump_custom(value: Any) -> Any:
@@ -52,7 +67,7 @@ def _dump_custom(value: Any) -> Any:
 
 def _dump_pydantic(value: Any) -> Any:
     if not schema.is_pydantic(type(value)):
-        raise TypeError(f"a {type(value).__name__} can't be stored")
+        _refuse(value)
     options = {"by_alias": False, "round_trip": True, "warnings": False}  # a warning would quote the value
     if schema.is_pydantic_dataclass(type(value)):
         plain = dump_part(value.__pydantic_serializer__.to_python(value, **options))

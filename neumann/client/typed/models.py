@@ -22,6 +22,9 @@ _KEEP_TYPE = (
     "convert the value or declare its type; in a union, give each model a Literal field that tells them apart"
 )
 _KEEP_VALUE = "assign a value that the model's validators and serializers leave unchanged"
+_DEFINE_ONCE = (
+    "define the class in an imported module, because a notebook or Streamlit defines it again at each run"
+)
 _DROPPED = (
     "a write to %s drops the stored field %.80r, which %s lacks; "
     "pass keep_unknown=True to db.table to keep such fields, or keep_unknown=False to drop them"
@@ -69,7 +72,7 @@ class Codec(Generic[M]):
     def encode(self, key: str, value: M, kept: dict[Any, Any] | None = None) -> Any:
         """The plain map with the `kept` fields. ModelMismatch unless `decode` returns the same value."""
         if not isinstance(value, self.model):
-            raise self._mismatch("the value for", key, f"it is a {type(value).__name__}")
+            raise self._wrong_class(key, type(value))
         try:
             plain = convert.dump(value)
             if kept:
@@ -102,12 +105,23 @@ class Codec(Generic[M]):
             return value
         raise self._mismatch("the row", key, cause)
 
+    def _wrong_class(self, key: str, cls: type) -> ModelMismatch:
+        cause, remedy = f"it is a {cls.__name__}", ""
+        if _full_name(cls) == _full_name(self.model):
+            cause, remedy = "it belongs to another definition of that class", _DEFINE_ONCE
+        elif cls.__name__ == self.model.__name__:
+            cause = f"it is a {_full_name(cls)}, not a {_full_name(self.model)}"
+        return self._mismatch("the value for", key, cause, remedy)
+
     def _refusal(self, key: str, difference: compare.Difference) -> ModelMismatch:
         path, put, read = difference
         subject = f"its field {path}" if path else "it"
         if put is read:
             cause = f"{subject} would be read back with another value"
             return self._mismatch("the value for", key, cause, _KEEP_VALUE)
+        if _full_name(put) == _full_name(read):
+            cause = f"{subject} belongs to another definition of {put.__name__}"
+            return self._mismatch("the value for", key, cause, _DEFINE_ONCE)
         cause = f"{subject} has the type {put.__name__}, but would be read back as {read.__name__}"
         remedy = _KEEP_TYPE if path else f"use db.{self._kind}({self.table!r}, {put.__name__})"
         return self._mismatch("the value for", key, cause, remedy)
@@ -116,6 +130,10 @@ class Codec(Generic[M]):
         """Raise it outside of `except`. The original error may quote a value, and must not be its context."""
         message = f"{what} {self.table}/{key} does not fit {self.model.__name__}: {cause}"
         return ModelMismatch(message, remedy=remedy, detail={"table": self.table, "key": key})
+
+
+def _full_name(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__qualname__}"
 
 
 class TableCodec(Codec[M]):

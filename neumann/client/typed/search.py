@@ -16,6 +16,7 @@ from uuid import UUID
 
 from neumann.client.typed import convert, dates, schema
 from neumann.errors import BadInput
+from neumann.format.command import numpy_remedy
 from neumann.format.find import Field
 from neumann.format.mistakes import remedy_for
 from neumann.format.one_of import OneOf
@@ -105,6 +106,8 @@ def operand(model: Any, name: str, value: Any) -> Any:
     """The stored form of a condition or a bound. One of a wrong type is refused: it would match nothing."""
     field_of(model, name)
     field = schema.fields(model)[name]
+    if isinstance(value, float) and float in _exact_types(field):
+        return float(value)  # It may be of a subclass, such as NumPy's float64.
     cls = dates.standard_class(type(value)) or type(value)
     if value is None or cls in _exact_types(field):
         return convert.dump_part(value)
@@ -113,7 +116,7 @@ def operand(model: Any, name: str, value: Any) -> Any:
         return convert.dump_part(parsed)
     raise BadInput(
         f"the field {name} of {model.__name__} can't be compared with this {type(value).__name__}",
-        remedy="pass a value of the field's type",
+        remedy=numpy_remedy(value) or "pass a value of the field's type",
     )
 
 

@@ -1,0 +1,97 @@
+"""Values that are not exactly of the declared class. tests/embedded/test_projects.py uses the real NumPy."""
+
+from dataclasses import make_dataclass
+from typing import Any
+
+import pydantic
+import pytest
+from pydantic_core import core_schema
+
+from neumann.client.typed.models import Codec
+from neumann.client.typed.search import operand
+from neumann.errors import BadInput, ModelMismatch
+from neumann.format.command import pack_value
+
+
+class Float64(float):
+    pass
+
+
+class Int64:
+    __module__ = "numpy"
+
+    def item(self):
+        return 1
+
+
+class Share(float):
+    @classmethod
+    def __get_pydantic_core_schema__(cls, *_):
+        return core_schema.no_info_plain_validator_function(
+            lambda value: cls(float(value[:-1]) / 100 if isinstance(value, str) else value),
+            serialization=core_schema.plain_serializer_function_ser_schema(lambda value: f"{value:.0%}"),
+        )
+
+
+class Untyped(pydantic.BaseModel):
+    value: Any
+
+
+def model_of(annotation):
+    return make_dataclass("Score", [("value", annotation)])
+
+
+def encode(instance):
+    return Codec("scores", type(instance)).encode("1", instance)
+
+
+@pytest.mark.parametrize("annotation", [float, float | None, Any])
+def test_a_subclass_of_float_is_stored_as_a_float(annotation):
+    assert encode(model_of(annotation)(Float64(2.25))) == {"value": 2.25}
+    assert encode(model_of(list[annotation])([Float64(2.25)])) == {"value": [2.25]}
+
+
+def test_for_an_integer_field_it_is_a_bound_but_not_a_value():
+    assert operand(model_of(int), "value", Float64(2.5)) == 2.5
+    with pytest.raises(ModelMismatch):
+        encode(model_of(int)(Float64(2.5)))
+
+
+def test_its_own_serializer_decides_in_a_pydantic_dataclass():
+    @pydantic.dataclasses.dataclass
+    class Offer:
+        discount: Share
+
+    assert encode(Offer(Share(0.5))) == {"discount": "50%"}
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda value: pack_value({"count": value}),
+        lambda value: encode(model_of(int)(value)),
+        lambda value: encode(Untyped(value=value)),
+        lambda value: operand(model_of(int), "value", value),
+    ],
+)
+def test_only_the_refusal_of_a_numpy_scalar_names_its_conversion(use):
+    for value in (Int64(), object()):
+        with pytest.raises(BadInput) as refused:
+            use(value)
+        assert (".item()" in str(refused.value)) == isinstance(value, Int64)
+
+
+def test_a_class_that_was_defined_again_has_one_remedy_at_any_depth():
+    first, second = model_of(int), model_of(int)
+    with pytest.raises(ModelMismatch) as as_row:
+        Codec("scores", first).encode("1", second(1))
+    with pytest.raises(ModelMismatch) as as_field:
+        encode(make_dataclass("Game", [("score", first)])(second(1)))
+    assert as_row.value.remedy == as_field.value.remedy != ""
+
+
+def test_a_class_of_the_same_name_is_shown_with_its_module():
+    other = model_of(int)
+    other.__module__ = "billing"
+    with pytest.raises(ModelMismatch, match=r"billing\.Score"):
+        Codec("scores", model_of(int)).encode("1", other(1))
