@@ -19,6 +19,7 @@ WITH_AGAINST = (
     "aged_repository",
     "aged_store",
     "busy_store",
+    "helpers",
     "index_memory",
     "sql_filter",
     "write_amplification",
@@ -54,7 +55,7 @@ GROUPS = {
     ),
     "backup and recovery": ("backup", "store_size", "aged_repository", "undo", "busy_store", "litestream"),
     "repositories": ("s3_requests", "slow_link", "delete_markers", "rpo"),
-    "costs that must not grow": ("put_calls", "deleted_rows", "watchers"),
+    "costs that must not grow": ("put_calls", "deleted_rows", "watchers", "helpers"),
 }
 
 

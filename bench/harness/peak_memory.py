@@ -193,10 +193,10 @@ class _Peaks:
         progress(f"memory: {self._label}, {name}: {self.by_phase[name]:.0f} MiB ({parts}, the node first)")
 
     def _sample(self) -> list[float]:
-        return [_anonymous_mib(pid) for pid in process_tree(os.getpid()) if pid not in self._others]
+        return [anonymous_mib(pid) for pid in process_tree(os.getpid()) if pid not in self._others]
 
 
-def _anonymous_mib(pid: int) -> float:
+def anonymous_mib(pid: int) -> float:
     """0 for a process that has ended, and for one before its `exec`, which shows its parent's memory."""
     with suppress(FileNotFoundError, ProcessLookupError):
         flags = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[6])
