@@ -38,7 +38,8 @@ def install(section, directory):
 
 
 def test_every_section_has_a_test():
-    assert set(BLOCKS) == {*SERVERS, JOB, MOVE, DOWNTIME, "Testing with pytest"}
+    in_test_projects = "Notebooks and Streamlit"
+    assert set(BLOCKS) == {*SERVERS, JOB, MOVE, DOWNTIME, "Testing with pytest", in_test_projects}
 
 
 @pytest.mark.parametrize("section", SERVERS)

@@ -154,7 +154,7 @@ def test_a_read_error_in_a_past_state(tmp_path, monkeypatch):
 
 
 def test_the_modules_of_a_project_do_not_replace_the_standard_library(tmp_path):
-    """Bug: child processes imported them, and so did `open` for secrets.py. The path is set as by Streamlit."""
+    """Bug: child processes imported them, and so did `open` for secrets.py. Streamlit sets this path."""
     (project := tmp_path / "shop").mkdir()
     for name in ("types", "email", "secrets", "_asyncio"):
         (project / f"{name}.py").write_text(f"raise SystemExit('the own {name}.py was imported')")
