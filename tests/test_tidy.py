@@ -53,7 +53,7 @@ LAYERS = {
     "neumann.backup": (("retention",), ("restore",), ("files",), ("archive",)),
     "neumann.storage": (("query", "snapshot"), ("store", "wal"), ("machine",)),
 }
-PURE = ("storage.machine", "raft", "format")
+PURE = ("storage.machine", "raft", "format", "embedded.node_state")
 # These alone touch the operating system. The simulation replaces the first two, and does not run the others.
 IO_LAYER = ("env", "backends", "cli", "server", "embedded", "offline.tools", "release_check")
 
