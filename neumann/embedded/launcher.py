@@ -1,0 +1,144 @@
+"""Starts the node process of a shared store, and the process that checks its settings first.
+
+attachment.py decides when. The application may fork at any time, and a forked child must not keep copies of
+the locks and connections, because they would outlive their owner.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import io
+import os
+import signal
+import socket
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+from neumann.env import local
+from neumann.env.child import python_command, start_helper
+from neumann.env.deaths import KILLED, KILLED_REMEDY
+from neumann.env.lock import try_lock, try_lock_directory
+from neumann.errors import NeumannError, RefusedByState, Unavailable
+from neumann.format import rpc
+
+_STDERR_BYTES_MAX = 1 << 20
+_DETACH_FROM_PARENT = "import os; os.fork() and os._exit(0); "
+"""The node process must not be the application's child: servers such as gunicorn reap every child, and take
+its exit status for a worker's."""
+_COLLECT_RARELY = "import gc; gc.set_threshold(100_000); "
+"""Imports make many objects, and no garbage."""
+
+_T = TypeVar("_T", socket.socket, io.FileIO)
+_no_fork = threading.RLock()
+_private: set[socket.socket | io.FileIO] = set()
+
+
+class Launcher:
+    """`attachment.Claim` explains `module` and `request`."""
+
+    def __init__(self, data_dir: str, module: str, request: tuple[object, ...]) -> None:
+        self._data_dir = data_dir
+        self._module = module
+        self._request = request
+
+    @property
+    def stderr_path(self) -> str:
+        return f"{local.run_directory(self._data_dir)}/{local.STDERR}"
+
+    def check(self, ports: list[int] | None, receive: Callable[[socket.socket], Iterator[Any]]) -> None:
+        """Raise the error with which a node process would refuse the request. `receive` reads messages."""
+        with _no_fork:
+            process, channel = start_helper(f"from {self._module} import check; check()")
+        with process, channel:
+            channel.sendall(rpc.pack((ports, *self._request)))
+            channel.shutdown(socket.SHUT_WR)
+            reply = next(receive(channel), None)
+        if reply is None and process.returncode == -signal.SIGKILL:
+            raise NeumannError(f"the process that checks the settings {KILLED}", remedy=KILLED_REMEDY)
+        if reply is None:
+            raise NeumannError("a node process can't run in this environment", remedy="see standard error")
+        if reply:
+            raise rpc.error_from_wire(reply[0])
+
+    def spawn(self, is_in_use: bool) -> bool:
+        """Start a node process, which inherits the locks and the listening socket. False while one exists.
+
+        The directory is locked too, because the lock files may have been deleted."""
+        with _no_fork, self.open_file(local.NODE_LOCK) as lock, contextlib.ExitStack() as stack:
+            directory = os.open(local.run_directory(self._data_dir), os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, directory)
+            if not (try_lock(lock.fileno()) and try_lock_directory(directory)):
+                return False
+            with self.open_file(local.ATTACHED_LOCK) as presence:
+                is_unused = not is_in_use and try_lock(presence.fileno())
+            with (
+                local.listen(self._data_dir, local.CONTROL) as control,
+                self.open_file(local.STDERR) as stderr,
+            ):
+                if stderr.tell() > _STDERR_BYTES_MAX:
+                    stderr.truncate(0)
+                code = f"from {self._module} import main; main({control.fileno()}, {lock.fileno()})"
+                with subprocess.Popen(
+                    python_command(_DETACH_FROM_PARENT + _COLLECT_RARELY + code),
+                    stdin=subprocess.PIPE,
+                    stdout=stderr,
+                    stderr=stderr,
+                    pass_fds=(control.fileno(), lock.fileno(), directory),
+                    start_new_session=True,  # signals to the application's process group must not reach it
+                ) as process:
+                    process.communicate(rpc.pack((*self._request, is_unused)))
+        return True
+
+    def open_file(self, name: str) -> io.FileIO:
+        """Open or create a file in the run directory."""
+        path = f"{local.run_directory(self._data_dir)}/{name}"
+        return io.FileIO(path, "a", opener=lambda path, flags: os.open(path, flags | os.O_NOFOLLOW, 0o600))
+
+    def crash(self) -> NeumannError:
+        """The error for a node process that died during its start."""
+        path = self.stderr_path
+        with open(path, errors="replace") as file:
+            last_line = file.read().strip().rpartition("\n")[2]
+        if not last_line:
+            return NeumannError(f"during its start, the node process {KILLED}", remedy=KILLED_REMEDY)
+        return NeumannError(f"the node process died during its start: {last_line}", remedy=f"see {path}")
+
+    def refusal(self, error: OSError) -> NeumannError:
+        """The error for a start that the operating system has refused."""
+        text = f"can't run a node process in {self._data_dir}: {error}"
+        if error.errno in (errno.EMFILE, errno.EAGAIN):
+            return Unavailable(text, remedy="raise the limits on open files and processes (ulimit -n, -u)")
+        return RefusedByState(
+            text,
+            remedy="name a writable directory on a local file system, owned by the user of the application",
+        )
+
+
+def open_private(create: Callable[[], _T]) -> _T:
+    """Open a file or a socket that a forked child does not keep."""
+    with _no_fork:
+        _private.add(created := create())
+    return created
+
+
+def close_private(opened: socket.socket | io.FileIO) -> None:
+    with _no_fork:
+        _private.discard(opened)
+        opened.close()
+
+
+def _forget_parent() -> None:
+    global _no_fork
+    _no_fork = threading.RLock()
+    while _private:
+        _private.pop().close()
+
+
+os.register_at_fork(
+    before=lambda: _no_fork.acquire(),  # noqa: PLW0108 - a child has another lock
+    after_in_parent=lambda: _no_fork.release(),  # noqa: PLW0108
+    after_in_child=_forget_parent,
+)
