@@ -12,6 +12,8 @@ need the state of a voter. So `refusal` lets it go only for one of these reasons
   voter. Then the whole cluster is stopped, as before a restore, and the operator who ran the command has
   stopped it.
 
+A stray peer (`strays`) counts as down for all of these.
+
 **What must hold (R1).** Once the state is set aside, every configuration that is in force or may
 come into force has a majority of voters without this node, with every acknowledged frame. No vote is lost:
 the old storage never votes again, and the node returns as another storage.
@@ -61,7 +63,15 @@ from neumann.errors import (
 from neumann.format import node_files
 from neumann.format.ids import Incarnation
 from neumann.format.names import Paths
-from neumann.node.discovery.decision import Action, Decision, DiskState, PeerReport, look, was_removed
+from neumann.node.discovery.decision import (
+    Action,
+    Decision,
+    DiskState,
+    PeerReport,
+    look,
+    remedy_for_two_clusters,
+    was_removed,
+)
 from neumann.node.discovery.formation import Formation
 from neumann.node.leader_operations import check_leads
 from neumann.node.lifecycle.host import Host, failure_of
@@ -105,8 +115,12 @@ class Rejoin:
             on_disk = host.state_of(host.replica) if host.replica is not None else host.on_disk
             if not on_disk.has_member_state and on_disk.data is None:
                 raise NotFound("this node has no state", remedy="it joins automatically")
+            two_clusters = remedy_for_two_clusters(on_disk.history, host.config.node.id, reports)
+            for stray in strays(on_disk, reports):
+                del reports[stray]
             refused = refusal(on_disk, host.config.node.id, reports, is_stopped=False)
             if refused is not None:
+                refused.remedy = two_clusters or refused.remedy
                 raise refused
             if host.is_installing:
                 raise Unavailable("a snapshot is being installed here", remedy="try again")
@@ -179,6 +193,21 @@ def _log_failure(task: asyncio.Task[str]) -> None:
             task.result()
     except NeumannError as error:
         log.warning("the rejoin failed after its caller had left: %s", error)
+
+
+def strays(on_disk: DiskState, reports: Mapping[str, PeerReport]) -> list[str]:
+    """The peers that are the only voter of another cluster and do not list this node, as after a start
+    without `peers`. Their leadership says nothing about whether the other voters need this node.
+
+    There are none for a node that no other voter counts on: it may itself be the mistake."""
+    if on_disk.history is None or not on_disk.has_member_state or on_disk.sole_voter:
+        return []
+    return [
+        node_id
+        for node_id, report in reports.items()
+        if report.sole_voter and not report.lists_us
+        if report.history is not None and report.history.cluster_id != on_disk.history.cluster_id
+    ]
 
 
 def refusal(
@@ -268,7 +297,9 @@ async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
         cluster_id = on_disk.history.cluster_id if on_disk.history is not None else b""
         recorded = await find_membership(env, config.backup, paths, cluster_id)
         roster = roster_of(own.id, own.advertise, own.others, recorded)
-        reports = await formation.probe_after_wait()
+        reports, peers = await formation.probe_after_wait(), dict(formation.peers)
+        for stray in strays(on_disk, reports):
+            del reports[stray], peers[stray]
         for node_id, report in (await formation.probe(roster.unlisted)).items():
             if report.serves and report.history is not None and report.history.cluster_id == cluster_id:
                 reports[node_id] = report
@@ -276,7 +307,7 @@ async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
         if refused is not None:
             raise refused
         if not reports:
-            await _refuse_unless_all_down(env.net, formation.peers)
+            await _refuse_unless_all_down(env.net, peers)
         peer = consenting_leader(on_disk, own.id, reports)
         if peer is not None:
             departure = departure_of_disk(env.disk, paths, own.id)

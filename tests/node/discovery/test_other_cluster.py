@@ -4,12 +4,14 @@ import asyncio
 
 import pytest
 
+from neumann.errors import RefusedByState
 from neumann.node import status
 from neumann.node.discovery import diagnosis
 from neumann.node.discovery.decision import Action, DiskState, remedy_without_leader
 from neumann.node.discovery.formation import remedy_elsewhere
 from neumann.node.discovery.other_cluster import choose_a_cluster
 from neumann.node.discovery.quorum_loss import NodeState, begin
+from neumann.node.lifecycle.rejoin import request_consent_offline
 from tests.node.discovery.reports import CLUSTER, FOREIGN, OLD, OTHER, choose, leader
 from tests.sim.formed import LIMIT_S, formed, write
 from tests.sim.world import World
@@ -105,6 +107,35 @@ def test_both_clusters_name_the_other_one_and_the_remedy_keeps_the_rows():
         await world.until(world.is_formed, LIMIT_S, "it has joined")
         assert await steps_of(leading) == [[]]
         assert await stray.process.call(keys_of(stray.node)) == ["00000"]
+
+    simulate(script)
+
+
+def test_a_stray_node_counts_as_down_for_rejoin():
+    """Bug: its leadership let a member give up a state that the quorum needed."""
+
+    async def ask_offline(machine):
+        process = machine.power_on()
+        try:
+            await process.call(request_consent_offline(machine.env(process), machine.config))
+        finally:
+            machine.exit()
+
+    async def script(world):
+        leading = await formed(world)
+        stray, member = (machine for machine in world.machines if machine is not leading)
+        await start_alone(world, stray)
+        with pytest.raises(RefusedByState) as refused:
+            await member.process.call(member.node.rejoin())
+        clusters = {m.name: OTHER if m is stray else CLUSTER for m in world.machines}
+        assert refused.value.remedy == choose_a_cluster(clusters)
+        await write(leading, range(1))
+
+        await world.stop(member)
+        with pytest.raises(RefusedByState):
+            await ask_offline(member)
+        await world.stop(leading)
+        await ask_offline(member)  # The whole cluster is stopped, as before a restore.
 
     simulate(script)
 

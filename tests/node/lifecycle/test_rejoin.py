@@ -13,7 +13,7 @@ from neumann.node.discovery.decision import DiskState, PeerReport
 from neumann.node.lifecycle import rejoin
 from neumann.node.lifecycle.rejoin import consenting_leader, refusal
 from neumann.node.replica.peers import SILENT_TIMEOUTS
-from tests.node.discovery.reports import ALL, NEW, OLD, leader
+from tests.node.discovery.reports import ALL, FOREIGN, NEW, OLD, leader
 from tests.support.nodes import (
     Running,
     cluster,
@@ -69,6 +69,24 @@ def test_a_state_that_the_leader_needs_stays() -> None:
 @pytest.mark.parametrize("on_disk", [VOTER_DISK, SOLE])
 def test_a_state_may_go_if_another_history_is_served(on_disk: DiskState) -> None:
     assert allowed(on_disk, leader(history=NEW))
+
+
+STRAY = leader(history=FOREIGN, lists_us=False)._replace(sole_voter=True)
+
+
+@pytest.mark.parametrize(
+    ("on_disk", "report", "is_stray"),
+    [
+        pytest.param(VOTER_DISK, STRAY, True, id="started without peers"),
+        pytest.param(VOTER_DISK, STRAY._replace(lists_us=True), False, id="expects this node"),
+        pytest.param(VOTER_DISK, STRAY._replace(sole_voter=False), False, id="has other voters"),
+        pytest.param(VOTER_DISK, STRAY._replace(history=NEW), False, id="restored from this cluster"),
+        pytest.param(SOLE, STRAY, False, id="beside a sole voter"),
+        pytest.param(DiskState(history=OLD), STRAY, False, id="beside a node without a vote"),
+    ],
+)
+def test_which_peer_is_a_stray(on_disk: DiskState, report: PeerReport, is_stray: bool) -> None:
+    assert rejoin.strays(on_disk, {"n2": report}) == (["n2"] if is_stray else [])
 
 
 def test_a_state_stays_without_another_leader() -> None:
