@@ -3,6 +3,7 @@
     steps.py        what a person does with a line of advice
     simulated.py    thousands of dead ends, on whole nodes in the simulation (tests/sim)
     real.py         some on real servers and the real neumann-admin
+    stray.py        in both, a `rejoin` beside a node that has started without `peers`
 
 `scripts/campaign advice` runs them.
 

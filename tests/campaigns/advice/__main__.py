@@ -15,21 +15,24 @@ from pathlib import Path
 
 from tests.campaigns.advice.real import RealDeadEnd
 from tests.campaigns.advice.simulated import DeadEnd, Outcome
+from tests.campaigns.advice.stray import RealStray, Stray
 from tests.support.environment import isolate
 
 SERVE_SHARE_MIN = 0.95
+SEEDS_PER_STRAY = 8
 
 
 def _run(seed: int, *, is_real: bool) -> Outcome:
+    simulated, real = (DeadEnd, RealDeadEnd) if seed % SEEDS_PER_STRAY else (Stray, RealStray)
     if not is_real:
-        return DeadEnd(seed).run()
+        return simulated(seed).run()
     with tempfile.TemporaryDirectory(prefix="neumann-advice-") as root:
-        return RealDeadEnd(seed, Path(root)).run()
+        return real(seed, Path(root)).run()
 
 
 def main() -> int:
-    """Run dead ends; Ctrl-C ends it earlier. Exits 1 if rows went without notice, a remedy was refused, or
-    too few ended well."""
+    """Run dead ends; Ctrl-C ends it earlier. Exits 1 if rows went without notice, a remedy was refused, a
+    `rejoin` cost the quorum, or too few ended well."""
     parser = argparse.ArgumentParser(prog="scripts/campaign advice", description="Follow the advice.")
     parser.add_argument("--dead-ends", type=int, default=200, metavar="N", help="simulated ones")
     parser.add_argument("--real", type=int, default=0, metavar="N", help="real ones in their place")
@@ -48,11 +51,14 @@ def main() -> int:
         counts["remedies refused"] += len(outcome.refused)
         counts["rows lost without notice"] += outcome.missing
         counts["rows given up"] += outcome.given_up
-        if arguments.story or not outcome.serves or outcome.missing or outcome.refused:
+        counts["quorums lost to rejoin"] += outcome.lost_quorum
+        if arguments.story or not outcome.serves or outcome.missing or outcome.refused or outcome.lost_quorum:
             sys.stdout.write(f"--- seed {seed}: {outcome._replace(story='')}\n{outcome.story}\n")
     summary = ", ".join(f"{count} {what}" for what, count in counts.items())
     sys.stdout.write(f"{summary}, in {time.monotonic() - began_s:.0f} s\n")
-    is_wrong = counts["rows lost without notice"] or counts["remedies refused"]
+    is_wrong = (
+        counts["rows lost without notice"] or counts["remedies refused"] or counts["quorums lost to rejoin"]
+    )
     return int(bool(is_wrong) or counts["serve"] < SERVE_SHARE_MIN * counts["dead ends"])
 
 

@@ -16,6 +16,7 @@ from tests.campaigns.advice.simulated import Outcome
 from tests.campaigns.advice.steps import Step, steps
 from tests.support.bits import flip
 from tests.support.cluster import BIN, Cluster, Ended, Member, run
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 SECTIONS = {
@@ -27,6 +28,7 @@ FATES = ("whole", "whole", "off", "lost", "wiped", "wiped", "without raft/", "vo
 ROUNDS_MAX = 6
 LOOK_S = 1.0
 SERVES_S = 12.0
+_STARTING = "it starts", ""
 _COUNTED = re.compile(r"(\d+) entr(?:y|ies) after index (\d+)")
 
 
@@ -75,9 +77,12 @@ class RealDeadEnd:
                 for key, index in self.written.items()
                 if key not in there and index <= kept and not any(index in some for some in self.counted)
             ]
-            why = "" if serves else "; ".join(" ".join(self._said(one)) for one in self.cluster.members)
+            why = "" if serves else self._why()
             given_up = len(self.written.keys() - there)
             return Outcome(serves, tuple(self.refused), len(missing), given_up, why, "\n".join(self.story))
+
+    def _why(self) -> str:
+        return "; ".join(" ".join(self._said(one)) for one in self.cluster.members)
 
     # --- before ----------------------------------------------------------------------------------
 
@@ -159,12 +164,13 @@ class RealDeadEnd:
         try:
             response = member.request("GET", "/health", timeout_s=5)
         except OSError:
-            return "it starts", ""
+            return _STARTING
         return ("", "") if response.status == 200 else (response.body["error"], response.body["remedy"])
 
     def _follow(self) -> bool:
         """Type what is said until all that runs serves one timeline."""
         for _ in range(ROUNDS_MAX):
+            wait_until(self._all_have_started, "every server responds or has ended", 120, every_s=LOOK_S / 4)
             deadline = time.monotonic() + SERVES_S / 3
             while not self._is_one() and time.monotonic() < deadline:
                 time.sleep(LOOK_S / 4)
@@ -181,6 +187,9 @@ class RealDeadEnd:
             if not self._type(remedy, member) and all(self.fates[n] != "off" for n in self.fates):
                 time.sleep(LOOK_S)
         return False
+
+    def _all_have_started(self) -> bool:
+        return _STARTING not in map(self._said, self.cluster.members)
 
     def _is_one(self) -> bool:
         up = self.cluster.running()

@@ -64,7 +64,8 @@ _COUNTED = re.compile(r"(\d+) entr(?:y|ies) after index (\d+)")
 
 class Outcome(NamedTuple):
     """`serves`: whether the advice led to a cluster that serves. `refused`: remedies that were refused.
-    `missing`: rows that went without notice. `why`: of a cluster that does not serve."""
+    `missing`: rows that went without notice. `why`: of a cluster that does not serve. `lost_quorum`: a
+    `rejoin` gave up a state that the cluster needed."""
 
     serves: bool
     refused: tuple[str, ...]
@@ -72,6 +73,7 @@ class Outcome(NamedTuple):
     given_up: int
     why: str
     story: str
+    lost_quorum: bool = False
 
 
 class DeadEnd:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.campaigns.advice.simulated import DeadEnd
+from tests.campaigns.advice.stray import Stray
 from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
@@ -14,3 +15,9 @@ pytestmark = pytest.mark.integration
 def test_what_the_nodes_say_leads_out(seed: int) -> None:
     outcome = DeadEnd(seed).run()
     assert outcome.serves and not outcome.refused and not outcome.missing, outcome.story
+
+
+@pytest.mark.parametrize("seed", [80, *in_release("campaigns", range(8, 80, 8))])
+def test_a_rejoin_beside_a_stray_node_keeps_the_quorum_and_the_rows(seed: int) -> None:
+    outcome = Stray(seed).run()
+    assert outcome.serves and not (outcome.lost_quorum or outcome.refused or outcome.missing), outcome.story
