@@ -17,7 +17,7 @@ path.py           follows the log from a snapshot to the target
 survey.py         finds the restorable windows of all timelines
 bases.py          preselects backups by their names
 newest_backup.py  `latest` in a backups-only copy
-divergence.py     keeps the snapshots of a rolled-back node out of `latest`
+divergence.py     the snapshots and writes of a rolled-back node, which `latest` leaves out
 lost_end.py       refuses `latest` if the end of the log is known to be missing
 evidence.py       how far the log went, according to a repository's records
 losses.py         known losses, which a restore of `latest` does not need

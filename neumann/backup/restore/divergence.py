@@ -1,7 +1,8 @@
-"""Keeps the snapshots that a node has taken since a rollback out of `latest`.
+"""Finds the snapshots and writes that a node has made since a rollback, which `latest` leaves out.
 
 Such a snapshot can lie beyond the end of the archive, where only the node's own log shows that it lacks the
-archived writes. A node whose copy reached the archive first looks the same, so the operator gets a warning.
+archived writes. A node whose copy reached the archive first looks the same, and so do the uncommitted writes
+of a former leader, so the operator gets a warning.
 """
 
 from __future__ import annotations
@@ -10,11 +11,12 @@ from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import committed_end, has_point
+from neumann.backup.archive.search import client_writes
 from neumann.backup.restore.notes import WARNING
-from neumann.backup.restore.path import CutPoint, Snapshot
+from neumann.backup.restore.path import CutPoint, RecoveryPath, Snapshot
 from neumann.env.interfaces import Disk
 from neumann.errors import NeumannError
-from neumann.format.ids import Timeline
+from neumann.format.ids import LogPoint, Timeline
 from neumann.format.names import Paths
 
 
@@ -64,13 +66,51 @@ def find_divergence(
         warning = (
             f"{paths.root} has a snapshot beyond the end of the archive, and its log cannot be compared with "
             f"the archive ({problem}); this is harmless if the archive is only behind; if this node was "
-            "rolled back to an image, that snapshot lacks the archived writes: to bring them back, and lose "
-            f"the writes that were not archived, restore with --until-index {end.index}"
+            "rolled back to an image, that snapshot lacks any writes that were archived after the image: "
+            "compare the rows first (docs/runbook.md, Machines were rolled back); to follow the archive, and "
+            f"lose the writes that were not archived, restore with --until-index {end.index}"
         )
         return Divergence(warnings=(WARNING + warning,), timeline=timeline)
-    warning = (
-        f"the log in {paths.root} differs from the archive, so this node was rolled back, or a copy of it "
-        "has written there; `latest` follows the archive, and leaves out the rows that only this node has "
-        "written; they remain in that directory, under aside/ if a restore replaces its state"
+    return Divergence(tuple(own), (lost_writes_warning(paths),), timeline)
+
+
+def lost_writes_warning(paths: Paths) -> str:
+    """The note for a restore that follows the archive where the node's log differs from it."""
+    return (
+        f"{WARNING}the log in {paths.root} differs from the archive; `latest` follows the archive, and "
+        "leaves out the writes that only this node has; if it was rolled back, or a copy of it has run, they "
+        "may have been acknowledged; they remain in that directory, under aside/ if a restore replaces its "
+        "state; to compare the rows and choose, see docs/runbook.md, Machines were rolled back"
     )
-    return Divergence(tuple(own), (WARNING + warning,), timeline)
+
+
+def is_last_write_contradicted(log: Catalog, archive: Catalog, path: RecoveryPath) -> bool:
+    """Whether the archive contradicts the last write in a node's `log`. Either of them may be the longer."""
+    if not log.timelines:
+        return False
+    timeline = max(log.timelines)
+    end = _cut_point(path) if timeline == path.cut.history.timeline else committed_end(archive, timeline)
+    if end is None:
+        return False
+    has_end = has_point(log, timeline, end)
+    if has_end or (write := _last_write(log, timeline)) is None:
+        return False
+    return (has_end if write.index >= end.index else has_point(archive, timeline, write)) is False
+
+
+def _cut_point(path: RecoveryPath) -> LogPoint:
+    """Where a restore of `latest` ends, which is never inside a frame."""
+    if path.cut.last_frame is None:
+        return path.snapshot.manifest.point
+    _, header = path.cut.last_frame
+    return header.end
+
+
+def _last_write(log: Catalog, timeline: Timeline) -> LogPoint | None:
+    """The end of the last client write. Without one, the start of the log, which follows any pruned write."""
+    start = None
+    for segment in log.newest_first(timeline):
+        if (write := next(client_writes(log, segment), None)) is not None:
+            return write.end
+        start = segment.previous
+    return start

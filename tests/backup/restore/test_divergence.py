@@ -1,4 +1,4 @@
-"""`restore --until latest` on a node that has taken a snapshot since it was rolled back."""
+"""`restore --until latest` on a node that has written or taken a snapshot since it was rolled back."""
 
 import re
 import shutil
@@ -53,7 +53,7 @@ def rows():
 @pytest.mark.usefixtures("_rolled_back")
 def test_the_nodes_older_snapshot_is_the_base_and_a_quiet_restore_warns(source):
     ended = restore(f"{source} --until latest")
-    assert ended.code == 0 and "aside/" in ended.err
+    assert ended.code == 0 and ended.err.count("aside/") == 1
     assert rows() == ["later", "old"]
 
 
@@ -91,8 +91,49 @@ def test_without_an_older_snapshot_the_restore_is_refused():
 @pytest.mark.usefixtures("_rolled_back")
 def test_include_tail_keeps_the_nodes_own_rows():
     ended = restore("--repo repo --until latest --include-tail data")
-    assert ended.code == 0, ended.err
+    assert (ended.code, ended.err) == (0, "")
     assert rows() == ["old", "since"]
+
+
+def roll_back(tmp_path, writes_since):
+    """The archive has three writes after the image. The node takes no snapshot after the rollback."""
+    original = Cluster.fresh(DISK, f"{tmp_path}/original", archive=f"{tmp_path}/repo/wal")
+    image = Cluster.fresh(DISK, f"{tmp_path}/image")
+    for cluster in (original, image):
+        cluster.put("old", 1)
+        cluster.snapshot()
+    for _ in range(3):
+        original.put("later", 1)
+    original.seal()
+    for _ in range(writes_since):
+        image.put("since", 1)
+    Path(image.root).rename("data")
+    return original
+
+
+@pytest.mark.parametrize("tail", ["", "--include-tail data"])
+@pytest.mark.parametrize("writes_since", [0, 1, 4, 9])
+def test_a_quiet_restore_warns_of_writes_that_no_snapshot_has(tmp_path, writes_since, tail):
+    roll_back(tmp_path, writes_since)
+    ended = restore(f"--repo repo --until latest {tail}")
+    assert ended.code == 0 and rows() == ["later", "old"]
+    assert ("Machines were rolled back" in ended.err) if writes_since else not ended.err
+
+
+def test_a_contradicted_log_is_not_offered_as_a_tail(tmp_path):
+    roll_back(tmp_path, 9)
+    plan = restore("--repo repo --until latest --dry-run").out
+    assert "aside/" in plan and "--include-tail" not in plan
+
+
+def test_a_restore_of_a_later_timeline_warns_too(tmp_path):
+    original = roll_back(tmp_path, 1)
+    assert restore("--repo repo --until latest --to next").code == 0
+    successor = Cluster.restored(original, f"{tmp_path}/next", {})
+    successor.put("new", 1)
+    successor.seal()
+    assert "aside/" in restore("--repo repo --until latest").err
+    assert rows() == ["later", "new", "old"]
 
 
 @pytest.fixture
