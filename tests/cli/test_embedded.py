@@ -52,6 +52,7 @@ def test_a_stopped_store_shows_every_row_and_stays_unchanged(admin, stopped, nam
     assert 0 < new["expires_in"] <= 3600
     assert admin("query", "SELECT key FROM t", "--format=json", *options).json["rows"] == [["kept"], ["new"]]
     assert admin("get", "t", "new", *options).json == "only in the log"
+    assert admin("tables", *options).out.split() == ["neumann_expiry", "t"]
     assert admin("get", "t", "deleted", *options).code == NotFound.exit_code
     assert files_in(directory) == before
 
@@ -61,6 +62,7 @@ def test_a_corrupt_log_or_a_wrong_directory_is_not_an_absent_row(admin, stopped)
         path.write_bytes(path.read_bytes().replace(b"only in", b"ONLY IN"))
     assert admin("get", "t", "new", "--data-dir", stopped).code == Corrupt.exit_code
     assert admin("get", "t", "new", "--data-dir", stopped / "typo").code == Unavailable.exit_code
+    assert admin("tables", "--data-dir", stopped / "typo").code == Unavailable.exit_code
 
 
 def test_reading_only_a_snapshot_warns_despite_quiet(admin, stopped):

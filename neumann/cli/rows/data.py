@@ -73,21 +73,30 @@ def _current_row(call: Call, table: str, key: str, stale: bool) -> dict[str, Any
     try:
         reply = call.node.get(path_of(table, key), {"stale": stale})
     except Unavailable as error:
-        is_stopped = isinstance(error.__context__, FileNotFoundError | ConnectionRefusedError)
-        if not is_stopped or call.admin is not None or call.node_dir is None:
+        if (data_dir := _stopped_directory(call, error)) is None:
             raise
-        return _stored_row(call.node_dir, table, key)
+        return _stored_row(data_dir, table, key)
     revision = int(reply.headers["etag"].strip('"'))
     return {"key": key, "value": reply.body, "revision": revision, "time": reply.headers["x-neumann-time"]}
 
 
-def _stored_row(data_dir: str, table: str, key: str) -> dict[str, Any]:
+def _stopped_directory(call: Call, error: Unavailable) -> str | None:
+    """The --data-dir, if a request has failed because no node listens there."""
+    is_stopped = isinstance(error.__context__, FileNotFoundError | ConnectionRefusedError)
+    return call.node_dir if is_stopped and call.admin is None else None
+
+
+def _stored_state(data_dir: str) -> PastState:
     from neumann.cli.offline import open_directory  # takes longer to import than a request to a node
 
     try:
-        state = open_directory(data_dir)
+        return open_directory(data_dir)
     except NotFound as error:  # its exit code would mean that the row is absent
         raise Unavailable(f"{data_dir} holds no store", remedy="check --data-dir") from error
+
+
+def _stored_row(data_dir: str, table: str, key: str) -> dict[str, Any]:
+    state = _stored_state(data_dir)
     if (row := state.get(table, key)) is None:
         raise NotFound(f"{table}/{key_text(key)} does not exist at index {state.index:,}")
     return _row_json(row)
@@ -190,8 +199,16 @@ def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
 @subcommand("tables")
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 def tables(call: Call, stale: bool) -> None:
-    """List the tables that have rows, one per line."""
-    reply = call.node.get("/kv", {"stale": stale}).body
+    """List the tables that have rows, one per line.
+
+    --data-dir also reads a stopped store.
+    """
+    try:
+        reply = call.node.get("/kv", {"stale": stale}).body
+    except Unavailable as error:
+        if (data_dir := _stopped_directory(call, error)) is None:
+            raise
+        reply = {"tables": _stored_state(data_dir).tables()}
     call.show(reply, lambda: "\n".join(map(output.one_line, reply["tables"])))
 
 
