@@ -186,7 +186,7 @@ async def test_a_node_without_a_leader_reports_it(node_config: Config) -> None:
             web = Web(session, f"http://{node_config.node.admin_listen}", node)
             health = await web.request("GET", "/health")
             assert (health.status, health.body["code"]) == (503, "unavailable")
-            assert "init-cluster" in health.body["remedy"]
+            assert "with --bootstrap" in health.body["remedy"]
             assert (await web.request("GET", "/health/live")).status == 200
             assert (await web.request("GET", "/metrics")).status == 200
             for method, path in (

@@ -317,9 +317,11 @@ def test_the_header_names_version_cluster_and_serving_node(browser, cluster):
 
 
 def test_a_remedy_can_be_copied_and_run(browser, tmp_path):
-    with Cluster(tmp_path, ("n1",)) as waiting:
-        [member] = waiting.members
-        member.start()  # without --bootstrap
+    with Cluster(tmp_path, ("n1", "n2")) as waiting:
+        member, peer = waiting.members
+        peer.start()  # without --bootstrap
+        peer.wait_live()
+        member.start()
         browser.until(lambda: member.request("GET", "/health/live").status == 200)
         browser.open(member.admin_url)
         browser.wait("verdict.innerText == 'DOWN' && document.querySelector('#remedy-commands pre')")

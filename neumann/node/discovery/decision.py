@@ -254,6 +254,8 @@ def decide(
         return _form(on_disk, node_id, peers, reports, remedy, restores)
     if on_disk.data is not None:
         return Decision(Action.WAIT, "data without a vote, and there is no leader", remedy)
+    if on_disk.is_empty and not peers and not repo:
+        remedy = "to create an empty cluster, restart this node with --bootstrap; to join one, set `peers`"
     return Decision(Action.WAIT, "no data, and no peer leads a cluster that lists this node", remedy)
 
 

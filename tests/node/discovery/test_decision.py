@@ -11,7 +11,7 @@ from neumann.env.disk import RealDisk
 from neumann.env.interfaces import File
 from neumann.format.ids import Configuration, Timeline
 from neumann.format.names import Paths
-from neumann.node.discovery.decision import Action, Data, DiskState, PeerReport, look
+from neumann.node.discovery.decision import Action, Data, DiskState, PeerReport, decide, look
 from neumann.node.lifecycle.rejoin import refusal
 from tests.node.discovery.reports import (
     ALL,
@@ -173,6 +173,17 @@ def test_no_remedy_creates_an_empty_cluster_while_a_peer_may_have_data(bootstrap
 def test_the_remedy_is_an_empty_cluster_if_no_peer_has_data() -> None:
     remedy = choose(DiskState(), empty("n2"), empty("n3")).remedy
     assert "init-cluster --bootstrap on n1, which creates an empty cluster" in remedy
+
+
+def test_only_a_first_start_without_peers_or_a_repository_is_told_to_bootstrap() -> None:
+    def remedy(on_disk: DiskState, repo: str = "") -> str:
+        return decide(on_disk, "n1", {}, {}, bootstrap=False, repo=repo).remedy
+
+    new = DiskState(is_empty=True)
+    assert "with --bootstrap" in remedy(new) and "init-cluster" not in remedy(new)
+    assert decide(new, "n1", {}, {}, bootstrap=True).action is Action.FORM
+    assert "--bootstrap" not in remedy(new, "/mnt/backup") + choose(new).remedy
+    assert "with --bootstrap" not in remedy(DiskState(log_alone=True))
 
 
 def test_bootstrap_does_not_form_beside_a_vote() -> None:
