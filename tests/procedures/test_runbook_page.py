@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -22,8 +21,7 @@ from tests.backup.corrupting import corrupt
 from tests.support import programs
 from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
-from tests.support.site import NODES, Site, dialogue
-from tests.support.tiers import in_release
+from tests.support.site import Site, dialogue
 
 pytestmark = pytest.mark.integration
 
@@ -42,7 +40,7 @@ SECTIONS = {
     "Two timelines conflict",
     "A majority is lost",
     "All nodes are lost",
-    "Machines were rolled back",
+    "Machines were rolled back",  # in test_rollback.py
 }
 COMMANDS_MAX = 5
 
@@ -130,46 +128,6 @@ def test_the_page(site: Site) -> None:
     site.section("All nodes are lost")
     assert site.rows(site.new_cluster) == {**before, "last": 1}
     assert not site.problems, "\n\n".join(site.problems)
-
-
-@pytest.mark.parametrize("uses_cp", [False, True])
-@pytest.mark.parametrize("nodes", [1, *in_release("procedures", [3])])
-def test_machines_were_rolled_back(site: Site, nodes: int, uses_cp: bool) -> None:
-    """The images run, and take a snapshot beyond the end of the archive. The restore must not use it."""
-    ids, wal = NODES[:nodes], site.repository / "wal"
-    sections = {"backup": {"protect": str(site.repository)}}
-    if uses_cp:
-        sections = {"wal": {"archive_command": f"cp %p {wal}/%f", "archive_timeout": 1}}
-        site.replaced["--until latest"] = f"--until latest --wal-dir {wal}"
-    cluster = site.cluster = Cluster(site.root, ids, sections)
-    (wal if uses_cp else site.repository).mkdir(parents=True)
-    cluster.start("--bootstrap")
-    cluster.wait_voters(nodes)
-    site.put("before", 1)
-    if not uses_cp:
-        wait_backed_up(site)
-    cluster.stop()
-    for member in cluster.members:
-        shutil.copytree(member.data, site.root / f"image-{member.id}")
-    cluster.start()
-    site.put("later", 1)
-    cluster["n1"].must_request("POST", "/admin/archive/flush")
-    cluster.stop()
-    for member in cluster.members:
-        shutil.rmtree(member.data)
-        (site.root / f"image-{member.id}").rename(member.data)
-    cluster.start()
-    for number in range(30):
-        site.put("since", number)
-    cluster["n1"].must_request("POST", "/admin/snapshot")
-    cluster.wait_for(lambda status: "neumann-admin restore" in status["remedy"], "the remedy is a restore")
-
-    [block] = (one for one in blocks(PAGE) if one.section == "Machines were rolled back")
-    for typed in dialogue(block):
-        site.type(typed._replace(machines=tuple(one for one in typed.machines if one in ids)), block.line)
-    assert not site.problems, "\n\n".join(site.problems)
-    for member in cluster.members:
-        assert [row["key"] for row in member.must_request("GET", "/kv/cities")["rows"]] == ["before", "later"]
 
 
 def test_the_repository_is_corrupt(site: Site) -> None:

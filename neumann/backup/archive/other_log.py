@@ -1,7 +1,7 @@
 """Distinguishes a damaged copy of a segment from a different log under the same name. No I/O.
 
 A cluster that was rolled back to images of its disks writes new entries under names that it has already
-archived. The archived files are then the only copy of the writes after the images.
+archived. The archived files are then the only copy of any writes after the images.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ def rollback_remedy(restore_options: Sequence[str], separation: str) -> str:
     """
     restore = admin_command("restore", "--until", "latest", *restore_options)
     return (
-        "after a rollback, to bring the later writes back and lose those made since the rollback, stop "
-        f"every node, and run on one: {restore}; then run neumann-admin rejoin on any others "
-        "(docs/runbook.md, Machines were rolled back); to keep the present rows instead, or if two copies of "
-        f"this cluster exist, {separation}"
+        "after a rollback, first compare the rows, because the archive may have no write that this cluster "
+        "lacks (docs/runbook.md, Machines were rolled back); to follow the archive and lose all writes since "
+        f"the rollback, stop every node, and run on one: {restore}; then run neumann-admin rejoin on any "
+        f"others; to keep the present rows instead, or if two copies of this cluster exist, {separation}"
     )

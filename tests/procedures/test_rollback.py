@@ -1,0 +1,175 @@
+"""Runs "Machines were rolled back" of docs/runbook.md on real processes: the comparison, and both choices."""
+
+import contextlib
+import json
+import shutil
+
+import pytest
+
+import neumann
+from neumann.errors import ArchiveGap
+from tests.support.cluster import Cluster
+from tests.support.pages import DOCS, blocks
+from tests.support.site import NODES, Site, dialogue
+from tests.support.tiers import in_release
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
+
+PAGE = DOCS / "runbook.md"
+COMPARE, RESTORE, KEEP = (block for block in blocks(PAGE) if block.section == "Machines were rolled back")
+DIFF = "diff present.jsonl restored.jsonl"
+
+
+class Rollback(Site):
+    """A cluster that archives with `protect` or with `cp`. The latter fails while `outage` exists."""
+
+    def __init__(self, root, archiving, nodes=1):
+        super().__init__(root, PAGE, {})
+        self.archiving, self.outage = archiving, root / "outage"
+        self.cluster = Cluster(root, NODES[:nodes])
+        self.first = self.cluster["n1"]
+        self.archive_to(self.repository)
+        self.replaced[DIFF] = f"{DIFF} || test $? = 1"
+        if archiving == "cp":
+            self.replaced["--until latest"] = f"--until latest --repo {self.repository}"
+
+    def archive_to(self, repository):
+        repository.mkdir(parents=True)
+        sections = {"backup": {"protect": str(repository)}}
+        if self.archiving == "cp":
+            (repository / "wal").mkdir()
+            command = f"test ! -e {self.outage} && cp %p {repository}/wal/%f"
+            sections = {"wal": {"archive_command": command, "archive_timeout": 1}}
+        for member in self.cluster.members:
+            member.write_config({one.id: one.address for one in self.cluster.members}, sections)
+
+    def flush(self):
+        self.first.must_request("POST", "/admin/archive/flush")
+
+    def write_later(self):
+        """The image lacks even the table of this row."""
+        self.first.must_request("PUT", "/kv/orders/later", 1)
+
+    def roll_back_after(self, meanwhile):
+        """The images then run, and take a snapshot beyond the end of the archive. No restore may use it."""
+        cluster = self.cluster
+        cluster.start("--bootstrap")
+        cluster.wait_voters(len(cluster.members))
+        self.put("before", 1)
+        self.flush()
+        cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
+        cluster.stop()
+        for member in cluster.members:
+            shutil.copytree(member.data, self.root / f"image-{member.id}")
+        cluster.start()
+        meanwhile(self)
+        cluster.stop()
+        for member in cluster.members:
+            shutil.rmtree(member.data)
+            (self.root / f"image-{member.id}").rename(member.data)
+        cluster.start()
+        for number in range(50):
+            self.put("since", number)
+        self.first.must_request("POST", "/admin/snapshot")
+
+    def follow(self, block):
+        """Run the block on the machines that exist, and return the output of its last command."""
+        ids = {member.id for member in self.cluster.members}
+        for typed in dialogue(block):
+            output = self.type(typed._replace(machines=sorted(ids.intersection(typed.machines))), block.line)
+            self.cluster.wait_serving()
+        assert not self.problems, "\n\n".join(self.problems)
+        return output
+
+    def compare(self):
+        """The key of each row that differs, with its sign."""
+        lines = self.follow(COMPARE).splitlines()
+        return {json.loads(line[1:])["key"]: line[0] for line in lines if line[0] in "<>"}
+
+    def assert_keys(self, *keys):
+        for member in self.cluster.members:
+            pages = [member.must_request("GET", f"/kv/{table}") for table in ("cities", "orders")]
+            assert tuple(row["key"] for page in pages for row in page["rows"]) == keys
+
+
+def one_write(site):
+    site.write_later()
+    site.flush()
+
+
+def write_between_idle_segments(site):
+    site.flush()
+    one_write(site)
+    site.flush()
+    site.flush()
+
+
+def write_only_in_a_backup(site):
+    site.flush()
+    site.outage.touch()
+    site.write_later()
+    name = site.first.must_request("POST", "/admin/snapshot")["id"]
+    shutil.copytree(site.first.data / "raft/snapshots" / name, site.repository / "snapshots" / name)
+
+
+def write_on_a_later_timeline(site):
+    site.flush()
+    site.cluster.stop()
+    site.follow(RESTORE)
+    one_write(site)
+
+
+def write_in_a_lost_segment(site):
+    write_between_idle_segments(site)
+    [segment] = (path for path in site.repository.glob("wal/*.wal") if b"later" in path.read_bytes())
+    segment.unlink()
+
+
+@pytest.mark.parametrize("archiving", ["protect", "cp"])
+@pytest.mark.parametrize("nodes", [1, *in_release("procedures", [3])])
+def test_a_restore_brings_back_what_the_comparison_shows(tmp_path, nodes, archiving):
+    with contextlib.closing(Rollback(tmp_path, archiving, nodes)) as site:
+        site.roll_back_after(one_write)
+        site.cluster.wait_for(lambda status: COMPARE.section in status["remedy"], "the remedy leads here")
+        assert site.compare() == {"since": "<", "later": ">"}
+        if archiving == "cp":  # as the remedy prints it
+            site.replaced["--until latest"] = f"--until latest --wal-dir {site.repository}/wal"
+        site.follow(RESTORE)
+        site.assert_keys("before", "later")
+
+
+@pytest.mark.release("procedures")
+@pytest.mark.parametrize("archiving", ["protect", "cp"])
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_the_present_rows_are_kept_if_a_restore_would_bring_nothing_back(tmp_path, nodes, archiving):
+    with contextlib.closing(Rollback(tmp_path, archiving, nodes)) as site:
+        site.roll_back_after(Rollback.flush)
+        assert site.compare() == {"since": "<"}
+        old = {path: path.read_bytes() for path in site.repository.rglob("*") if path.is_file()}
+        new = tmp_path / "n1/mnt/new"
+        site.archive_to(new)
+        site.follow(KEEP)
+        site.put("then", 1)
+        site.flush()
+        site.assert_keys("before", "since", "then")
+        with neumann.Repository(new).open_at("latest") as latest:
+            assert all(latest.get("cities", key) for key in ("before", "since", "then"))
+        assert {path: path.read_bytes() for path in old} == old
+
+
+@pytest.mark.release("procedures")
+@pytest.mark.parametrize(
+    "meanwhile", [write_between_idle_segments, write_only_in_a_backup, write_on_a_later_timeline]
+)
+def test_the_comparison_finds_a_write_although_the_log_looks_idle(tmp_path, meanwhile):
+    with contextlib.closing(Rollback(tmp_path, "cp")) as site:
+        site.roll_back_after(meanwhile)
+        assert site.compare() == {"since": "<", "later": ">"}
+
+
+@pytest.mark.release("procedures")
+def test_the_comparison_fails_if_a_segment_is_lost(tmp_path):
+    with contextlib.closing(Rollback(tmp_path, "cp")) as site:
+        site.roll_back_after(write_in_a_lost_segment)
+        with pytest.raises(AssertionError, match=f"--to scratch\nexited with {ArchiveGap.exit_code}\n"):
+            site.compare()
