@@ -60,7 +60,9 @@ def open(
         protect: A directory, `host:path` or `s3://` location that continuously receives the log and backups.
         shared: Let several processes use the store. The node then runs in a process of its own.
         restore_if_missing: First restore an empty or outdated directory from `protect`. A cluster is restored
-            only if all `peers` are empty.
+            only if all `peers` are empty. A laptop or a staging system that opens production's `protect` this
+            way becomes its newest instance, even with a copied directory. For a copy of the rows, use
+            `Repository.restore` with `as_new_cluster=True`.
         wait_s: Seconds to wait for the cluster, renewed while a restore advances. With 0, call `ready` later.
         timeout_s: The time limit of each call. For an in-process store, the default applies to writes only.
         row_cache_bytes: The memory for the rows of a shared store in this process. 0 turns the cache off.

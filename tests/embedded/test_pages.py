@@ -29,6 +29,22 @@ def test_the_blocks_in_order(page, tmp_path):
                 must([*here, "bash", "-ec", text])
 
 
+def test_a_clone_has_the_rows_and_leaves_production_alone(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    [program] = [one.text for one in blocks(DOCS / "guides/embedding.md") if "as_new_cluster" in one.text]
+    with neumann.sync.open("data", protect="backups", restore_if_missing=True) as production:
+        production.put("cities", "bern", "before")
+        production.wait_protected()
+        exec(program.replace("s3://backups/app", "backups"), {})
+        with neumann.sync.open("clone") as clone:
+            assert clone.get("cities", "bern").value == "before"
+            clone.put("cities", "staging", 1)
+        production.put("cities", "bern", "after")
+    with neumann.Repository("backups").open_at("latest") as latest:
+        assert latest.get("cities", "bern").value == "after" and latest.get("cities", "staging") is None
+    assert len(list(tmp_path.glob("backups/wal/*.history"))) == 1
+
+
 @pytest.mark.release
 def test_the_cluster(tmp_path):
     assert run_example_cluster(sys.executable, tmp_path, tmp_path / "backups") == ["{'country': 'DE'}\n"] * 3
