@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
-from neumann.backup.archive.catalog import log_end
+from neumann.backup.archive.catalog import Catalog, log_end
+from neumann.backup.archive.writes import Span, Writes, writes_in
 from neumann.backup.restore import adopt
 from neumann.backup.restore.adopt import read_identity
 from neumann.env import Disk
@@ -550,9 +551,15 @@ def _given_up(disk: Disk, paths: Paths) -> GivenUp | None:
         old = Paths(f"{paths.aside}/{aside_id}")
         with contextlib.suppress(NeumannError):
             manifest = load_newest(disk, old.store)
-            if manifest is not None and manifest.point.index:
+            if manifest is not None and (manifest.point.index or _has_writes(disk, old, manifest)):
                 return GivenUp(aside_id, manifest.history, log_end(disk, old))
     return None
+
+
+def _has_writes(disk: Disk, paths: Paths, manifest: Manifest) -> bool:
+    """Until its first snapshot, a member has all its rows in the log. An interrupted formation has none."""
+    log = Catalog(disk, paths.wal)
+    return writes_in(log, Span(manifest.history.timeline), counts_expiry=True) is Writes.SOME
 
 
 def _unreadable(disk: Disk, paths: Paths) -> str:

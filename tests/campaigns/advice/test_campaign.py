@@ -17,7 +17,8 @@ def test_what_the_nodes_say_leads_out(seed: int) -> None:
     assert outcome.serves and not outcome.refused and not outcome.missing, outcome.story
 
 
-@pytest.mark.parametrize("seed", [80, *in_release("campaigns", range(8, 80, 8))])
+@pytest.mark.parametrize("seed", [80, 488, *in_release("campaigns", range(8, 80, 8))])
 def test_a_rejoin_beside_a_stray_node_keeps_the_quorum_and_the_rows(seed: int) -> None:
+    """Bug, seed 488: the remedy ignored a state in aside/ that had the last writes, but no snapshot yet."""
     outcome = Stray(seed).run()
     assert outcome.serves and not (outcome.lost_quorum or outcome.refused or outcome.missing), outcome.story
