@@ -1,7 +1,8 @@
 # The tools that the scripts need besides Python, and their Debian packages. Other scripts source it.
 #
 #   provide TOOL...            installs the missing tools if root runs it. If some are still missing, it names their
-#                              packages and returns 1, and the caller decides whether to go on.
+#                              packages and returns 1, and the caller decides whether to go on. Prometheus is only
+#                              unpacked into $unpacked: its packages would start servers, one of them on a node's port.
 #   missing_packages TOOL...   prints the packages of the missing tools
 #   install_packages NAME...   installs packages; returns 1 if it can't
 #   provide_from_conda COMMAND [PACKAGE]
@@ -13,6 +14,7 @@
 
 etcd_raft=/usr/share/gocode/src/go.etcd.io/etcd/raft
 uutils=/usr/lib/cargo/bin/coreutils
+unpacked="$PWD/.cache/prometheus"
 
 test_tools=(aws curl rsync strace)
 engine_tools=(curl debootstrap docker-compose dockerd ip iptables)
@@ -20,6 +22,7 @@ engine_tools=(curl debootstrap docker-compose dockerd ip iptables)
 # are large. Without them, the tests that need them are skipped.
 ci_tools=("${test_tools[@]}" "$etcd_raft" chromedriver chromium go haproxy jq nginx node rclone ssh sshd systemd-analyze)
 ci_tools+=(busybox "$uutils") # the programs of other ssh hosts; their tests need sshd
+ci_tools+=(prometheus prometheus-node-exporter promtool)
 ci_root_tools=("${engine_tools[@]}" mkfs.ext4)
 
 declare -A package_of=( # only where the package has another name than the tool
@@ -32,6 +35,7 @@ declare -A package_of=( # only where the package has another name than the tool
     [ip]=iproute2
     [mkfs.ext4]=e2fsprogs
     [node]=nodejs
+    [promtool]=prometheus
     [ssh]=openssh-client
     [sshd]=openssh-server
     [systemd-analyze]=systemd
@@ -41,8 +45,9 @@ declare -A package_of=( # only where the package has another name than the tool
 missing_packages() {
     local tool
     for tool in "$@"; do
-        command -v "$tool" >/dev/null || [[ -d "$tool" ]] || echo "${package_of[$tool]:-$tool}"
-    done
+        command -v "$tool" >/dev/null || [[ -d "$tool" || -x "$unpacked/usr/bin/$tool" ]] ||
+            echo "${package_of[$tool]:-$tool}"
+    done | sort -u
 }
 
 install_packages() {
@@ -56,11 +61,23 @@ install_packages() {
     fi
 }
 
+unpack_package() (
+    echo "$0: unpacking $1 into $unpacked" >&2
+    mkdir -p "$unpacked" && cd "$unpacked" &&
+        { apt-get download -qq "$1" || { apt-get update -qq && apt-get download -qq "$1"; }; } &&
+        dpkg-deb --extract "$1"_*.deb . && rm "$1"_*.deb
+)
+
 provide() {
-    local missing
-    mapfile -t missing < <(missing_packages "$@")
+    local package to_install=() to_unpack=() missing=()
+    for package in $(missing_packages "$@"); do
+        if [[ "$package" == prometheus* ]]; then to_unpack+=("$package"); else to_install+=("$package"); fi
+    done
+    ((${#to_install[@]} == 0)) || install_packages "${to_install[@]}" || missing=("${to_install[@]}")
+    for package in "${to_unpack[@]}"; do
+        unpack_package "$package" || missing+=("$package")
+    done
     ((${#missing[@]})) || return 0
-    install_packages "${missing[@]}" && return
     echo "$0: not installed: ${missing[*]}" >&2
     return 1
 }
