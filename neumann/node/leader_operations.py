@@ -458,8 +458,8 @@ async def member_promote(replica: Replica, node_id: str) -> dict[str, Any]:
         )
     if not replica.membership.has_caught_up(node_id):
         member = next(member for member in status.member_statuses(replica) if member["node_id"] == node_id)
-        lag = member["lag_entries"]
-        state = "has not been heard" if member["contact_age_s"] is None else f"lacks {lag} entries"
+        lag = f"lacks {member['lag_entries']} entries" if member["match"] else "has confirmed no entry yet"
+        state = "has not been heard" if member["contact_age_s"] is None else lag
         raise Unavailable(f"{node_id} has not caught up: it {state}", remedy="try again; is it running?")
     await _change_members(replica, replica.raft.configuration.with_member(known._replace(role=VOTER)))
     return member_list(replica)

@@ -67,6 +67,9 @@ def test_it_shows_members_and_rates(browser: Browser, cluster: Cluster) -> None:
     stopped.stop()
     browser.wait("verdict.innerText == 'DEGRADED'")
     assert stopped.id in browser.run("return reason.innerText")
+    successor = next(member for member in cluster.running() if member.id != leader)
+    successor.admin("leader-transfer", "--to", successor.id)  # The stopped member confirms nothing to it.
+    browser.wait(f"/{stopped.id}\\tvoter\\tunknown/.test(members.innerText)")
     cluster.start()
     browser.wait("verdict.innerText == 'SAFE'")
 
@@ -89,7 +92,7 @@ def test_a_failed_listing_is_not_shown_as_an_empty_one(browser, tmp_path):
         browser.wait("reason.innerText.endsWith(', no archive')")
 
 
-def test_without_a_leader_the_lag_is_unknown(browser, tmp_path):
+def test_without_a_leader_the_lag_is_unknown_and_the_restore_has_its_condition(browser, tmp_path):
     """Bug: it said that every write was archived."""
     repo = tmp_path / "repo"
     (repo / "wal").mkdir(parents=True)
@@ -108,6 +111,9 @@ def test_without_a_leader_the_lag_is_unknown(browser, tmp_path):
             browser.wait("verdict.innerText == 'DOWN' && reach.innerText.includes('Restorable')")
             [claim] = texts(browser, "#reach")
             assert "unknown" in claim and "Every write" not in claim and "no WAL archive" not in claim
+            browser.wait("document.querySelector('#remedy-commands pre')")
+            condition, command = texts(browser, "#remedy-commands > *")
+            assert "if n2, n3 are permanently lost" in condition and "neumann-admin restore" in command
             survivor.kill()
             survivor.start()
             survivor.wait_live()
