@@ -29,7 +29,6 @@ from neumann.errors import (
 )
 from tests.deploy import DEPLOY
 from tests.support.pages import DOCS, blocks
-from tests.support.site import dialogue
 
 BACKUP_GUIDE = DOCS / "guides/backup-and-restore.md"
 UNITS = sorted(path.name for path in (DEPLOY / "systemd").iterdir())
@@ -101,22 +100,9 @@ def test_programs_are_found(unit: str) -> None:
     assert [value for value in keys_of(unit)["Environment"] if value.startswith(f"PATH={HOME.rstrip('/')}:")]
 
 
-def test_what_is_periodic_is_in_the_guide() -> None:
-    """There the same lines are typed."""
-    assert {path.name for path in (DEPLOY / "periodic").iterdir()} == PERIODIC
-    typed = {
-        command.command
-        for block in blocks(BACKUP_GUIDE)
-        if block.language == "console"
-        for command in dialogue(block)
-        if command.machines == ("backup",)
-    }
-    for name in PERIODIC:
-        path = DEPLOY / "periodic" / name
-        head, _, body = path.read_text().partition("\n\nset -euo pipefail\n")
-        assert body and set(body.splitlines(keepends=True)) <= typed
-        assert head.startswith("#!/bin/bash\n") and BACKUP_GUIDE.name in head
-        assert os.access(path, os.X_OK)
+def test_the_periodic_scripts_are_executable() -> None:
+    """tests/procedures/test_cron_recipes.py runs them."""
+    assert {path.name for path in (DEPLOY / "periodic").iterdir() if os.access(path, os.X_OK)} == PERIODIC
 
 
 def test_every_script_has_its_timer_in_the_service() -> None:
