@@ -39,6 +39,11 @@ class Fault(StrEnum):
     WRONG_LATEST = "reads another `latest` than the repository's"
     HARM = "would discard what the repository needs"
     OVERWRITE = "has overwritten or deleted archived log"
+    SILENCE = "raises no alert"
+    MISSING_ALERT = "does not fire"
+    FALSE_ALERT = "fires without cause"
+    HIDDEN_ALERT = "is hidden by a healthy cluster"
+    INTERRUPTED_ALERT = "ends when the leader changes"
 
 
 class Finding(NamedTuple):

@@ -5,12 +5,17 @@ from __future__ import annotations
 import shutil
 import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
-from tests.campaigns.outage.site import VOTERS, Archiving, Site
+from tests.campaigns.outage import remedies
+from tests.campaigns.outage.site import STOPPED, VOTERS, Archiving, Site
 from tests.support.polling import wait_until
+from tests.support.releases import metric
+
+_NO_QUORUM = "NoLeader NodeDown NotServing"
+_UNKNOWN_LAG = f"{_NO_QUORUM} ArchiveUnknown"
 
 
 @dataclass(frozen=True)
@@ -29,6 +34,12 @@ class State:
     """No later state depends on this node's data."""
     archived: Mapping[Path, bytes] = field(default_factory=dict)
     """Segments that were archived before the incident, and must stay as they are."""
+    alerts: str = ""
+    """The alerts that must fire after `minutes` in this state, without the prefix Neumann."""
+    possible_alerts: str = ""
+    """These are true as well, but depend on timing. No others may fire."""
+    minutes: int = 17
+    checks_tools: bool = True
 
 
 def lost_quorum(site: Site) -> Iterator[State]:
@@ -37,29 +48,47 @@ def lost_quorum(site: Site) -> Iterator[State]:
     site.kill("n2", "n3")
     site.wait_verdict("n1", "DOWN")
     is_behind = site.archiving == "command"
-    yield State("former leader", "n1", "DOWN", has_unarchived_write=is_behind)
+    archive = "NoArchive" if site.archiving == "off" else "ArchiveBehind"
+    yield State(
+        "former leader", "n1", "DOWN", has_unarchived_write=is_behind, alerts=f"{_NO_QUORUM} {archive}"
+    )
     site.kill("n1")
     site.boot("n1")
-    yield State("restarted survivor", "n1", "DOWN", has_unarchived_write=is_behind, is_last=True)
+    yield State(
+        "restarted survivor",
+        "n1",
+        "DOWN",
+        has_unarchived_write=is_behind,
+        is_last=True,
+        alerts=_NO_QUORUM,
+        possible_alerts=f"{archive} ArchiveUnknown",
+    )
 
 
 def lost_disks(site: Site) -> Iterator[State]:
     site.kill("n3")
     shutil.rmtree(site["n3"].data)
     site.wait_verdict("n2", "DEGRADED")
-    yield State("one disk is lost", "n2", "DEGRADED")
+    yield State("one disk is lost", "n2", "DEGRADED", alerts="NodeDown Degraded")
     site.must("n1", "put t unarchived 1")
     site.must("n2", "get t unarchived")
     site.kill("n1")
     wait_until(lambda: not site["n2"].serves(), "n2 has lost its leader")
-    yield State("former follower", "n2", "DOWN", has_unarchived_write=True, is_last=True)
+    yield State(
+        "former follower",
+        "n2",
+        "DOWN",
+        has_unarchived_write=True,
+        is_last=True,
+        alerts=f"{_NO_QUORUM} ArchiveBehind",
+    )
 
 
 def waiting_node(site: Site) -> Iterator[State]:
     site.kill(*VOTERS)
     shutil.rmtree(site["n1"].data)
     site.boot("n1")
-    yield State("all disks are lost", "n1", "DOWN", is_last=True)
+    yield State("all disks are lost", "n1", "DOWN", is_last=True, alerts=_UNKNOWN_LAG)
 
 
 def removed_node(site: Site) -> Iterator[State]:
@@ -70,27 +99,25 @@ def removed_node(site: Site) -> Iterator[State]:
     site.must("n1", "member-remove spare")
     site.wait_verdict("spare", "DOWN")
     site.write_mark("n1", "mark-after-the-removal")
-    yield State("removed", "spare", "DOWN", is_last=True)
+    yield State("removed", "spare", "DOWN", is_last=True, alerts="NotServing")
 
 
 def broken_node(site: Site) -> Iterator[State]:
     member = site["n3"]
     assert member.process is not None
     member.process.send(signal.SIGSTOP)
-    yield State("frozen", "n3", "DOWN", is_frozen=True)
+    yield State("frozen", "n3", "DOWN", is_frozen=True, alerts="NodeDown Degraded")
     member.kill()
     _corrupt(member.data.rglob("*manifest"))
     site.boot("n3")
     site.wait_verdict("n3", "DOWN")
-    yield State("corrupt manifests", "n3", "DOWN", is_last=True)
+    yield State("corrupt manifests", "n3", "DOWN", is_last=True, alerts="NotServing Degraded")
 
 
 def full_disks(site: Site) -> Iterator[State]:
-    for node_id in VOTERS:
-        site.configure(node_id, disk_free_min="900000 GiB")
-        site.must(node_id, "reload")
+    site.reconfigure({"store": {"disk_free_bytes_min": "900000 GiB"}})
     site.wait_verdict("n1", "DEGRADED")
-    yield State("writes are refused", "n1", "DEGRADED", is_last=True)
+    yield State("writes are refused", "n1", "DEGRADED", is_last=True, alerts="DiskFull Degraded")
 
 
 def failing_archive(site: Site) -> Iterator[State]:
@@ -99,26 +126,39 @@ def failing_archive(site: Site) -> Iterator[State]:
     site.must("n1", "put t unarchived 1")
     site.attempt("n1", "archive-flush --timeout 1")
     site.wait_verdict("n1", "DEGRADED")
-    yield State("unmounted", "n1", "DEGRADED", "unusable", has_unarchived_write=True, is_last=True)
+    yield State(
+        "unmounted",
+        "n1",
+        "DEGRADED",
+        "unusable",
+        has_unarchived_write=True,
+        is_last=True,
+        alerts=_alerts_of_failed_uploads(site),
+    )
 
 
 def corrupt_repository(site: Site) -> Iterator[State]:
     site.kill("n2", "n3")  # A leader would repair it.
     site.wait_verdict("n1", "DOWN")
     _corrupt([*site.repo.glob("snapshots/*/*.table"), max(site.repo.glob("wal/*.wal"))])
-    yield State("corrupt backup and log", "n1", "DOWN", "unusable", is_last=True)
+    # The drill records its failure, so it gets a copy: the tools must find the corruption themselves.
+    copy = shutil.copytree(site.repo, site.new_directory() / "repo", symlinks=True)
+    site.attempt(STOPPED, f"drill --repo {copy} --textfile {site.textfile}")
+    yield State(
+        "corrupt backup and log", "n1", "DOWN", "unusable", is_last=True, alerts=f"{_UNKNOWN_LAG} DrillFails"
+    )
 
 
 def paused_restore(site: Site) -> Iterator[State]:
     site.kill(*VOTERS)
     _restore_on_spare(site, "--start-paused")
-    yield State("writes are paused", "spare", "DEGRADED", is_last=True)
+    yield State("writes are paused", "spare", "DEGRADED", is_last=True, alerts="WritesPaused Degraded")
 
 
 def old_node(site: Site) -> Iterator[State]:
     _replace_cluster(site)
     site.boot("n2")
-    yield State("unaware of the restore", "n2", "DOWN", is_last=True)
+    yield State("unaware of the restore", "n2", "DOWN", is_last=True, alerts="NotServing")
 
 
 def fenced_nodes(site: Site) -> Iterator[State]:
@@ -127,11 +167,11 @@ def fenced_nodes(site: Site) -> Iterator[State]:
         site.configure(node_id, ["spare", *VOTERS])
     site.boot("n3")
     wait_until(lambda: "timeline" in site["n3"].status().get("reason", ""), "n3 has seen the new timeline")
-    yield State("aware of the restore", "n3", "DOWN", is_last=True)
+    yield State("aware of the restore", "n3", "DOWN", is_last=True, alerts="NotServing")
     site.kill("n3")
     site.boot("n1", "n2")
     wait_until(lambda: "has ended" in str(site["n2"].request("GET", "/health").body), "n2 is fenced")
-    yield State("fenced majority", "n2", "DOWN", is_last=True)
+    yield State("fenced majority", "n2", "DOWN", is_last=True, alerts="NotServing")
 
 
 def conflict(site: Site) -> Iterator[State]:
@@ -140,12 +180,13 @@ def conflict(site: Site) -> Iterator[State]:
     _restore_on_spare(site)
     site.write_mark("spare", "mark-of-the-rehearsal")
     site.kill("spare")
+    site.voters = VOTERS
     site.boot(*VOTERS)
     site.write_mark("n1", "mark-of-production")
     yield State("production serves", "n1", "SAFE", "in conflict")
     site.kill("n2", "n3")
     site.wait_verdict("n1", "DOWN")
-    yield State("production has no quorum", "n1", "DOWN", "in conflict", is_last=True)
+    yield State("production has no quorum", "n1", "DOWN", "in conflict", is_last=True, alerts=_UNKNOWN_LAG)
 
 
 def rolled_back(site: Site) -> Iterator[State]:
@@ -175,6 +216,7 @@ def rolled_back(site: Site) -> Iterator[State]:
         has_unarchived_write=True,
         is_rolled_back=True,
         archived=archived,
+        alerts=_alerts_of_failed_uploads(site),
     )
     for node_id in VOTERS:
         site[node_id].stop()  # An orderly stop tries to archive too.
@@ -188,7 +230,53 @@ def rolled_back(site: Site) -> Iterator[State]:
     yield State("the later writes are restored", "n1", "SAFE", archived=archived, is_last=True)
 
 
+def archive_gap(site: Site) -> Iterator[State]:
+    site.reconfigure({"wal": {"archive_command": ""}})
+    site.must("n1", "put t unarchived 1")
+    yield State(
+        "the command is missing", "n1", "DEGRADED", alerts="ArchiveBehind Degraded", checks_tools=False
+    )
+    site.must("n1", "archive-stop --reason repair --yes")
+    site.must("n1", "put t unarchived 2")
+    yield State("archiving is off", "n1", "SAFE", alerts="NoArchive", checks_tools=False)
+    site.reconfigure({})
+    site.write_mark("n1", "mark-after-the-gap")
+    yield State("no backup follows", "n1", "DEGRADED", alerts="ArchiveBroken Degraded", checks_tools=False)
+
+
+def overdue_copy(site: Site) -> Iterator[State]:
+    site.must("n1", "put t uploaded 1")
+    yield State("a write is uploaded, but not sealed", "n1", "SAFE", checks_tools=False)
+    site.reconfigure({"backup": {"copy_every": "1s"}})
+    site.wait_verdict("n1", "DEGRADED")
+    overdue = State("no copy is made", "n1", "DEGRADED", alerts="CopyOld Degraded", checks_tools=False)
+    yield overdue
+    site.make_leader("n2")
+    yield replace(overdue, name="a new leader", minutes=1)
+
+
+def crash_loop(site: Site) -> Iterator[State]:
+    """A single node crashes every four minutes, and is back before the next scrape."""
+    _replace_cluster(site)
+    healthy = State("a single node", "spare", "SAFE", checks_tools=False)
+    yield healthy
+    for crashes in range(1, 11):
+        site.kill("spare")
+        site.boot("spare")
+        site.wait_verdict("spare", "SAFE")
+        # The third crash begins the alert's wait of 30 minutes.
+        alerts = "ElectionsFrequent" if crashes == 10 else ""
+        yield replace(healthy, name=f"crash {crashes}", alerts=alerts, minutes=4)
+
+
+def _alerts_of_failed_uploads(site: Site) -> str:
+    return "ArchiveBehind Degraded" + (
+        " ProtectionFails ArchiveBroken" if site.archiving == "protect" else ""
+    )
+
+
 def _restore_on_spare(site: Site, flags: str = "") -> None:
+    site.voters = ["spare"]
     site.configure("spare", ["spare"])
     site.must("spare", f"restore --until latest --yes {flags}")
     site.boot("spare")
@@ -209,25 +297,48 @@ def _corrupt(paths: Iterable[Path]) -> None:
             file.write(b"\xff" * 16)
 
 
-Incident = Callable[[Site], Iterator[State]]
-_ARCHIVING: dict[Incident, tuple[Archiving, ...]] = {
-    lost_quorum: ("command", "protect", "off"),
-    lost_disks: ("command",),
-    waiting_node: ("protect",),
-    removed_node: ("protect",),
-    broken_node: ("protect",),
-    full_disks: ("protect",),
-    failing_archive: ("command", "protect"),
-    corrupt_repository: ("command",),
-    paused_restore: ("protect",),
-    old_node: ("command", "protect"),
-    fenced_nodes: ("command",),
-    conflict: ("command",),
-    rolled_back: ("command", "protect"),
-}
+class Incident(NamedTuple):
+    states: Callable[[Site], Iterator[State]]
+    remedy: Callable[[Site], str]
+    archiving: Archiving
+
+    def from_start_to_end(self, site: Site) -> Iterator[State]:
+        """Its states, between the healthy one before it and the one after its remedy."""
+        usual = "NoArchive" if self.archiving == "off" else ""
+        yield State("healthy", "n1", "SAFE", alerts=usual)
+        yield from self.states(site)
+        node_id = self.remedy(site)
+        site.write_mark(node_id, "mark-after-the-remedy")
+        site.wait_verdict(node_id, "SAFE")
+        wait_until(
+            lambda: float(metric(site[node_id], "neumann_timeline_conflict (.*)")) == 0,
+            "a minute without a peer of another timeline",
+            120,
+            every_s=1,
+        )
+        yield State("after the remedy", node_id, "SAFE", alerts=usual)
+
+
 INCIDENTS = {
-    f"{incident.__name__.replace('_', '-')}-{archiving}": (incident, archiving)
-    for incident, kinds in _ARCHIVING.items()
+    f"{states.__name__.replace('_', '-')}-{archiving}": Incident(states, remedy, archiving)
+    for states, remedy, kinds in (
+        (lost_quorum, remedies.start_nodes, ("command", "protect", "off")),
+        (lost_disks, remedies.start_nodes, ("command",)),
+        (waiting_node, remedies.restore, ("protect",)),
+        (removed_node, remedies.stop_other_nodes, ("protect",)),
+        (broken_node, remedies.rejoin, ("protect",)),
+        (full_disks, remedies.reset_reserve, ("protect",)),
+        (failing_archive, remedies.mount, ("command", "protect")),
+        (corrupt_repository, remedies.take_backup_and_drill, ("command",)),
+        (paused_restore, remedies.resume_writes, ("protect",)),
+        (old_node, remedies.stop_other_nodes, ("command", "protect")),
+        (fenced_nodes, remedies.stop_other_nodes, ("command",)),
+        (conflict, remedies.retire_rehearsal, ("command",)),
+        (rolled_back, remedies.start_nodes, ("command", "protect")),
+        (archive_gap, remedies.take_backup, ("command",)),
+        (overdue_copy, remedies.copy_off_site, ("protect",)),
+        (crash_loop, remedies.start_nodes, ("protect",)),
+    )
     for archiving in kinds
 }
 """By a name such as lost-quorum-protect, whose last word says how the cluster archives its log."""

@@ -13,7 +13,7 @@ from typing import Literal
 
 from neumann.cli import admin
 from tests.campaigns.outage.forks import Result, Task, run_all
-from tests.support.cluster import Cluster, Sections
+from tests.support.cluster import Cluster, Member, Sections
 from tests.support.polling import wait_until
 
 Archiving = Literal["protect", "command", "off"]
@@ -23,13 +23,16 @@ STOPPED = "stopped"
 
 
 class Site(Cluster):
-    """`mark` is the value of the row t/mark that a read of `latest` must return."""
+    """`mark` is the value of the row t/mark that a read of `latest` must return. `voters` are the nodes that
+    should run."""
 
     def __init__(self, root: Path, archiving: Archiving) -> None:
         super().__init__(root, (*VOTERS, "spare", STOPPED), is_closed=False)
         self.archiving = archiving
         self.repo = root / "repo"
         self.scratch = root / "scratch"
+        self.textfile = root / "drill.prom"
+        self.voters: Sequence[str] = VOTERS
         self.mark = ""
         self.get_routes: list[str] = []
         self._placeholders: dict[str, object] = {
@@ -41,7 +44,7 @@ class Site(Cluster):
         for member in self.members:
             self.configure(member.id)
 
-    def configure(self, node_id: str, peers: Sequence[str] = VOTERS, disk_free_min: str = "1 MiB") -> None:
+    def configure(self, node_id: str, peers: Sequence[str] = VOTERS, changes: Sections | None = None) -> None:
         archive: dict[Archiving, Sections] = {
             "protect": {"backup": {"protect": str(self.repo)}},
             "command": {
@@ -50,12 +53,24 @@ class Site(Cluster):
             },
             "off": {},
         }
-        sections: Sections = {
+        sections = {
             "raft": {"election_timeout_ms": 1000},
-            "store": {"disk_free_bytes_min": disk_free_min},
+            "store": {"disk_free_bytes_min": "1 MiB"},
             **archive[self.archiving],
         }
+        for name, keys in (changes or {}).items():
+            sections[name] = {**sections.get(name, {}), **keys}
         self[node_id].write_config({peer: self[peer].address for peer in peers}, sections)
+
+    def reconfigure(self, changes: Sections) -> None:
+        """Reload all voters with the usual settings and these changes."""
+        for node_id in self.voters:
+            self.configure(node_id, self.voters, changes)
+            self.must(node_id, "reload")
+
+    def targets(self) -> list[Member]:
+        """The nodes that Prometheus scrapes."""
+        return [member for member in self.members if member.id in self.voters or member.is_running()]
 
     def form(self) -> None:
         """Start a healthy cluster with a verified backup, which n1 leads."""

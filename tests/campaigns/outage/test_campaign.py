@@ -8,24 +8,40 @@ import pytest
 
 from tests.campaigns.outage.checker import Fault
 from tests.campaigns.outage.commands import missing_commands
+from tests.campaigns.outage.incidents import INCIDENTS
 from tests.support.process import Process
+from tests.support.programs import require
+from tests.support.prometheus import program
 from tests.support.releases import ROOT
+from tests.support.tiers import in_release
 
 FAULTS_OF_0_10 = {
     "lost-quorum-command": [Fault.CRASH, Fault.FALSE_ZERO],
     "waiting-node-protect": [Fault.CRASH],
     "old-node-protect": [Fault.CRASH, Fault.FALSE_ZERO],
 }
+GAP = "archive-gap-command"
+FAULTS_OF_THE_RULES_OF_0_12 = {
+    GAP: {"ArchiveBroken": Fault.FALSE_ALERT, "NoArchive": Fault.MISSING_ALERT},
+    "corrupt-repository-command": {"DrillFails": Fault.MISSING_ALERT, "NoLeader": Fault.HIDDEN_ALERT},
+    "overdue-copy-protect": {"CopyOld": Fault.INTERRUPTED_ALERT, "ArchiveBehind": Fault.FALSE_ALERT},
+    "paused-restore-protect": {"VotersMissing": Fault.FALSE_ALERT},
+}
 
 
-def run_campaign(tmp_path, *flags, source=ROOT):
+def run_campaign(tmp_path, *flags, check="tools", source=ROOT):
     """It needs a process of its own, because it forks. `source` has the package under test."""
-    command = [sys.executable, "-P", "-m", "tests.campaigns.outage", *flags]
+    command = [sys.executable, "-P", "-m", "tests.campaigns.outage", "--check", check, *flags]
     campaign = Process("outage", command, tmp_path / "log", os.environ | {"PYTHONPATH": f"{source}:{ROOT}"})
     try:
         return campaign.wait(280), campaign.log.read_text()
     finally:
         campaign.stop()
+
+
+def check_alerts(tmp_path, incident, *flags):
+    require(program("promtool"))
+    return run_campaign(tmp_path, "--only", incident, *flags, check="alerts")
 
 
 def test_no_command_is_left_out():
@@ -59,3 +75,25 @@ def test_it_finds_an_overwritten_archive(tmp_path):
     command.write_text(command.read_text().replace("copy_command.destinations(settings.command)", "()"))
     code, output = run_campaign(tmp_path, "--only", "rolled-back-command", source=source)
     assert code == 1 and Fault.OVERWRITE in output, output
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("incident", [GAP, *in_release("campaigns", sorted(INCIDENTS.keys() - {GAP}))])
+def test_an_incident_raises_its_alerts_until_its_remedy(tmp_path, incident):
+    code, output = check_alerts(tmp_path, incident)
+    assert code == 0, output
+
+
+@pytest.mark.release("upgrades")
+@pytest.mark.parametrize("incident", INCIDENTS)
+def test_an_incident_raises_an_alert_before_the_nodes_are_upgraded(tmp_path, incident):
+    _, output = check_alerts(tmp_path, incident, "--release", "0.12.0")
+    assert "after the remedy" in output and Fault.SILENCE not in output, output
+
+
+@pytest.mark.release("planted")
+@pytest.mark.parametrize("incident", FAULTS_OF_THE_RULES_OF_0_12)
+def test_it_finds_the_faults_of_earlier_rules(tmp_path, incident):
+    code, output = check_alerts(tmp_path, incident, "--rules", "0.12.0")
+    faults = FAULTS_OF_THE_RULES_OF_0_12[incident]
+    assert code == 1 and all(f"Neumann{alert} {fault}" in output for alert, fault in faults.items()), output

@@ -1,0 +1,73 @@
+"""The runbook's remedy for the last state of each incident. Each returns a node that should then be SAFE."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+from tests.campaigns.outage.site import STOPPED, VOTERS, Site
+
+
+def start_nodes(site: Site) -> str:
+    site.boot(*(node_id for node_id in site.voters if not site[node_id].is_running()))
+    return site.voters[0]
+
+
+def stop_other_nodes(site: Site) -> str:
+    site.kill(*(member.id for member in site.running() if member.id not in site.voters))
+    return site.voters[0]
+
+
+def restore(site: Site) -> str:
+    site.stop()
+    site.must("n1", "restore --until latest --yes")
+    for node_id in VOTERS[1:]:
+        site.must(node_id, "rejoin --yes")
+    site.boot(*VOTERS)
+    site.take_first_backup("n1")
+    return "n1"
+
+
+def rejoin(site: Site) -> str:
+    site.must("n3", "rejoin --yes")
+    return "n1"
+
+
+def reset_reserve(site: Site) -> str:
+    site.reconfigure({})
+    return "n1"
+
+
+def mount(site: Site) -> str:
+    shutil.rmtree(site.repo)
+    (site.root / "unmounted").rename(site.repo)
+    return "n1"
+
+
+def resume_writes(site: Site) -> str:
+    site.must("spare", "resume-writes")
+    return "spare"
+
+
+def retire_rehearsal(site: Site) -> str:
+    listing = json.loads(site.attempt(STOPPED, "backup-list --format json").out)
+    site.must(STOPPED, f"timeline-retire {max(line['timeline'] for line in listing['lines'])}")
+    return start_nodes(site)
+
+
+def take_backup(site: Site) -> str:
+    start_nodes(site)
+    site.must("n1", "backup")
+    return "n1"
+
+
+def take_backup_and_drill(site: Site) -> str:
+    take_backup(site)
+    site.must(STOPPED, f"drill --textfile {site.textfile}")
+    return "n1"
+
+
+def copy_off_site(site: Site) -> str:
+    site.reconfigure({"backup": {"copy_every": "1h"}})
+    site.must(STOPPED, "backup-copy {new}")
+    return "n1"

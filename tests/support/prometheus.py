@@ -1,0 +1,125 @@
+"""Lets promtool evaluate rules and queries on the metrics of real nodes, as if each state had lasted."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.support.cluster import Member, run
+from tests.support.releases import ROOT
+
+RULES = ROOT / "deploy/prometheus/alerts.yml"
+_UNPACKED = ROOT / ".cache/prometheus/usr/bin"
+_FIRST_MINUTE = 10
+"""The time of promtool begins at 0, and recent timestamps must stay positive."""
+_PAUSE_S = 0.5
+
+Course = Callable[[int, int], float]
+"""The value of a series, given the second at which its phase began and the seconds since then."""
+Scrape = dict[str, Course]
+"""By series, such as `up{job="neumann",instance="n1"}`."""
+
+
+class Phase(NamedTuple):
+    minutes: int
+    scrape: Scrape
+
+
+class Sample(NamedTuple):
+    labels: dict[str, str]
+    value: float
+
+
+def program(name: str) -> str:
+    """A program of Prometheus: the system's, or else the one that scripts/_packages.sh unpacks."""
+    return shutil.which(name, path=f"{os.environ['PATH']}:{_UNPACKED}") or name
+
+
+def scrape(members: Iterable[Member], textfile: Path | None = None) -> Scrape:
+    """The nodes' metrics, and those of `drill --textfile`. It reads them twice, to see which ages grow."""
+
+    def read() -> dict[str, float]:
+        values = {}
+        for member in members:
+            values |= _parse(_page(member), f'job="neumann",instance="{member.id}"')
+        if textfile is not None and textfile.exists():
+            values |= _parse(textfile.read_text(), 'job="node",instance="backup"')
+        return values
+
+    before = read()
+    time.sleep(_PAUSE_S)
+    return {series: _course(series, before.get(series, value), value) for series, value in read().items()}
+
+
+def _page(member: Member) -> str:
+    try:
+        response = member.request("GET", "/metrics", timeout_s=10)
+    except OSError:
+        return "up 0"
+    return f"{response.body}up 1" if response.status == 200 else "up 0"
+
+
+def _parse(page: str, target_labels: str) -> dict[str, float]:
+    return {
+        f"{name}{{{labels and labels + ','}{target_labels}}}": float(value)
+        for name, labels, value in re.findall(r"(?m)^(\w+)(?:\{(.*)\})? (\S+)$", page)
+    }
+
+
+def _course(series: str, before: float, value: float) -> Course:
+    name, age_s = series.partition("{")[0], time.time() - value
+    if name == "process_start_time_seconds":
+        return lambda began_s, _: began_s - age_s
+    if name.endswith("_timestamp_seconds") and value:  # Periodic work would have been repeated.
+        return lambda began_s, elapsed_s: began_s + elapsed_s - age_s
+    if name.endswith(("_lag_seconds", "_age_seconds")) and value - before > 0.9 * _PAUSE_S:
+        return lambda _, elapsed_s: value + elapsed_s
+    return lambda *_: value
+
+
+def in_cluster(name: str, original: Scrape) -> Scrape:
+    """The same series with the label `cluster`."""
+    return {f'{series[:-1]},cluster="{name}"}}': course for series, course in original.items()}
+
+
+def evaluate(
+    queries: Mapping[str, str], phases: Sequence[Phase], rules: Path = RULES
+) -> dict[str, list[Sample]]:
+    """The result of each query in the last minute of the phases."""
+    union = " or ".join(f'label_replace({expr}, "query", "{name}", "", "")' for name, expr in queries.items())
+    used = set(re.findall(r"\w+", union + rules.read_text()))
+    inputs = sorted({series for phase in phases for series in phase.scrape if series.split("{")[0] in used})
+    last_minute = _FIRST_MINUTE + sum(phase.minutes for phase in phases) - 1
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": series, "values": _values(series, phases)} for series in inputs],
+        # promtool prints a result only if it differs from the expected one.
+        "promql_expr_test": [{"expr": union, "eval_time": f"{last_minute}m", "exp_samples": []}],
+    }
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "test.json")
+        path.write_text(json.dumps({"rule_files": [str(rules)], "tests": [test]}))
+        # With these settings of its runtime, it needs less CPU time.
+        ended = run([program("promtool"), "test", "rules", path], {"GOMAXPROCS": "1", "GOGC": "400"})
+    _, has_samples, samples = (ended.out + ended.err).partition("got:")
+    assert ended.code == 0 or has_samples, ended
+    results: dict[str, list[Sample]] = {name: [] for name in queries}
+    for pairs, value in re.findall(r"\{(.*?)\} ([^\s,]+)", samples):
+        labels = dict(re.findall(r'(\w+)="([^"]*)"', pairs))
+        results[labels.pop("query")].append(Sample(labels, float(value)))
+    return results
+
+
+def _values(series: str, phases: Sequence[Phase]) -> str:
+    values = ["_"] * _FIRST_MINUTE
+    for phase in phases:
+        began_s, course = 60 * len(values), phase.scrape.get(series)
+        values += [f"{course(began_s, 60 * n):.3f}" if course else "stale" for n in range(phase.minutes)]
+    return " ".join(values)
