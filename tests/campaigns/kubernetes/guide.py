@@ -104,7 +104,7 @@ class Operator:
                     started = time.time()
                     db.put("load", key, key)
                     self.acknowledged[key] = started, time.time()
-                    time.sleep(0.05)
+                    time.sleep(0.2)
             time.sleep(0.2)
 
     def wait_for_writes(self):

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 import neumann
 from tests.campaigns.kubernetes.guide import GUIDE, PODS, S3_PORT
 from tests.campaigns.kubernetes.real.cluster import OLD_VERSION
+from tests.support.cluster import ONE_LEADER
 from tests.support.pages import blocks
 from tests.support.remotes import BUCKET
 
@@ -23,6 +24,9 @@ def install(operator):
     """Installs the last release. The emulator runs this tree under any tag."""
     operator.start_s3()
     operator.edit("kustomization.yaml", NEW_TAG, OLD_TAG)
+    # All machines share a few cores. Under other load, stalls would cause one election after another.
+    timeout_ms = ONE_LEADER["raft"]["election_timeout_ms"]
+    operator.edit("config.toml", "[backup]", f"[raft]\nelection_timeout_ms = {timeout_ms}\n\n[backup]")
     quota = "kubectl create quota team --hard requests.cpu=4,requests.memory=4Gi"
     operator.follow("Install", [("kubectl apply -k", f"{quota}\nkubectl apply -k")])
     operator.use_the_new_token()
@@ -188,15 +192,15 @@ def restore_point(operator):
 
 SCENES = (
     upgrade,
+    all_volumes,
+    two_volumes,
+    point_in_time,
+    off_site,
     drain,
     scale,
     one_volume,
     one_volume_in_a_full_restart,
     dead_worker,
-    two_volumes,
-    point_in_time,
-    all_volumes,
-    off_site,
     roll_back,
     new_token,
     restore_point,
