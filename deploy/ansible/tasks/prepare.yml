@@ -18,7 +18,7 @@
     running: "{{ ansible_play_hosts | zip(homes) | selectattr('1') | map('first') | list }}"
   ansible.builtin.command:
     argv:
-      - "{{ neumann_before.home }}/bin/neumann-admin"
+      - /opt/neumann/bin/neumann-admin
       - restore-point
       - before-upgrade-{{ now(utc=true, fmt="%Y%m%dT%H%M%SZ") }}
   environment:
