@@ -1,5 +1,6 @@
 # Installs a cluster, upgrades it, or changes its configuration and secrets. You can run it again at any time:
 #   ansible-playbook -i inventory.yml site.yml
+# With `--skip-tags start` it only installs the files, as a recovery at a new site needs.
 - name: Install the files on all nodes
   hosts: all
   become: true
@@ -17,6 +18,7 @@
   hosts: all
   become: true
   gather_facts: false
+  tags: [start]
   tasks:
     - name: Start the node
       ansible.builtin.import_tasks: tasks/start.yml
@@ -25,6 +27,7 @@
   hosts: all
   become: true
   gather_facts: false
+  tags: [start]
   serial: 1
   tasks:
     - name: Restart or reload the node
@@ -34,6 +37,7 @@
   hosts: all
   become: true
   gather_facts: false
+  tags: [start]
   tasks:
     - name: Wait until every node reports SAFE
       neumann_wait:
