@@ -167,11 +167,25 @@ def fenced_nodes(site: Site) -> Iterator[State]:
         site.configure(node_id, ["spare", *VOTERS])
     site.boot("n3")
     wait_until(lambda: "timeline" in site["n3"].status().get("reason", ""), "n3 has seen the new timeline")
-    yield State("aware of the restore", "n3", "DOWN", is_last=True, alerts="NotServing")
+    yield State(
+        "aware of the restore",
+        "n3",
+        "DOWN",
+        is_last=True,
+        alerts="NotServing",
+        possible_alerts="TimelineConflict",
+    )
     site.kill("n3")
     site.boot("n1", "n2")
     wait_until(lambda: "has ended" in str(site["n2"].request("GET", "/health").body), "n2 is fenced")
-    yield State("fenced majority", "n2", "DOWN", is_last=True, alerts="NotServing")
+    yield State(
+        "fenced majority",
+        "n2",
+        "DOWN",
+        is_last=True,
+        alerts="NotServing",
+        possible_alerts="TimelineConflict Degraded",  # The fenced nodes may have a leader, which is not SAFE.
+    )
 
 
 def conflict(site: Site) -> Iterator[State]:
@@ -329,7 +343,7 @@ INCIDENTS = {
         (broken_node, remedies.rejoin, ("protect",)),
         (full_disks, remedies.reset_reserve, ("protect",)),
         (failing_archive, remedies.mount, ("command", "protect")),
-        (corrupt_repository, remedies.take_backup_and_drill, ("command",)),
+        (corrupt_repository, remedies.repair_repository, ("command",)),
         (paused_restore, remedies.resume_writes, ("protect",)),
         (old_node, remedies.stop_other_nodes, ("command", "protect")),
         (fenced_nodes, remedies.stop_other_nodes, ("command",)),

@@ -61,7 +61,8 @@ def take_backup(site: Site) -> str:
     return "n1"
 
 
-def take_backup_and_drill(site: Site) -> str:
+def repair_repository(site: Site) -> str:
+    site.attempt(STOPPED, "verify")  # It records which files the backup must replace.
     take_backup(site)
     site.must(STOPPED, f"drill --textfile {site.textfile}")
     return "n1"
