@@ -95,7 +95,11 @@ def is_last_write_contradicted(log: Catalog, archive: Catalog, path: RecoveryPat
     has_end = has_point(log, timeline, end)
     if has_end or (write := _last_write(log, timeline)) is None:
         return False
-    return (has_end if write.index >= end.index else has_point(archive, timeline, write)) is False
+    if write.index < end.index and (is_archived := has_point(archive, timeline, write)) is not None:
+        return not is_archived
+    if has_end is None and (log_end := committed_end(archive, timeline)) is not None:
+        has_end = has_point(log, timeline, log_end)  # The restore may end at a backup beyond both logs.
+    return has_end is False
 
 
 def _cut_point(path: RecoveryPath) -> LogPoint:

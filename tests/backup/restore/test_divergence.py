@@ -120,6 +120,19 @@ def test_a_quiet_restore_warns_of_writes_that_no_snapshot_has(tmp_path, writes_s
     assert ("Machines were rolled back" in ended.err) if writes_since else not ended.err
 
 
+@pytest.mark.parametrize("writes_since", [0, 1, 6, 20])
+def test_a_restore_of_a_backup_beyond_the_archived_log_warns_too(tmp_path, writes_since):
+    """Bug: there was no warning if the last write lay between the end of that log and the backup."""
+    original = roll_back(tmp_path, writes_since)
+    for _ in range(9):
+        original.put("only in the backup", 1)
+    original.snapshot(backup=f"{tmp_path}/repo/snapshots")
+    segment_files(original.archive)[-1].unlink()
+    ended = restore("--repo repo --until latest")
+    assert ended.code == 0 and rows() == ["later", "old", "only in the backup"]
+    assert ("aside/" in ended.err) if writes_since else not ended.err
+
+
 def test_a_contradicted_log_is_not_offered_as_a_tail(tmp_path):
     roll_back(tmp_path, 9)
     plan = restore("--repo repo --until latest --dry-run").out
