@@ -158,6 +158,15 @@ def test_a_refusal_does_not_take_this_program_for_another_process(tmp_path):
         assert db.get("t", "k").value == 1
 
 
+def test_the_remedy_works_if_the_holder_is_the_node_process_of_this_program(tmp_path):
+    with neumann.sync.open(tmp_path, shared=True):
+        plain = neumann.sync.open(tmp_path, batch_rows_max=50)
+        with pytest.raises(InUse, match="close the store"), plain:
+            pass
+    with plain:
+        plain.put("t", "k", 1)
+
+
 def test_the_node_process_of_a_deleted_directory_leaves_its_successor_alone(tmp_path):
     data = tmp_path / "data"
     run('import neumann.sync, os; neumann.sync.open("data", shared=True); os._exit(0)', cwd=tmp_path)
