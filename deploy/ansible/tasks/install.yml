@@ -5,6 +5,7 @@
     name: [python3, python3-venv, curl, rsync, openssh-client, openssl, iproute2]
     update_cache: true
     cache_valid_time: 3600
+  ignore_errors: "{{ ansible_check_mode }}" # --check does not fetch the package lists of a new host.
 
 - name: Create the user of the service
   ansible.builtin.user:
