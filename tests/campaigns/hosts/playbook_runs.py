@@ -1,0 +1,63 @@
+"""Checks around a run of the playbook, for its scenes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from threading import Event
+
+import neumann.sync
+from tests.campaigns.hosts.network import ADDRESSES, NODES
+from tests.campaigns.hosts.site import Site
+
+CONTACT = ",".join(f"{ADDRESSES[node]}:7878" for node in NODES)
+_FILES = "find /opt /etc/neumann -mindepth 1 -maxdepth 1 -printf '%p %C@\\n' | sort"
+
+
+@contextmanager
+def nothing_changes(site: Site, nodes: Sequence[str] = NODES) -> Iterator[None]:
+    """No node is restarted, and no release, configuration or secret is touched."""
+    before = site.invocations(nodes), site.each(nodes, _FILES)
+    yield
+    assert (site.invocations(nodes), site.each(nodes, _FILES)) == before
+
+
+def assert_idempotent(site: Site) -> None:
+    with nothing_changes(site):
+        assert re.findall(r"changed=(\d+)", site.play()) == ["0"] * len(NODES)
+
+
+def assert_fails(site: Site, naming: str) -> None:
+    ended = site.attempt_play()
+    failures = [line for line in ended.out.splitlines() if line.startswith("fatal")]
+    assert ended.code != 0 and any(naming in line for line in failures), failures
+
+
+def assert_refused(site: Site, naming: str) -> None:
+    with nothing_changes(site):
+        assert_fails(site, naming)
+
+
+@contextmanager
+def under_writes(**credentials: str) -> Iterator[None]:
+    """A client writes all the time. No write may fail or be lost."""
+    done = Event()
+
+    def write() -> None:
+        with neumann.sync.connect(CONTACT, **credentials) as db:
+            count = 0
+            while not done.wait(0.25):
+                db.put("writes", str(count), count)
+                count += 1
+            assert count and all(db.get("writes", str(number)).value == number for number in range(count))
+            print(f"{count} writes were acknowledged and read back")
+
+    with ThreadPoolExecutor() as pool:
+        writer = pool.submit(write)
+        try:
+            yield
+        finally:
+            done.set()
+        writer.result()

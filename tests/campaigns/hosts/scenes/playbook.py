@@ -1,0 +1,203 @@
+"""The playbook installs, upgrades and reconfigures a cluster that has the inventory of 0.12.0."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tomllib
+
+import neumann
+from tests.campaigns.hosts import cache
+from tests.campaigns.hosts.machines import HOME
+from tests.campaigns.hosts.network import NODES
+from tests.campaigns.hosts.playbook_runs import (
+    assert_fails,
+    assert_idempotent,
+    assert_refused,
+    nothing_changes,
+    under_writes,
+)
+from tests.campaigns.hosts.site import CONFIG, Site, installed, inventory_hosts
+
+TEMPLATE = HOME / "deploy/ansible/templates/config.toml.j2"
+OLD_TOKEN, NEW_TOKEN = "leaked-0123456789", "fresh-01234567890"
+
+
+def settings(site: Site) -> list[dict]:
+    return [tomllib.loads(site.file(node, CONFIG).read_text()) for node in NODES]
+
+
+def restore_points(site: Site) -> set[str]:
+    """The names in the audit logs."""
+    journals = site.each(NODES, "journalctl --unit neumann --output cat")
+    return set(re.findall(r"before-upgrade-\d{8}T\d{6}Z", "".join(journals)))
+
+
+def use_token(site: Site, token: str) -> None:
+    (HOME / "token").write_text(token + "\n")
+    site.set(neumann_token_file=str(HOME / "token"))
+
+
+def accepts(site: Site, node: str, token: str) -> bool:
+    return site.succeeds(node, f"curl -sf -o /dev/null --oauth2-bearer {token} 127.0.0.1:9090/admin/status")
+
+
+def scene_second_run(site: Site) -> None:
+    """It also leaves the files alone that an operator has put on the nodes."""
+    site.start_from(installed)
+    site.each(NODES, "cd /etc/neumann; echo OWN=1 | tee environment tokens backup.key ca.pem")
+    site.start_nodes()
+    assert_idempotent(site)
+    assert not restore_points(site)
+
+
+def scene_upgrade(site: Site) -> None:
+    site.start_from(installed)
+    site.each(NODES, "rm -r /opt/* /etc/neumann")
+    site.use_release("old")
+    site.play()
+    site.fill("a")
+    rows, before = site.rows(), settings(site)
+    site.use_release("new")
+    with under_writes():
+        site.play()
+    for last_start in site.each(NODES, "journalctl --unit neumann | grep ' ready: ' | tail -n 1"):
+        assert f"neumann {neumann.__version__} " in last_start
+    assert settings(site) == before
+    site.assert_rows(rows)
+    site.fill("b")
+    (name,) = restore_points(site)
+    assert site.rows(options=f"--repo /mnt/backup --until-name {name}") == rows
+
+
+def scene_upgrade_without_archive(site: Site) -> None:
+    """A build number makes the wheel another release for the playbook."""
+    site.start_from(installed)
+    site.each(NODES, f"sed -i /^protect/d {CONFIG}")
+    site.start_nodes()
+    wheel = shutil.copy(cache.wheel("new"), HOME / cache.wheel("new").name.replace("-py3", "-2-py3"))
+    site.set(neumann_protect="", neumann_wheel=str(wheel))
+    before = site.invocations(["n1"])
+    site.play("--limit", "n1")
+    assert site.invocations(["n1"]) != before and not restore_points(site)
+
+
+def scene_check_before_upgrade(site: Site) -> None:
+    site.start_cluster()
+    site.set(neumann_wheel=str(shutil.copy(cache.wheel("new"), HOME / "neumann-99-py3-none-any.whl")))
+    site.set(neumann_archive_command="PASSWORD=swordfish upload %p")
+    use_token(site, NEW_TOKEN)
+    with nothing_changes(site):
+        output = site.play("--check", "--diff")
+    assert "swordfish" not in output and NEW_TOKEN not in output
+    assert not restore_points(site)
+
+
+def scene_upgrade_with_new_key(site: Site) -> None:
+    """The installed code and the configuration get a key that the running nodes would refuse."""
+    site.start_cluster()
+    add_key = r'/^    format: str = setting/a\    later: str = setting("", "new")'
+    site.each(NODES, f"sed -i '{add_key}' /opt/neumann/lib/*/site-packages/neumann/config/keys.py")
+    TEMPLATE.write_text(TEMPLATE.read_text() + '[log]\nlater = "x"\n')
+    before = site.invocations()
+    site.play()
+    assert not set(site.invocations()) & set(before)
+
+
+def scene_strict_umask(site: Site) -> None:
+    """As on hardened hosts. sudo keeps the user's umask."""
+    site.start_cluster()
+    site.run("n3", "systemctl stop neumann; rm -r /opt/* /etc/neumann; sed -i '1i umask 077' ~debian/.bashrc")
+    site.play("--limit", "n3")
+    site.assert_rows(site.rows(), ["n3"])
+
+
+def scene_new_admin_address(site: Site) -> None:
+    site.start_cluster()
+    site.set(neumann_admin_listen="{{ neumann_address }}:9090")
+    site.play()
+    site.each(NODES, "curl -sf $HOSTNAME:9090/health")
+
+
+def scene_new_token(site: Site) -> None:
+    site.start_from(installed)
+    add_key = '/^insecure/i token_file = "/etc/neumann/token"'
+    site.each(NODES, f"echo {OLD_TOKEN} >/etc/neumann/token; sed -i '{add_key}' {CONFIG}")
+    site.start_nodes()
+    use_token(site, NEW_TOKEN)
+    before = site.invocations()
+    site.play()
+    for node in NODES:
+        assert accepts(site, node, NEW_TOKEN) and not accepts(site, node, OLD_TOKEN)
+    assert site.invocations() == before
+
+
+def scene_corrected_repository(site: Site) -> None:
+    site.start_cluster()
+    site.each(NODES, f"sed -i s,/mnt/backup,/mnt/bakup, {CONFIG}; systemctl reload neumann")
+    site.play()
+    site.fill("b")
+    site.run("n1", "neumann-admin archive-flush")
+    assert site.rows(options="--repo /mnt/backup --until latest") == site.rows()
+
+
+def scene_mistyped_repository(site: Site) -> None:
+    """The nodes take it one at a time, and the playbook stops when one of them leads."""
+    site.start_cluster()
+    site.make_leader("n1")
+    site.set(neumann_protect="/mnt/bakup", neumann_wait_s=20)
+    assert_fails(site, "/mnt/bakup")
+    for journal in site.each(NODES, "journalctl --unit neumann --output cat"):
+        assert "is '/mnt/bakup' now" not in journal, "a node was reloaded before its turn"
+
+
+def scene_bad_config(site: Site) -> None:
+    site.start_cluster()
+    site.set(neumann_admin_listen="nowhere")
+    assert_refused(site, "admin_listen")
+
+
+def scene_node_down(site: Site) -> None:
+    """A restart would cost the quorum. A new token still reaches the other nodes."""
+    site.start_cluster()
+    site.cut_power("n3")
+    others = NODES[:2]
+    before = site.invocations(others)
+    site.set(neumann_admin_listen="127.0.0.1:9091", neumann_wait_s=5)
+    use_token(site, NEW_TOKEN)
+    site.each(others, "echo NEW=1 >/etc/neumann/environment")  # It excuses only a failing repository.
+    assert_fails(site, '"step": "contact"')
+    assert site.invocations(others) == before
+    for node in others:
+        assert accepts(site, node, NEW_TOKEN) and not accepts(site, node, OLD_TOKEN)
+
+
+def scene_own_template(site: Site) -> None:
+    """A site keeps the last release's template, with another port for peers and one of Ansible's facts."""
+    site.start_from(installed)
+    site.each(NODES, f"sed -i s/7878/7000/g {CONFIG}")
+    site.start_nodes()
+    old = (cache.RELEASES / "old" / TEMPLATE.relative_to(HOME)).read_text()
+    TEMPLATE.write_text(old.replace("7878", "7000") + "# {{ ansible_facts.hostname }}\n")
+    site.play()
+    assert site.each(NODES, f"tail -n 1 {CONFIG}") == [f"# {node}" for node in NODES]
+
+
+def scene_replaced_node(site: Site) -> None:
+    site.start_cluster()
+    rows = site.rows()
+    site.destroy("n1")
+    site.boot("n1")
+    site.play("--check", "--limit", "n1")
+    site.play()
+    site.assert_rows(rows)
+    assert not restore_points(site)
+
+
+def scene_added_node(site: Site) -> None:
+    site.start_cluster()
+    site.boot("n4", disk="installed/n1")
+    with site.inventory() as group:
+        group["hosts"] |= inventory_hosts(["n4"])
+    site.play()
+    site.assert_rows(site.rows(), ["n4"])

@@ -1,0 +1,173 @@
+"""The playbook installs the cluster of deploy.md, and follows the procedures of security.md."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import shutil
+import ssl
+
+import yaml
+
+from tests.campaigns.hosts import cache
+from tests.campaigns.hosts.machines import HOME, SHARE
+from tests.campaigns.hosts.network import ADDRESSES, NODES, S3_ENVIRON, WORKSTATION
+from tests.campaigns.hosts.playbook_runs import assert_idempotent, assert_refused, under_writes
+from tests.campaigns.hosts.site import CONFIG, INVENTORY, Site, installed
+from tests.support.pages import DOCS
+
+SECRETS = HOME / "secrets"
+CERT_CREATE = "neumann-admin cert-create " + " ".join(f"{node}={ADDRESSES[node]}" for node in NODES)
+
+
+def create_keys(site: Site) -> str:
+    """Run that section of the guide, and return the application's token."""
+    section = (DOCS / "guides/deploy.md").read_text().partition("## Create keys")[2].partition("\n## ")[0]
+    output = site.run(WORKSTATION, "\n".join(re.findall(r"(?m)^admin\$ (.*)", section)))
+    site.set(neumann_secrets=str(SECRETS), neumann_admin_listen="{{ neumann_address }}:9090")
+    (token,) = re.findall(r"(?m)^token +(\w+)$", output)
+    return token
+
+
+def environment(**changed: str) -> str:
+    return "".join(f"{name}={value}\n" for name, value in (S3_ENVIRON | changed).items())
+
+
+def nodes_that_accept(site: Site, token: str, scheme: str = "https") -> tuple[str, ...]:
+    curl = f"curl -sf -o /dev/null --cacert secrets/ca.pem --oauth2-bearer {token} {scheme}://"
+    return tuple(n for n in NODES if site.succeeds(WORKSTATION, f"{curl}{ADDRESSES[n]}:9090/admin/status"))
+
+
+def assert_certificates_are_served() -> None:
+    for node in NODES:
+        assert ssl.get_server_certificate((ADDRESSES[node], 9090)) == (SECRETS / f"{node}.pem").read_text()
+
+
+def assert_repository_has_all_rows(site: Site, repository: str, key_file: str = "") -> None:
+    """The workstation reads it, with its own copy of the key."""
+    site.run("n1", "neumann-admin archive-flush")
+    options = f"--repo {repository} --until latest --encryption-key-file '{key_file}'"
+    assert site.run(WORKSTATION, f"neumann-admin export cities --quiet {options}").splitlines() == site.rows()
+
+
+def scene_secure_installation(site: Site) -> None:
+    """With the example inventory, on new hosts."""
+    site.boot(*NODES)
+    token = create_keys(site)
+    (SECRETS / "environment").write_text(environment(AWS_SECRET_ACCESS_KEY="swordfish"))
+    shutil.copy(HOME / "deploy/ansible/inventory.example.yml", INVENTORY)
+    assert yaml.safe_load(INVENTORY.read_text())["all"]["vars"]["neumann_wheel"].endswith(
+        cache.wheel("new").name
+    )
+    site.use_release("new")
+    with site.object_store():
+        output = site.play("-vvv", "--diff") + "".join(site.each(NODES, "journalctl --all"))
+        for path in SECRETS.iterdir():
+            assert max(path.read_text().split(), key=len) not in output, path
+            assert base64.b64encode(path.read_bytes()).decode() not in output, path
+        assert "swordfish" not in output
+        for node in NODES:
+            shared = {"config.toml", "environment", "ca.pem", "tokens", "backup.key"}
+            assert set(site.run(node, "ls -A /etc/neumann").split()) == {
+                f"{node}.pem",
+                f"{node}.key",
+                *shared,
+            }
+        assert site.attempt("n1", f"neumann-admin config-check {CONFIG}").err == ""
+        assert nodes_that_accept(site, token) == NODES
+        assert nodes_that_accept(site, token, "http") == nodes_that_accept(site, "unknown") == ()
+        site.fill("a")
+        assert_repository_has_all_rows(site, "s3://backups/neumann", "secrets/backup.key")
+        assert_idempotent(site)
+
+
+def scene_new_credentials(site: Site) -> None:
+    """The nodes cannot use the repository until they restart with the new environment file."""
+    site.start_from(installed)
+    site.each(NODES, f"sed -i s,/mnt/backup,s3://backups/neumann, {CONFIG}")
+    for node in NODES:
+        site.file(node, "/etc/neumann/environment").write_text(environment())
+    with site.object_store():
+        site.start_nodes()
+        site.each(NODES, "sed -i /ACCESS_KEY/d /etc/neumann/environment; systemctl restart neumann")
+        site.leader()
+        site.fill("b")
+        assert not site.succeeds("n1", "neumann-admin status")
+        (HOME / "environment").write_text(environment())
+        site.set(neumann_protect="s3://backups/neumann", neumann_environment_file="~/environment")
+        site.play()
+        assert_repository_has_all_rows(site, "s3://backups/neumann")
+
+
+def scene_tls_rollout(site: Site) -> None:
+    site.start_cluster()
+    rows, token = site.rows(), create_keys(site)
+    site.set(neumann_encryption=False)
+    assert_refused(site, "Roll out TLS")
+    site.set(neumann_tls="accept", neumann_tokens=False, neumann_encryption=True)
+    assert_refused(site, "Convert")
+    with under_writes():
+        for mode in ("accept", "prefer"):
+            site.set(neumann_tls=mode, neumann_encryption=False)
+            site.play()
+    site.set(neumann_tokens=True)
+    site.play()
+    assert nodes_that_accept(site, token, "http") == NODES and not nodes_that_accept(site, "unknown")
+    with under_writes(ca_file=str(SECRETS / "ca.pem"), token=token):
+        site.set(neumann_tls="require")
+        site.play()
+    assert nodes_that_accept(site, token) == NODES and not nodes_that_accept(site, token, "http")
+    site.assert_rows(rows)
+
+
+def scene_replaced_secrets(site: Site) -> None:
+    """The authority, the backup key and a token are replaced in the same three runs, without a restart."""
+    site.start_from(installed)
+    old_token = create_keys(site)
+    site.play()
+    site.fill("a")
+    before = site.invocations()
+    site.run(
+        WORKSTATION, f"cp -r secrets old; {CERT_CREATE} --dir new; neumann-admin key-create new/backup.key"
+    )
+    created = site.run(
+        WORKSTATION, "neumann-admin token-create app write --tokens-file new/tokens --format json"
+    )
+    new_token = json.loads(created)["token"]
+
+    def assert_change_is_refused(change: str, naming: str) -> None:
+        site.run(WORKSTATION, f"cp -r secrets kept; {change}")
+        assert_refused(site, naming)
+        site.run(WORKSTATION, "cp kept/* secrets; rm -r kept")
+
+    assert_change_is_refused("cp new/ca.pem new/n?.* secrets", "Replace the authority")
+    assert_change_is_refused("cp new/n3.* new/tokens secrets", "Replace the authority")  # One node stops all.
+    assert_change_is_refused("cp new/backup.key secrets", "Change the key")
+    assert_change_is_refused("cp new/n?.key secrets", "tls_cert_file")
+
+    site.run(WORKSTATION, f"{CERT_CREATE} --dir secrets")  # a renewal
+    site.run(WORKSTATION, "for name in ca.pem backup.key tokens; do cat new/$name >>secrets/$name; done")
+    site.play()
+    assert_certificates_are_served()
+    assert nodes_that_accept(site, old_token) == nodes_that_accept(site, new_token) == NODES
+    assert_change_is_refused("cp new/backup.key secrets", "Change the key")
+
+    with under_writes(ca_file=str(SECRETS / "ca.pem"), token=new_token):
+        site.run(WORKSTATION, "cp new/n?.* secrets")
+        site.play()
+        assert_certificates_are_served()
+        shutil.copy(HOME / "new/backup.key", site.file("n1", "/root/new.key"))
+        site.run("n1", "neumann-admin key-change new.key")
+        site.run(WORKSTATION, "cp new/* secrets")
+        site.play()
+
+    assert nodes_that_accept(site, new_token) == NODES and not nodes_that_accept(site, old_token)
+    for node in NODES:
+        curl = f"curl -sf -o /dev/null --cacert new/ca.pem https://{ADDRESSES[node]}:9090/admin/status"
+        assert site.succeeds(WORKSTATION, f"{curl} --cert new/n1.pem --key new/n1.key")
+        assert not site.succeeds(WORKSTATION, f"{curl} --cert old/n1.pem --key old/n1.key")
+    site.fill("b")
+    assert_repository_has_all_rows(site, str(SHARE), "new/backup.key")
+    assert site.invocations() == before
+    assert_idempotent(site)
