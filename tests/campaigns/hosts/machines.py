@@ -112,7 +112,8 @@ class Machines:
         for name in ("root", "changes", "work"):
             (disk / name).mkdir(parents=True, exist_ok=True)
         layers = self._layers.setdefault(host, str(_IMAGE))
-        options = f"lowerdir={layers},upperdir={disk}/changes,workdir={disk}/work"
+        # Without redirect_dir, a restore could not rename a directory of a saved layer.
+        options = f"lowerdir={layers},upperdir={disk}/changes,workdir={disk}/work,redirect_dir=on"
         must(["mount", "-t", "overlay", "-o", options, "disk", disk / "root"])
         (CGROUPS / host).mkdir()
         (libraries,) = _IMAGE.glob("usr/lib/*-linux-gnu/systemd")
