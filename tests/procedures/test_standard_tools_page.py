@@ -119,6 +119,7 @@ def test_the_page(site: ByHand) -> None:
     for number in range(20):
         site.put(f"k{number:02}", number)
     site.run(SNAPSHOT)
+    site.section("Copy a snapshot")
     site.must_run_recipe("Copy a snapshot", "n1")
     site.must_run_recipe("Pack all snapshots during a pause", "n1")
     site.must_run_recipe("Create a full backup", "n1")
