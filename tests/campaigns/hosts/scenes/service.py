@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 from tests.campaigns.hosts.network import NODES
-from tests.campaigns.hosts.site import Site
+from tests.campaigns.hosts.site import CONFIG, Site, installed
+from tests.support.releases import change
+
+_DROP_IN = """\
+[Service]
+ExecStart=
+ExecStart=/opt/neumann/bin/neumann --config /etc/neumann/own.toml
+"""
 
 
 def scene_service(site: Site) -> None:
@@ -27,3 +34,62 @@ def scene_service(site: Site) -> None:
     site.run("n3", "systemctl stop neumann; rm -r /var/lib/neumann/*; touch /var/lib/neumann/foreign")
     assert not site.succeeds("n3", "systemctl start neumann")
     site.run("n3", "systemctl is-failed neumann")
+
+
+def scene_reload(site: Site) -> None:
+    """A reload fails for a bad file and waits for a start, also if a drop-in names another file."""
+    site.start_cluster()
+    _assert_bad_file_is_refused(site, "n1", CONFIG)
+
+    site.run("n3", f"mv {CONFIG} /etc/neumann/own.toml; mkdir /etc/systemd/system/neumann.service.d")
+    site.file("n3", "/etc/systemd/system/neumann.service.d/own.conf").write_text(_DROP_IN)
+    site.run("n3", "systemctl daemon-reload; systemctl stop neumann")
+    site.run("n3", "systemctl start --no-block neumann; sleep 0.1; systemctl reload neumann")
+    site.run("n3", "systemctl is-active neumann")
+    assert site.run("n3", "systemctl show --value --property=NRestarts neumann") == "0"
+    _assert_bad_file_is_refused(site, "n3", "/etc/neumann/own.toml")
+
+
+def _assert_bad_file_is_refused(site: Site, node: str, path: str) -> None:
+    config, invocations = site.file(node, path), site.invocations()
+    correct = config.read_text()
+    config.write_text(f"{correct}\nunknown_key = 1\n")
+    assert not site.succeeds(node, "systemctl reload neumann")
+    config.write_text(correct)
+    site.run(node, "systemctl reload neumann")
+    assert site.invocations() == invocations
+
+
+def scene_reload_new_token(site: Site) -> None:
+    """A reload applies a replaced token, although neumann-admin can then send only the new one."""
+    leaked, fresh = "leaked-0123456789", "fresh-01234567890"
+    site.start_from(installed)
+    site.each(NODES, f"echo {leaked} | install -g neumann -m 440 /dev/stdin /etc/neumann/token")
+    for node in NODES:
+        change(site.file(node, CONFIG), r"(?m)^\[security\]", '[security]\ntoken_file = "/etc/neumann/token"')
+    site.start_nodes()
+    invocations = site.invocations()
+    site.each(NODES, f"echo {fresh} >/etc/neumann/token; systemctl reload neumann")
+    request = "curl -s -o /dev/null -w '%{http_code}' 127.0.0.1:9090/admin/status"
+    for token, code in ((leaked, "401"), (fresh, "200")):
+        assert set(site.each(NODES, f"{request} -H 'Authorization: Bearer {token}'")) == {code}
+    assert site.invocations() == invocations
+
+
+def scene_journal(site: Site) -> None:
+    """`systemctl status` shows whether a node serves, and `journalctl -p` selects its lines by level."""
+    site.start_cluster()
+    status = "systemctl status --full --lines=0 neumann"
+    site.wait_for("n1", f"""{status} | grep 'Status: "serving"'""")
+    site.each(("n2", "n3"), "systemctl stop neumann")
+    site.wait_for("n1", f"""{status} | grep -E 'Status: "not serving: .*(leader|quorum)'""")
+    site.run("n2", "systemctl start neumann")
+    site.wait_for("n1", f"""{status} | grep 'Status: "serving"'""")
+
+    site.run("n1", "systemctl stop neumann; journalctl --sync")
+    journal = "journalctl --output=cat --identifier=neumann"
+    lines = site.run("n1", journal).splitlines()
+    warnings = [line for line in lines if line.split()[1] in ("WARNING", "ERROR")]
+    assert 0 < len(warnings) < len(lines)
+    assert site.run("n1", f"{journal} -p warning").splitlines() == warnings
+    assert not [line for line in lines if line.startswith("<")], "a priority has become part of the text"

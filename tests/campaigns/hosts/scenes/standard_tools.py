@@ -1,0 +1,155 @@
+"""The original runbook, as docs/guides/standard-tools.md has it, on hosts with an `archive_command`."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+
+import yaml
+
+from tests.campaigns.hosts import manual
+from tests.campaigns.hosts.machines import HOME, SHARE
+from tests.campaigns.hosts.manual import DEPLOY, EXAMPLE_DATE, EXAMPLE_TIME, TOOLS
+from tests.campaigns.hosts.network import NEW_NODES, NODES, WORKSTATION
+from tests.campaigns.hosts.site import CONFIG, INVENTORY, Site, installed, inventory_hosts
+from tests.support.releases import change
+
+_SCRIPTS_OF_A_NODE = ("Copy a snapshot", "Create a full backup", "Pack all snapshots during a pause")
+_CREATE_ARCHIVE = "install -d -o neumann -g neumann /mnt/backup/wal"
+
+
+def _install_with_archive_command(site: Site, **variables: object) -> None:
+    """Run the playbook on hosts that have only the package, with the page's `[wal]` section."""
+    site.start_from(installed)
+    site.each(NODES, "rm -r /etc/neumann")
+    site.run("n1", _CREATE_ARCHIVE)
+    wal = tomllib.loads(manual.block(TOOLS, "Archive the log", "toml"))["wal"]
+    site.set(neumann_protect=None, neumann_archive_command=wal.pop("archive_command"))
+    site.set(neumann_config={"wal": wal}, **variables)
+    example = yaml.safe_load((HOME / "deploy/ansible/inventory.example.yml").read_text())["all"]["vars"]
+    site.set(**{name: example[name] for name in ("ansible_become", "neumann_admin_listen")})
+    if "neumann_secrets" in variables:
+        manual.follow(site, DEPLOY, "Create keys")
+    site.play()
+    site.fill("a")
+
+
+def archiving(site: Site) -> None:
+    """A cluster with some rows, without TLS and tokens."""
+    _install_with_archive_command(site)
+
+
+def _start_archiving_cluster(site: Site) -> None:
+    site.start_from(archiving)
+    site.boot_backup_host()
+    site.wait_until_safe()
+
+
+def _take_backups(site: Site) -> None:
+    """Run the page's scripts from cron, and compare the rows in what each of them has written."""
+    rows = site.rows()
+    for section in _SCRIPTS_OF_A_NODE:
+        manual.run_by_cron(site, "n1", manual.block(TOOLS, section, "bash"))
+    assert site.rows("backup", "--snapshot /backups/neumann/snapshots/latest") == rows
+    site.run("backup", "jq -e .cluster_id /backups/neumann/metadata.json")
+    for directory, snapshot in (("/mnt/backup", "*"), ("/root", "latest")):
+        unpacked = site.run("n1", "mktemp -d")
+        site.run("n1", f"tar -xzf {directory}/neumann-backup-*.tar.gz -C {unpacked}")
+        assert site.rows("n1", f"--snapshot {unpacked}/var/lib/neumann/raft/snapshots/{snapshot}") == rows
+
+
+def scene_runbook(site: Site) -> None:
+    """Backups and cleanup from cron, the checks, and the three restores."""
+    _start_archiving_cluster(site)
+    with site.object_store():
+        backed_up = site.rows()
+        manual.follow(site, TOOLS, "Copy a snapshot")
+        site.run("n1", "curl -s http://leader:9090/metrics | grep snapshot")
+        _take_backups(site)
+
+        site.fill("b")
+        site.run("n1", "neumann-admin archive-flush")
+        manual.run_by_cron(site, "n1", manual.inline(TOOLS, "find /var/lib/neumann"))
+        manual.run_by_cron(site, "backup", manual.block(TOOLS, "Delete old backups", "bash"))
+
+        site.fill("c")
+        before_the_accident, target = site.rows(), manual.recovery_target()
+        site.run("n1", "neumann-admin delete-all cities --prefix a --yes")
+        manual.follow(site, TOOLS, "Restore to a point in time", {EXAMPLE_TIME: target})
+        site.assert_rows(before_the_accident)
+        checks = manual.follow(site, TOOLS, "Check the data")
+        assert f"total_entries {len(before_the_accident)}" in checks.splitlines()
+
+        (tarball,) = SHARE.glob("*.tar.gz")
+        (date,) = re.findall(r"\d{8}", tarball.name)
+        manual.follow(site, TOOLS, "Restore a full backup", {EXAMPLE_DATE: date})
+        site.assert_rows(backed_up)
+
+        _recover_at_a_new_site(site, backed_up)
+
+
+def _recover_at_a_new_site(site: Site, backed_up: list[str]) -> None:
+    """Only the bucket and the workstation are left. Afterwards, the new site's archive is restorable."""
+    site.destroy(*NODES, "backup")
+    site.boot(*NEW_NODES, disk="installed/n1")
+    site.each(NEW_NODES, "rm -r /etc/neumann")
+    site.run("m1", f"find /mnt/backup -mindepth 1 -delete; {_CREATE_ARCHIVE}")
+    with site.inventory() as group:
+        group["hosts"] = inventory_hosts(NEW_NODES)
+    site.play(*manual.inline(TOOLS, "--skip-tags").split())
+    manual.follow(site, TOOLS, "Recover at a new site")
+    site.play()
+    site.assert_rows(backed_up, NEW_NODES)
+
+    site.run("m1", "neumann-admin snapshot; rsync -aH /var/lib/neumann/raft/snapshots /mnt/backup/")
+    site.fill("d", node="m1")
+    site.run("m1", "neumann-admin archive-flush; neumann-admin verify --repo /mnt/backup")
+    assert site.rows("m1", "--repo /mnt/backup --until latest") == site.rows("m1")
+
+
+def scene_runbook_ansible(site: Site) -> None:
+    """The page's `ansible` lines work with the unchanged example inventory, for a user who needs sudo."""
+    site.start_cluster()
+    INVENTORY.write_text((HOME / "deploy/ansible/inventory.example.yml").read_text())
+    for typed in manual.commands(TOOLS, "Restore to a point in time"):
+        if "-m systemd" in typed.command:
+            site.run(WORKSTATION, typed.command)
+    states = site.each(NODES, "systemctl show --value --property=ActiveState neumann")
+    assert states == ["inactive", "active", "active"], states
+
+
+def scene_cron_with_tls(site: Site) -> None:
+    """The scripts work with the addresses, TLS and tokens of the deployment guide."""
+    _install_with_archive_command(site, neumann_secrets=str(HOME / "secrets"), neumann_encryption=False)
+    (without_tls,) = manual.commands(TOOLS, "Copy a snapshot")
+    assert not site.succeeds("n1", without_tls.command)
+    site.boot_backup_host()
+    with site.object_store():
+        _take_backups(site)
+
+
+def scene_archive_commands(site: Site) -> None:
+    """The usual commands work in the unit's sandbox. Each archives a part of one log."""
+    _start_archiving_cluster(site)
+    manual.install_ssh_keys(site)
+    site.run("n1", "neumann-admin backup --repo /mnt/backup")
+    archive_commands = (
+        "cp -p %p /mnt/backup/wal/%f",
+        "rsync -a %p backup:/backups/neumann/wal/%f",
+        "scp %p backup:/backups/neumann/wal/%f",
+        manual.inline(TOOLS, "neumann-admin wal-push"),
+        "neumann-admin wal-push %p backup:/backups/neumann/wal",
+        manual.inline(TOOLS, "aws s3 cp %p"),
+    )
+    with site.object_store():
+        for number, command in enumerate(archive_commands):
+            for node in NODES:
+                change(
+                    site.file(node, CONFIG), r"(?m)^archive_command = .*", f'archive_command = "{command}"'
+                )
+            site.each(NODES, "systemctl reload neumann")
+            site.fill(f"{number}-")
+            site.run("n1", "neumann-admin archive-flush")
+        downloaded = site.run("backup", "aws s3 sync s3://backups/neumann/wal /backups/neumann/wal")
+        assert ".wal" in downloaded
+    assert site.rows("backup", "--repo /backups/neumann --until latest") == site.rows()
