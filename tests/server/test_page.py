@@ -22,6 +22,7 @@ from neumann import __version__
 from neumann.cli.row_keys import key_text
 from tests.server.browser import Browser
 from tests.support.cluster import BIN, Cluster, must
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
@@ -68,7 +69,8 @@ def test_it_shows_members_and_rates(browser: Browser, cluster: Cluster) -> None:
     browser.wait("verdict.innerText == 'DEGRADED'")
     assert stopped.id in browser.run("return reason.innerText")
     successor = next(member for member in cluster.running() if member.id != leader)
-    successor.admin("leader-transfer", "--to", successor.id)  # The stopped member confirms nothing to it.
+    # The stopped member confirms nothing to a new leader.
+    wait_until(lambda: successor.admin("leader-transfer", "--to", successor.id).code == 0)
     browser.wait(f"/{stopped.id}\\tvoter\\tunknown/.test(members.innerText)")
     cluster.start()
     browser.wait("verdict.innerText == 'SAFE'")
