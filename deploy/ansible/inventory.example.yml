@@ -15,7 +15,7 @@ all:
 
     # The backup repository (docs/guides/repositories.md). Mount a directory on every node first, for the user neumann.
     neumann_protect: s3://backups/neumann
-    # Or, in its place, a command that archives the log (docs/guides/standard-tools.md):
+    # Or, in its place and with `neumann_encryption: false`, a command that archives the log (docs/guides/standard-tools.md):
     # neumann_archive_command: rsync -a %p backup:/backups/neumann/wal/%f
 
     # The rest is optional. Files may be encrypted with ansible-vault.

@@ -66,6 +66,11 @@ def test_tls_and_encryption_are_each_optional():
     assert unencrypted == GUIDE | {"backup": {"protect": "s3://backups/neumann"}}
 
 
+def test_tls_from_further_keys_is_not_marked_insecure():
+    further = {"security": GUIDE["security"], "backup": GUIDE["backup"]}
+    assert settings(MINIMAL | {"neumann_protect": "", "neumann_config": further}) == GUIDE
+
+
 def test_an_archive_command_and_further_keys():
     command = 'cp "%p" /mnt/März\\ 1/%f'
     further = {"wal": {"archive_timeout": 5}, "raft": {"auto_promote": False}}

@@ -56,27 +56,37 @@ def error_of_opening(old: Security, keys: frozenset[str]) -> str:
     )
 
 
-def refusal(installed: host.Config, config: host.Config, secrets: dict[Path, bytes]) -> str | None:
+def refusal(
+    installed: host.Config, config: host.Config, secrets: dict[Path, bytes], *, has_directory: bool
+) -> str | None:
     old, new = security_of(installed, {}), security_of(config, secrets)
+    loses_protection = (old.tls != "off" and new.tls == "off") or (old.backup_keys and not new.backup_keys)
+    if loses_protection and not has_directory:
+        return (
+            "this node has TLS or encryption, which the inventory would turn off; "
+            "set neumann_secrets to the directory with its files, as in inventory.example.yml"
+        )
     if new.has_tokens and new.tls in ("off", "accept") and not config["security"].get("token_file"):
         return (
             f'with tokens and tls = "{new.tls}", neumann-admin has no credential; '
             f"set neumann_tokens: false and {ROLL_OUT}, or set neumann_token_file"
         )
     if host.main_pid() and host.CONFIG.exists():
-        is_applied = not host.changed_since_start(host.CONFIG) and not host.needs_reload()
+        is_applied = not host.needs_reload()
         if skipped := skipped_tls_step(old, new, trusts, is_applied=is_applied):
             return skipped
     return skipped_key_step(old, new, lambda: error_of_opening(old, new.backup_keys))
 
 
 def main() -> None:
-    module = AnsibleModule(host.NEW_FILES, supports_check_mode=True)
+    arguments = {**host.NEW_FILES, "has_secrets_directory": {"type": "bool", "required": True}}
+    module = AnsibleModule(arguments, supports_check_mode=True)
     try:
         installed, config = host.installed_config(), host.parse_config(module.params["config"])
     except ValueError as error:
         module.fail_json(f"nothing was changed: cannot compare the configurations: {error}")
-    if reason := refusal(installed, config, host.decode_secrets(module.params["secrets"])):
+    secrets = host.decode_secrets(module.params["secrets"])
+    if reason := refusal(installed, config, secrets, has_directory=module.params["has_secrets_directory"]):
         module.fail_json(f"nothing was changed: {reason}")
     module.exit_json(
         has_archive_command=any("archive_command" in each["wal"] for each in (installed, config))

@@ -17,7 +17,7 @@ from typing import Any
 ETC = Path("/etc/neumann")
 CONFIG = ETC / "config.toml"
 ENVIRONMENT = ETC / "environment"
-_RELOADED = Path("/run/neumann-reloaded")  # tasks/restart.yml touches it
+_RELOADED = Path("/run/neumann-reloaded")  # A reload in the node's turn touches it.
 
 NEW_FILES = {
     "config": {"type": "str", "required": True, "no_log": True},
@@ -78,9 +78,9 @@ def changed_since_start(*paths: Path) -> bool:
 
 
 def needs_reload() -> bool:
-    """Whether a certificate or token file is newer than the start, and than the playbook's last reload."""
+    """Whether a file that a reload reads is newer than the start, and than the playbook's last reload."""
     security = installed_config()["security"]
-    paths = [Path(value) for key, value in security.items() if key.endswith("_file") and value]
+    paths = [CONFIG, *(Path(value) for key, value in security.items() if key.endswith("_file") and value)]
     return changed_since_start(*(path for path in paths if _modified(path) > _modified(_RELOADED)))
 
 

@@ -9,7 +9,7 @@ ROLL_OUT = 'follow "Roll out TLS" in docs/guides/security.md, with one run for e
 AUTHORITY = 'follow "Replace the authority" in docs/guides/security.md, with one run for each step'
 CHANGE_KEY = 'follow "Change the key" in docs/guides/repositories.md, with one run for each step'
 CONVERT = 'name a new repository, or follow "Convert" in docs/guides/repositories.md'
-FINISH = "first finish that step: run the playbook with the previous values, or restart this node"
+FINISH = "first finish that step: run the playbook with the previous values until it succeeds"
 
 _MODES = ("off", "accept", "prefer", "require")
 

@@ -3,6 +3,7 @@
   neumann_check:
     config: "{{ lookup('ansible.builtin.template', 'config.toml.j2') }}"
     secrets: "{{ neumann_secret_files }}"
+    has_secrets_directory: "{{ neumann_has_secrets }}"
   register: neumann_checked
   any_errors_fatal: true
 
@@ -11,8 +12,9 @@
   register: neumann_before
   any_errors_fatal: true
 
-# An interrupted upgrade, in which a node runs the new release already, has its restore point.
-- name: Set a restore point before the upgrade
+# It does not wait for the archive, which this run may have to repair.
+- name: Set a restore point before the upgrade (without a quorum, use --skip-tags restore_point)
+  tags: [restore_point]
   vars:
     homes: "{{ ansible_play_hosts | map('extract', hostvars, ['neumann_before', 'home']) | list }}"
     running: "{{ ansible_play_hosts | zip(homes) | selectattr('1') | map('first') | list }}"
@@ -20,12 +22,13 @@
     argv:
       - /opt/neumann/bin/neumann-admin
       - restore-point
+      - --no-wait
       - before-upgrade-{{ now(utc=true, fmt="%Y%m%dT%H%M%SZ") }}
   environment:
     NEUMANN_NODE__ADMIN_LISTEN: "{{ neumann_before.admin_listen }}"
   when:
     - inventory_hostname in running[:1]
     - neumann_before.has_archive
-    - neumann_home not in homes
+    - homes | difference(['', neumann_home]) | length > 0
   changed_when: true
   any_errors_fatal: true

@@ -33,6 +33,12 @@ def restore_points(site: Site) -> set[str]:
     return set(re.findall(r"before-upgrade-\d{8}T\d{6}Z", "".join(journals)))
 
 
+def use_another_build(site: Site) -> None:
+    """A build number makes the wheel another release for the playbook."""
+    wheel = cache.wheel("new")
+    site.set(neumann_wheel=str(shutil.copy(wheel, HOME / wheel.name.replace("-py3", "-2-py3"))))
+
+
 def use_token(site: Site, token: str) -> None:
     (HOME / "token").write_text(token + "\n")
     site.set(neumann_token_file=str(HOME / "token"))
@@ -70,13 +76,23 @@ def scene_upgrade(site: Site) -> None:
     assert site.rows(options=f"--repo /mnt/backup --until-name {name}") == rows
 
 
+def scene_upgrade_with_corrected_repository(site: Site) -> None:
+    """The restore point does not wait for a repository that only this run corrects."""
+    site.start_cluster()
+    site.make_leader("n1")
+    site.run("n1", f"sed -i s,/mnt/backup,/mnt/bakup, {CONFIG}; systemctl reload neumann")
+    use_another_build(site)
+    site.play("--limit", "n1")
+    (name,) = restore_points(site)
+    assert site.rows(options=f"--repo /mnt/backup --until-name {name}") == site.rows()
+
+
 def scene_upgrade_without_archive(site: Site) -> None:
-    """A build number makes the wheel another release for the playbook."""
     site.start_from(installed)
     site.each(NODES, f"sed -i /^protect/d {CONFIG}")
     site.start_nodes()
-    wheel = shutil.copy(cache.wheel("new"), HOME / cache.wheel("new").name.replace("-py3", "-2-py3"))
-    site.set(neumann_protect="", neumann_wheel=str(wheel))
+    use_another_build(site)
+    site.set(neumann_protect="")
     before = site.invocations(["n1"])
     site.play("--limit", "n1")
     assert site.invocations(["n1"]) != before and not restore_points(site)

@@ -100,6 +100,13 @@ def scene_new_credentials(site: Site) -> None:
         assert_repository_has_all_rows(site, "s3://backups/neumann")
 
 
+def scene_forgotten_secrets(site: Site) -> None:
+    """An inventory of 0.12.0 does not remove the TLS that a site has added, even from stopped nodes."""
+    site.start_from(installed)
+    site.each(NODES, f"""sed -i 's/^insecure.*/tls = "require"/' {CONFIG}""")
+    assert_refused(site, "neumann_secrets")
+
+
 def scene_tls_rollout(site: Site) -> None:
     site.start_cluster()
     rows, token = site.rows(), create_keys(site)
