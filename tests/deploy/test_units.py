@@ -1,6 +1,6 @@
 """deploy/systemd and deploy/periodic: what they start, with which flags, and what is started again.
 
-`scripts/deploy-check` has systemd itself read them.
+`scripts/deploy-check` has systemd itself read them, and `scripts/campaign hosts` runs them.
 """
 
 from __future__ import annotations
@@ -8,13 +8,9 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import tomllib
 from collections import defaultdict
 
-import pytest
-
 from neumann.cli import server, settings
-from neumann.config import NodeConfig
 from neumann.errors import (
     ConfigError,
     Corrupt,
@@ -28,10 +24,8 @@ from neumann.errors import (
     WrongHistory,
 )
 from tests.deploy import DEPLOY
-from tests.support.pages import DOCS, blocks
+from tests.support.pages import DOCS
 
-BACKUP_GUIDE = DOCS / "guides/backup-and-restore.md"
-UNITS = sorted(path.name for path in (DEPLOY / "systemd").iterdir())
 HOME = "/opt/neumann/bin/"
 
 PERIODIC = {"drill", "offsite"}
@@ -79,25 +73,9 @@ def test_the_helpers_of_a_node_are_not_signalled() -> None:
     assert keys_of("neumann.service")["KillMode"] == ["mixed"]
 
 
-def test_what_the_node_writes_to_is_writable_for_it() -> None:
-    keys = keys_of("neumann.service")
-    assert keys["StateDirectory"] == [os.path.basename(NodeConfig().data_dir)]
-    assert keys["WorkingDirectory"] == [NodeConfig().data_dir]
-    [config] = [block.text for block in blocks(BACKUP_GUIDE) if block.language == "toml"]
-    location = tomllib.loads(config)["backup"]["protect"]
-    assert keys["ProtectSystem"] == ["full"], "`strict` also covers mounts, and the targets of links"
-    assert not location.startswith(("/usr/", "/etc/", "/boot/", "/home/"))
-
-
 def test_the_start_of_a_node_depends_on_no_mount() -> None:
     """systemd resolves the paths in these settings before the start, and fails if one is on a dead mount."""
     assert not [key for key in keys_of("neumann.service") if key.endswith(("Paths", "MountsFor"))]
-
-
-@pytest.mark.parametrize("unit", [unit for unit in UNITS if unit.endswith(".service")])
-def test_programs_are_found(unit: str) -> None:
-    """archive_command and the scripts name neumann-admin without its directory."""
-    assert [value for value in keys_of(unit)["Environment"] if value.startswith(f"PATH={HOME.rstrip('/')}:")]
 
 
 def test_the_periodic_scripts_are_executable() -> None:
