@@ -78,10 +78,16 @@ def scene_runbook(site: Site) -> None:
         manual.follow(site, TOOLS, "Restore to a point in time", {EXAMPLE_TIME: target})
         site.assert_rows(before_the_accident)
         checks = manual.follow(site, TOOLS, "Check the data")
-        assert f"total_entries {len(before_the_accident)}" in checks.splitlines()
+        count = len(before_the_accident)
+        assert {f"total_entries {count}", str(count)} <= {line.strip() for line in checks.splitlines()}
 
         (tarball,) = SHARE.glob("*.tar.gz")
         (date,) = re.findall(r"\d{8}", tarball.name)
+        manual.follow(site, TOOLS, "Restore a full backup", {EXAMPLE_DATE: date})
+        site.assert_rows(backed_up)
+
+        site.fill("lost")
+        site.run("n1", f"cp neumann-backup-*.tar.gz /mnt/backup/{tarball.name}")  # the one from the pause
         manual.follow(site, TOOLS, "Restore a full backup", {EXAMPLE_DATE: date})
         site.assert_rows(backed_up)
 
