@@ -10,10 +10,11 @@ import ssl
 
 import yaml
 
-from tests.campaigns.hosts import cache
+from tests.campaigns.hosts import cache, manual
 from tests.campaigns.hosts.machines import HOME, SHARE
 from tests.campaigns.hosts.network import ADDRESSES, NODES, S3_ENVIRON, WORKSTATION
 from tests.campaigns.hosts.playbook_runs import assert_idempotent, assert_refused, under_writes
+from tests.campaigns.hosts.scenes.playbook import TEMPLATE, restore_points, use_another_build
 from tests.campaigns.hosts.site import CONFIG, INVENTORY, Site, installed
 from tests.support.pages import DOCS
 
@@ -105,6 +106,33 @@ def scene_forgotten_secrets(site: Site) -> None:
     site.start_from(installed)
     site.each(NODES, f"""sed -i 's/^insecure.*/tls = "require"/' {CONFIG}""")
     assert_refused(site, "neumann_secrets")
+
+
+def scene_secrets_installed_by_hand(site: Site) -> None:
+    """A site has added TLS and encryption to its template. An upgrade leaves its secrets as they are."""
+    site.start_from(installed)
+    token = create_keys(site)
+    site.set(neumann_secrets=None)
+    guide = manual.block(manual.DEPLOY, "Configure", "toml").replace("s3://backups/neumann", "/mnt/backup")
+
+    def config(node: str, address: str) -> str:
+        return re.sub(r"n1(?!=)", node, guide).replace('"10.0.0.1:', f'"{address}:')
+
+    TEMPLATE.write_text(config("{{ inventory_hostname }}", "{{ neumann_address }}"))
+    for node in NODES:
+        site.file(node, CONFIG).write_text(config(node, ADDRESSES[node]))
+        for name in ("ca.pem", "tokens", "backup.key", f"{node}.pem", f"{node}.key"):
+            shutil.copy(SECRETS / name, site.file(node, "/etc/neumann"))
+    secrets = "find /etc/neumann -type f ! -name config.toml"
+    site.each(NODES, f"{secrets} | xargs chown neumann")
+    site.start_nodes()
+    change_times = f"{secrets} -printf '%p %C@\\n' | sort"
+    before, invocation = site.run("n1", change_times), site.invocations(["n1"])
+    use_another_build(site)
+    site.play("--limit", "n1")
+    assert site.run("n1", change_times) == before and site.invocations(["n1"]) != invocation
+    assert nodes_that_accept(site, token) == NODES and len(restore_points(site)) == 1
+    assert_repository_has_all_rows(site, str(SHARE), "secrets/backup.key")
 
 
 def scene_tls_rollout(site: Site) -> None:
