@@ -19,6 +19,7 @@ from contextlib import redirect_stdout
 
 from tests.campaigns.hosts import cache, containment, scenes
 from tests.campaigns.hosts.site import ENVIRON, Site
+from tests.support.environment import download_settings, environment, isolate
 
 TOOLS = ("curl", "debootstrap", "ip", "ssh")
 Scene = Callable[[Site], None]
@@ -67,11 +68,12 @@ def main() -> int:
     if os.geteuid() != 0 or not all(map(shutil.which, TOOLS)):
         parser.error(f"it needs root, and these programs: {', '.join(TOOLS)}")
 
-    os.umask(0o022)
     if not options.contained:
-        cache.build(reuse=options.reuse)
+        with environment(download_settings()):
+            cache.build(reuse=options.reuse)
         command = [sys.executable, "-m", __package__, "--contained", *options.scenes]
         return containment.run_contained(command, ENVIRON)
+    os.environ.update(ENVIRON)  # `isolate` has replaced the settings for the campaign's own S3 server.
     containment.set_up()
     site = Site()
     results = [run_scene(site, name, known[name]) for name in options.scenes or known]
@@ -79,4 +81,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())
