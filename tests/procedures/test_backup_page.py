@@ -36,6 +36,7 @@ def test_the_commands(tmp_path):
         site.repository.mkdir(parents=True)
         site.cluster.start("--bootstrap")
         site.put("berlin", 1)
+        site.put("rome", 1)  # The page shows a count of several rows.
         for section in dict.fromkeys(block.section for block in blocks(PAGE) if block.language == "console"):
             wait_protected(site.cluster)
             if section == "Restore":
@@ -43,8 +44,8 @@ def test_the_commands(tmp_path):
             site.section(section)
         for cluster in (site.cluster, site.new_cluster):
             cluster.wait_serving()
-            [row] = cluster.members[0].must_request("GET", "/kv/cities")["rows"]
-            assert row["value"] == 1
+            rows = cluster.members[0].must_request("GET", "/kv/cities")["rows"]
+            assert [row["value"] for row in rows] == [1, 1]
         assert not site.problems, "\n".join(site.problems)
     finally:
         site.close()
