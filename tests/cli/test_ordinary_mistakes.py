@@ -137,9 +137,13 @@ def test_a_row_names_its_value_and_stays_a_tuple(kind):
     assert pickle.loads(pickle.dumps(row)) == row
 
 
-def test_a_name_in_place_of_a_time_leads_to_its_option(admin, tmp_path):
-    ended = admin("restore", "--repo", tmp_path, "--data-dir", tmp_path / "data", "--until", "first")
-    assert ended.code == BadInput.exit_code and "--until-name first" in ended.err and "latest" in ended.err
+@pytest.mark.parametrize(
+    ("until", "hint"),
+    [("first", "--until-name first"), ("8-1", "--until-name 8-1"), ("yesterday", "'1 day ago'")],
+)
+def test_a_name_in_place_of_a_time_leads_to_the_right_form(admin, tmp_path, until, hint):
+    ended = admin("restore", "--repo", tmp_path, "--data-dir", tmp_path / "data", "--until", until)
+    assert ended.code == BadInput.exit_code and hint in ended.err and "latest" in ended.err
 
 
 def test_a_command_for_the_server_leads_to_the_other_program():

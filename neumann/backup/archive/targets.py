@@ -31,8 +31,8 @@ _AGO = re.compile(
 )
 _SHIFTED_CLOCK = re.compile(r"\d *(?:[ap]\.?m\b|[a-z/]+ ?[+-]\d)", re.IGNORECASE)
 """As in 10:30 PM or 10:30 UTC+2. A hint that repeated those digits with a Z would name another time."""
-_NAME = re.compile(r"[A-Za-z][\w.-]*")
-"""No time has this form, but most names of backups and restore points do."""
+_NAME = re.compile(r"[A-Za-z][\w.-]*|\d+-\d+")
+"""No time has this form, but a backup's id does, and so do most names of backups and restore points."""
 _UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
 _LATEST = "latest"
 _LIKE = "write it like 2024-01-15T10:30:00Z"
@@ -101,7 +101,8 @@ def parse_target(
     if _NAME.fullmatch(until):
         raise BadInput(
             f"invalid time {until!r}",
-            remedy=f"{_LIKE}, or use latest; for a backup or a restore point, use --until-name {until}",
+            remedy=f"{_LIKE} or '1 day ago', or use latest; "
+            f"if it names a backup or a restore point, use --until-name {until}",
         )
     time_ns = parse_time(until, now_ns)
     is_relative = _AGO.fullmatch(until.strip()) is not None
