@@ -316,6 +316,11 @@ class Incident(NamedTuple):
     remedy: Callable[[Site], str]
     archiving: Archiving
 
+    @property
+    def needs_one_leader(self) -> bool:
+        """A new leader does not know of the backup that has followed a gap, so the alert would return."""
+        return self.states is archive_gap
+
     def from_start_to_end(self, site: Site) -> Iterator[State]:
         """Its states, between the healthy one before it and the one after its remedy."""
         usual = "NoArchive" if self.archiving == "off" else ""

@@ -13,7 +13,7 @@ from typing import Literal
 
 from neumann.cli import admin
 from tests.campaigns.outage.forks import Result, Task, run_all
-from tests.support.cluster import Cluster, Member, Sections
+from tests.support.cluster import ONE_LEADER, Cluster, Member, Sections
 from tests.support.polling import wait_until
 
 Archiving = Literal["protect", "command", "off"]
@@ -24,9 +24,9 @@ STOPPED = "stopped"
 
 class Site(Cluster):
     """`mark` is the value of the row t/mark that a read of `latest` must return. `voters` are the nodes that
-    should run."""
+    should run. With `keeps_leader`, a short stall of the machine causes no election."""
 
-    def __init__(self, root: Path, archiving: Archiving) -> None:
+    def __init__(self, root: Path, archiving: Archiving, *, keeps_leader: bool = False) -> None:
         super().__init__(root, (*VOTERS, "spare", STOPPED), is_closed=False)
         self.archiving = archiving
         self.repo = root / "repo"
@@ -35,6 +35,7 @@ class Site(Cluster):
         self.voters: Sequence[str] = VOTERS
         self.mark = ""
         self.get_routes: list[str] = []
+        self._raft = ONE_LEADER["raft"] if keeps_leader else {"election_timeout_ms": 1000}
         self._placeholders: dict[str, object] = {
             "repo": self.repo,
             "first_member": f"n1={self['n1'].address}",
@@ -54,7 +55,7 @@ class Site(Cluster):
             "off": {},
         }
         sections = {
-            "raft": {"election_timeout_ms": 1000},
+            "raft": self._raft,
             "store": {"disk_free_bytes_min": "1 MiB"},
             **archive[self.archiving],
         }
