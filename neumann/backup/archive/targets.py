@@ -11,6 +11,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from neumann.errors import BadInput
+from neumann.format.names import parse_snapshot
 from neumann.format.times import NS_PER_S, time_text
 
 _TIME = re.compile(
@@ -31,8 +32,8 @@ _AGO = re.compile(
 )
 _SHIFTED_CLOCK = re.compile(r"\d *(?:[ap]\.?m\b|[a-z/]+ ?[+-]\d)", re.IGNORECASE)
 """As in 10:30 PM or 10:30 UTC+2. A hint that repeated those digits with a Z would name another time."""
-_NAME = re.compile(r"[A-Za-z][\w.-]*|\d+-\d+")
-"""No time has this form, but a backup's id does, and so do most names of backups and restore points."""
+_NAME = re.compile(r"[A-Za-z][\w.-]*")
+"""No time has this form, but most names of backups and restore points do."""
 _UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
 _LATEST = "latest"
 _LIKE = "write it like 2024-01-15T10:30:00Z"
@@ -98,7 +99,7 @@ def parse_target(
         if exclusive:
             raise BadInput("--exclusive needs a target that is a specific point; latest is not")
         return LATEST
-    if _NAME.fullmatch(until):
+    if _NAME.fullmatch(until) or parse_snapshot(until) is not None:
         raise BadInput(
             f"invalid time {until!r}",
             remedy=f"{_LIKE} or '1 day ago', or use latest; "
