@@ -9,6 +9,7 @@ import pytest
 
 import neumann.sync
 from neumann.embedded.attachment import Attachment, _detach_all
+from neumann.env import local
 from neumann.env.disk import RealDisk
 from neumann.env.files import write_durable
 from neumann.errors import StorageFailed, Unavailable
@@ -16,6 +17,7 @@ from neumann.format import journal, names
 from tests.node.lifecycle.losses import LOSSES, files_in
 from tests.support.apps import App, node_pid
 from tests.support.polling import wait_until
+from tests.support.process import command_line
 
 pytestmark = pytest.mark.integration
 
@@ -42,10 +44,8 @@ def test_the_store_is_not_started_again(tmp_path, loss, number):
     db = neumann.sync.open(data, shared=True, timeout_s=1)
     db.put("t", "k", 1)
     os.kill(pid := node_pid(data), signal.SIGSTOP)
-    (data / ".run/rpc").unlink()  # sockets can't be copied
-    (data / ".run/control").unlink()
-    (data / ".run/page").unlink()
-    (data / ".run/http").unlink(missing_ok=True)
+    for name in local.SOCKETS:  # Sockets can't be copied.
+        (data / ".run" / name).unlink()
     LOSSES[loss](data)
     left = files_in(data).keys()
     os.kill(pid, number)
@@ -53,7 +53,9 @@ def test_the_store_is_not_started_again(tmp_path, loss, number):
     with pytest.raises(StorageFailed) as raised:
         db.close()
     assert raised.value.detail == {"lost_directory": str(data)}
-    assert {path for path in files_in(data) if path.name != "http"} == left
+    # The process may have created its sockets again, and removes them only after it has reported the loss.
+    wait_until(lambda: not command_line(pid), "the node process has ended")
+    assert files_in(data).keys() == left
 
 
 @pytest.mark.parametrize("at_exit", [False, True])
