@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -37,6 +38,12 @@ def suspended(data):
         yield
     finally:
         os.kill(pid, signal.SIGCONT)
+
+
+def delete_under_node(data, subdirectory=""):
+    """A running node creates its sockets and its lock file again, which could make `rmtree` fail."""
+    with suspended(data):
+        shutil.rmtree(data / subdirectory)
 
 
 DAY_S = 86_400

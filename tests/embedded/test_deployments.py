@@ -19,6 +19,7 @@ import trustme
 import neumann
 import neumann.sync
 from neumann.errors import ConfigError, InUse, NeumannError, RefusedByState, Unavailable, WrongHistory
+from tests.embedded.driving import delete_under_node
 from tests.support.apps import App, cluster_settings, is_running, node_pid
 from tests.support.cluster import BIN, must
 from tests.support.polling import wait_until
@@ -232,7 +233,7 @@ def test_deleted_sockets_are_created_again_by_the_same_node(tmp_path):
                 second.put("t", "k", number)
             must([BIN / "neumann-admin", "--data-dir", data, "cluster-status"])
             assert db.get("t", "k").value == number and node_pid(data) == first
-        shutil.rmtree(data / ".run")
+        delete_under_node(data, ".run")
         wait_until(lambda: node_pid(data) not in (0, first), "the node is restarted")
         assert db.get("t", "k").value == 1
 

@@ -1,7 +1,6 @@
 """The applications of a shared store do not restart it after its directory is gone."""
 
 import os
-import shutil
 import signal
 import threading
 
@@ -14,6 +13,7 @@ from neumann.env.disk import RealDisk
 from neumann.env.files import write_durable
 from neumann.errors import StorageFailed, Unavailable
 from neumann.format import journal, names
+from tests.embedded.driving import delete_under_node
 from tests.node.lifecycle.losses import LOSSES, files_in
 from tests.support.apps import App, node_pid
 from tests.support.polling import wait_until
@@ -72,7 +72,7 @@ def test_a_close_right_after_the_loss_was_noticed_reports_it(tmp_path, monkeypat
         hold(self, *names)
 
     monkeypatch.setattr(Attachment, "_hold", end_after_detach)
-    shutil.rmtree(tmp_path / "data")
+    delete_under_node(tmp_path / "data")
     assert is_ending.wait(60)
     if at_exit:
         caplog.clear()
@@ -84,7 +84,7 @@ def test_a_close_right_after_the_loss_was_noticed_reports_it(tmp_path, monkeypat
 
 def test_a_worker_that_is_forked_later_does_not_start_it_either(tmp_path):
     before = """
-import os, shutil
+import os
 def in_child():
     if pid := os.fork():
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
@@ -95,7 +95,7 @@ def in_child():
     os._exit(0)
 """
     with App(tmp_path / "data", before=before, shared=True, timeout_s=1).opened() as app:
-        app("shutil.rmtree(sys.argv[1])")
+        delete_under_node(app.data)
         assert app("in_child()") == 3
     assert not (tmp_path / "data").exists()
 
