@@ -12,5 +12,6 @@ merged-v4.tar.gz has them. v4.1 is release 0.9.0, which follows the retention li
 recorded: replaced-v4.1.tar.gz has them, and a cluster with a replaced member. v4.2 is release 0.10.0, which
 added no format: replaced-v4.2.tar.gz has the same cluster as that release stored it. v4.3 is release 0.11.0,
 whose check records have no colons in their names: replaced-v4.3.tar.gz has them, in the same cluster. v4.4 is
-release 0.12.0, which added no format: replaced-v4.4.tar.gz has that cluster again.
+release 0.12.0 and v4.5 is release 0.13.0, which added no format: replaced-v4.4.tar.gz and
+replaced-v4.5.tar.gz have that cluster again.
 """
