@@ -19,10 +19,12 @@ from neumann.backup.restore.notes import warnings_in
 from neumann.backup.restore.peers import PeerReplies, query_peers
 from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import planned_restore
+from neumann.backup.restore.preview import foreseen_refusal
 from neumann.backup.restore.roster import Roster, roster_of_restore
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import (
+    NodeOptions,
     archive_options,
     changing,
     configured_repo,
@@ -37,7 +39,7 @@ from neumann.cli.options import (
 )
 from neumann.env import Env
 from neumann.env.owner import give_to_owner
-from neumann.errors import NeumannError
+from neumann.errors import ConfigError, NeumannError
 from neumann.format.restored import Restored
 from neumann.format.times import time_text
 from neumann.node.discovery.quorum_loss import steps_after_bootstrap
@@ -54,7 +56,9 @@ from neumann.runtime import file_env
     "--to", metavar="DIR", help="Restore to this new directory, and leave the data directory as it is."
 )
 @click.option(
-    "--dry-run", is_flag=True, help="Read everything that is needed and print the plan. Change nothing."
+    "--dry-run",
+    is_flag=True,
+    help="Read everything that is needed, and print the plan and what would refuse it. Change nothing.",
 )
 @click.option(
     "--as-new-cluster",
@@ -107,16 +111,20 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
     request, destination = _parse(call, dry_run=dry_run, **options)
     with changing(destination.root), open_archive(call, request.repo) as (files, repository):
         env = file_env(files)
-        summary, report = _run(call, env, repository, request, destination, dry_run, yes, make_latest)
-        if report is not None:
-            give_to_owner(destination.root)
-            if make_latest and repository is not None:
-                upload_history(env.disk, report, repository)
-                call.note(f"recorded timeline {report.restored.timeline} in {repository.location}")
-    if report is None:
-        text = "\n".join([*plan_lines(summary), "the same command without --dry-run will reach this point"])
-        call.show({"dry_run": True, "plan": summary}, lambda: text)
-        return
+        cluster = _query_cluster(call, dry_run) if dry_run or destination.is_restore_test else NO_CLUSTER
+        with planned_restore(
+            env, request, destination, repository, cluster=cluster, dry_run=dry_run, make_latest=make_latest
+        ) as plan:
+            if make_latest:
+                require_repeatable(plan)
+            if dry_run:
+                _preview(call, env, plan, options["node"], cluster, repository if make_latest else None)
+                return
+            summary, report = _run(call, env, plan, yes)
+        give_to_owner(destination.root)
+        if make_latest and repository is not None:
+            upload_history(env.disk, report, repository)
+            call.note(f"recorded timeline {report.restored.timeline} in {repository.location}")
     done = _report_json(report)
     call.show(
         {"dry_run": False, "plan": summary, "restored": done}, lambda: _report_text(report, destination)
@@ -154,39 +162,51 @@ def _parse(call: Call, *, dry_run: bool, **options: Any) -> tuple[Request, Desti
     )
 
 
-def _run(
+def _preview(
     call: Call,
     env: Env,
-    repository: RepositoryFiles | None,
-    request: Request,
-    destination: Destination,
-    dry_run: bool,
-    yes: bool,
-    make_latest: bool,
-) -> tuple[dict[str, Any], RestoreReport | None]:
-    cluster = _query_cluster(call, dry_run) if dry_run or destination.is_restore_test else NO_CLUSTER
-    with planned_restore(
-        env, request, destination, repository, cluster=cluster, dry_run=dry_run, make_latest=make_latest
-    ) as plan:
-        if make_latest:
-            require_repeatable(plan)
-        roster = roster_of_restore(env.disk, plan)
-        summary = plan_json(plan, roster.notes)
-        if dry_run:
-            return summary, None
+    plan: RestorePlan,
+    node: NodeOptions,
+    cluster: ClusterView,
+    make_latest_in: RepositoryFiles | None,
+) -> None:
+    """Print the result of a dry run."""
+    roster = roster_of_restore(env.disk, plan)
+    summary = plan_json(plan, roster.notes)
+    refusal: NeumannError | None
+    try:
+        find_node(call, node, needed=not plan.destination.to)
+    except ConfigError as error:
+        refusal = ConfigError(
+            error.message, remedy=f"{error.remedy}; or restore to a new directory with --to DIR"
+        )
+    else:
+        refusal = foreseen_refusal(env, plan, outdated_peers=roster.refusal, make_latest_in=make_latest_in)
+    lines = plan_lines(summary)
+    if cluster.is_running and not plan.destination.is_restore_test:
+        lines.append("first      stop this node and its peers: the restore is refused while they serve")
+    outcome = f"be refused: {refusal}" if refusal else "reach this point"
+    lines.append(f"the same command without --dry-run will {outcome}")
+    refused = refusal and {"error": refusal.message, "code": refusal.code, "remedy": refusal.remedy}
+    call.show({"dry_run": True, "plan": summary, "refusal": refused}, lambda: "\n".join(lines))
+
+
+def _run(call: Call, env: Env, plan: RestorePlan, yes: bool) -> tuple[dict[str, Any], RestoreReport]:
+    roster = roster_of_restore(env.disk, plan)
+    summary = plan_json(plan, roster.notes)
+    for line in plan_lines(summary):
+        call.note(line)
+    if call.quiet:
+        for warning in warnings_in(summary["notes"]):
+            output.remark(warning)
+    if plan.set_aside_bytes and sys.stdin.isatty():
+        call.confirm("Continue?", yes)
+    report = _execute(env, plan, roster, call)
+    if report.plan.path.snapshot != plan.path.snapshot:  # the printed snapshot could not be copied
+        summary = plan_json(report.plan, roster.notes)
         for line in plan_lines(summary):
             call.note(line)
-        if call.quiet:
-            for warning in warnings_in(summary["notes"]):
-                output.remark(warning)
-        if plan.set_aside_bytes and sys.stdin.isatty():
-            call.confirm("Continue?", yes)
-        report = _execute(env, plan, roster, call)
-        if report.plan.path.snapshot != plan.path.snapshot:  # the printed snapshot could not be copied
-            summary = plan_json(report.plan, roster.notes)
-            for line in plan_lines(summary):
-                call.note(line)
-        return summary, report
+    return summary, report
 
 
 def _query_cluster(call: Call, dry_run: bool) -> ClusterView:

@@ -35,6 +35,17 @@ def absolute_path(path: PathLike) -> str:
         raise BadInput(f"{path}: no working directory: {error}", remedy="pass an absolute path") from error
 
 
+def check_writable(directory: str) -> None:
+    """RefusedByState if this user can neither write to the directory nor create it. Changes nothing."""
+    while not os.path.lexists(directory):
+        directory = os.path.dirname(directory)
+    if not (os.path.isdir(directory) and os.access(directory, os.W_OK | os.X_OK, effective_ids=True)):
+        raise RefusedByState(
+            f"{directory} is not a directory that this user can write to",
+            remedy="check its owner and its mount, or name another directory",
+        )
+
+
 def check_links(
     root: str,
     remedy: str = "move its target into the directory",

@@ -18,6 +18,7 @@ from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.plan import Plan, Request, locate_base
 from neumann.backup.restore.prepare import planned, planned_restore
+from neumann.backup.restore.preview import foreseen_refusal
 from neumann.backup.retention import limits
 from neumann.config import Config, NodeConfig
 from neumann.env.interfaces import Env
@@ -140,7 +141,8 @@ class Repository:
             until_name: The name of a restore point, or the name or id of a backup.
             exclusive: Stop just before the target.
             timeline: Find the target on this timeline or its ancestors.
-            dry_run: Check that the target can be reached, and change nothing.
+            dry_run: Check that the target can be reached, and change nothing. If the directory would be
+                refused, `notes` says why.
             as_new_cluster: Create an independent copy, such as one for staging.
             node_id: The id of the restored node. It defaults to the id that the directory has.
             again: Repeat a restore that is already done. By default, a repeated call changes nothing.
@@ -166,7 +168,10 @@ class Repository:
                 planned_restore(env, request, destination, files, dry_run=dry_run) as plan,
             ):
                 if dry_run:
-                    return RestoreResult(*_reached(plan), dry_run=True)
+                    index, time_ns, base, notes = _reached(plan)
+                    if refusal := foreseen_refusal(env, plan):
+                        notes += (f"the restore will be refused: {refusal}",)
+                    return RestoreResult(index, time_ns, base, notes, dry_run=True)
                 with giving_leftovers_to_owner(root):
                     report = execute_plan(env, plan, progress)
                     give_to_owner(root)

@@ -91,14 +91,11 @@ def execute_plan(
 
     InUse if the directory is locked or a peer serves the cluster: nothing has changed then.
     """
-    destination, disk = plan.destination, env.disk
     started_ns = env.clock.monotonic_ns()
-    paths = Paths(destination.root)
+    paths = Paths(plan.destination.root)
     with _locked(env, paths, plan) as current:
-        done = read_restored(env, paths)
-        if done is not None and done.fingerprint == current.fingerprint and not destination.again:
-            end_index = _log_end(disk, paths, done, bool(destination.to))
-            return RestoreReport(current, done, None, 0, 0.0, end_index=end_index)
+        if (report := earlier_result(env, paths, current)) is not None:
+            return report
         with _replacing(env, paths, current, peers):
             plan, copied, adopted = _install(env, paths, current, peers.seen, progress)
         _remember(env, paths, plan, copied)
@@ -107,6 +104,15 @@ def execute_plan(
     return RestoreReport(
         plan, adopted.record, adopted, plan.path.entries, seconds, copied_bytes, silent=peers.silent
     )
+
+
+def earlier_result(env: Env, paths: Paths, plan: RestorePlan) -> RestoreReport | None:
+    """The report of a restore that has nothing to do, because the directory holds its result."""
+    done = read_restored(env, paths)
+    if done is None or done.fingerprint != plan.fingerprint or plan.destination.again:
+        return None
+    end_index = _log_end(env.disk, paths, done, bool(plan.destination.to))
+    return RestoreReport(plan, done, None, 0, 0.0, end_index=end_index)
 
 
 def _install(
@@ -160,10 +166,7 @@ def _locked(env: Env, paths: Paths, plan: RestorePlan) -> Iterator[RestorePlan]:
     """Lock the directory, and finish an interrupted swap. Yields the plan that is valid after that."""
     disk = env.disk
     with plan, contextlib.ExitStack() as cleanup:
-        if plan.destination.to:
-            _check_new(disk, paths, names.OURS)
-        else:
-            _refuse_foreign(disk, paths)
+        check_directory(disk, paths, plan)
         disk.make_dirs(paths.root)
         cleanup.callback(disk.lock(paths.lock))
         yield _plan_again(env, plan) if swap.finish_or_undo(disk, paths.root) else plan
@@ -173,10 +176,7 @@ def _locked(env: Env, paths: Paths, plan: RestorePlan) -> Iterator[RestorePlan]:
 def _replacing(env: Env, paths: Paths, plan: RestorePlan, peers: PeerReplies) -> Iterator[None]:
     """Check that the state may be replaced. If the block fails before its swap, remove what it has staged."""
     disk = env.disk
-    refuse_changed(disk, paths, plan.destination.if_log_end)
-    if plan.destination.to:
-        _check_new(disk, paths, _DEBRIS)
-    _check_own_cluster(env, paths, plan)
+    check_replaceable(env, paths, plan)
     peers.refuse_if_serving(plan.path.cut.history.cluster_id)
     try:
         yield
@@ -206,6 +206,22 @@ def _explain(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSEr
             f"{paths.root}: {error.message}; what was there is unchanged", remedy="free disk space"
         )
     return error
+
+
+def check_directory(disk: Disk, paths: Paths, plan: RestorePlan) -> None:
+    """Refuse a directory that has another purpose, before the lock file is created in it."""
+    if plan.destination.to:
+        _check_new(disk, paths, names.OURS)
+    else:
+        _refuse_foreign(disk, paths)
+
+
+def check_replaceable(env: Env, paths: Paths, plan: RestorePlan) -> None:
+    """Refuse to replace a state that the operator cannot have meant."""
+    refuse_changed(env.disk, paths, plan.destination.if_log_end)
+    if plan.destination.to:
+        _check_new(env.disk, paths, _DEBRIS)
+    _check_own_cluster(env, paths, plan)
 
 
 def _check_new(disk: Disk, paths: Paths, allowed: frozenset[str]) -> None:

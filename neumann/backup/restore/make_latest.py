@@ -37,8 +37,15 @@ def require_repeatable(plan: RestorePlan) -> None:
 
 
 def upload_history(disk: Disk, report: RestoreReport, repository: RepositoryFiles) -> None:
-    """Make `latest` mean the state of this restore. It can be repeated until the store has run again. After
-    that it would roll nothing back, and raises RefusedByState."""
+    """Make `latest` mean the state of this restore."""
+    history = history_to_upload(disk, report, repository)
+    name = names.history_name(history.timeline)
+    push_bytes(name, history_format.encode(history), repository.folder(names.WAL))
+
+
+def history_to_upload(disk: Disk, report: RestoreReport, repository: RepositoryFiles) -> History:
+    """The history of this restore. Its upload can be repeated until the store has run again. After that it
+    would roll nothing back, so this raises RefusedByState."""
     destination = report.plan.destination
     manifest = load_newest(disk, names.Paths(destination.root).store)
     assert manifest is not None, "the restore has written or checked it"
@@ -49,8 +56,7 @@ def upload_history(disk: Disk, report: RestoreReport, repository: RepositoryFile
             f"{time_text(report.restored.made_ns, 3)}, and the store has run or was restored since then",
             remedy=f"to roll back again and lose the later writes, repeat the command with {change}",
         )
-    name = names.history_name(manifest.history.timeline)
-    push_bytes(name, history_format.encode(manifest.history), repository.folder(names.WAL))
+    return manifest.history
 
 
 def _has_continued(repository: RepositoryFiles, history: History) -> bool:

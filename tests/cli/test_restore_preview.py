@@ -1,0 +1,81 @@
+"""Bug: `restore --dry-run` promised success although the real run was refused."""
+
+import os
+import shutil
+
+import pytest
+
+import neumann.sync
+from tests.support.cli import files
+from tests.support.cluster import BIN, run
+from tests.support.programs import require
+
+
+@pytest.fixture(scope="module")
+def stores(tmp_path_factory):
+    root = tmp_path_factory.mktemp("stores")
+    for name in ("repo", "documents"):
+        (root / name).mkdir()
+    (root / "documents/notes.txt").touch()
+    with neumann.sync.open(root / "data") as db, neumann.sync.open(root / "other"):
+        db.put("t", "a", 1)
+        db.backup(root / "repo")
+    return root
+
+
+@pytest.fixture
+def restore(admin, stores, tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(stores, tmp_path / "stores"))
+    return lambda line: admin(*f"restore --repo repo --until latest {line}".split())
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "",
+        "--data-dir new",
+        "--to documents",
+        "--to data",
+        "--data-dir documents --node-id n1",
+        "--data-dir other",
+        "--data-dir data --if-log-end 1",
+    ],
+)
+def test_a_dry_run_names_the_refusal_and_changes_nothing(restore, tmp_path, options):
+    before = files(tmp_path), sorted(tmp_path.rglob("*"))
+    text, preview = restore(f"{options} --dry-run"), restore(f"{options} --dry-run --format json")
+    assert text.code == preview.code == 0
+    assert (files(tmp_path), sorted(tmp_path.rglob("*"))) == before
+    refusal = preview.json["refusal"]
+    assert refusal["code"] == restore(f"{options} --format json").error["code"]
+    assert refusal["remedy"] in text.out.splitlines()[-1]
+
+
+@pytest.mark.parametrize(("option", "directory"), [("--to", "new"), ("--data-dir", "data")])
+def test_a_restore_can_be_repeated_until_its_result_is_damaged(restore, option, directory):
+    line = f"{option} {directory} --format json"
+    for _ in range(2):
+        assert restore(f"{line} --dry-run").json["refusal"] is None
+        assert restore(line).code == 0
+    os.unlink(f"{directory}/raft/vote")
+    assert restore(f"{line} --dry-run").json["refusal"]["code"] == restore(line).error["code"]
+
+
+@pytest.mark.integration
+def test_a_directory_that_cannot_be_created(stores, tmp_path):
+    (tmp_path / "closed").mkdir(mode=0o555)
+    command = [BIN / "neumann-admin", "restore", "--repo", stores / "repo", "--until", "latest"]
+    command += ["--to", tmp_path / "closed/new", "--format", "json"]
+    if os.geteuid() == 0:
+        require("setpriv")
+        command = ["setpriv", "--bounding-set=-dac_override", "--inh-caps=-dac_override", *command]
+    assert run([*command, "--dry-run"]).json["refusal"]
+    assert run(command).code
+
+
+def test_python_has_the_refusal_in_its_notes(stores):
+    repository = neumann.Repository(stores / "repo")
+    preview = repository.restore(stores / "other", until="latest", dry_run=True)
+    with pytest.raises(neumann.errors.WrongHistory) as refused:
+        repository.restore(stores / "other", until="latest")
+    assert str(refused.value) in preview.notes[-1]
