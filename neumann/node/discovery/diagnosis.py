@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from neumann.errors import BackPressure, NeumannError, Unauthorized
 from neumann.format.history import History
@@ -11,6 +12,7 @@ from neumann.format.status import Problem
 from neumann.node.discovery import quorum_loss
 from neumann.node.discovery.decision import PeerReport, remedy_for_two_clusters
 from neumann.node.discovery.other_cluster import choose_a_cluster
+from neumann.node.discovery.quorum_loss import Advice
 from neumann.remedy import admin_command
 
 SILENT, UNRESOLVED = "silent", "unresolved"
@@ -95,16 +97,16 @@ def of_slow_syncs(syncs_s: Mapping[str, float], election_timeout_ms: int) -> Pro
 
 def revise(
     reason: str,
-    remedy: str,
+    advice: Advice | str,
     unreachable: Mapping[str, Problem],
     reports: Mapping[str, PeerReport],
     own: History | None,
 ) -> tuple[str, str]:
     """Correct the steps of `quorum_loss.recovery_steps`, which takes a peer without a report for stopped and
     the cluster for down. Beside a cluster that may be running, a restore would discard its newer writes.
-    Any other remedy stays as it is."""
-    if not quorum_loss.starts_over(remedy):
-        return reason, remedy
+    Any other remedy stays as it is. Returns the reason and the remedy as text."""
+    if isinstance(advice, str) or not advice.starts_over:
+        return reason, str(advice)
     problems = [problem for _, problem in sorted(unreachable.items()) if problem.step != SILENT]
     reason = "; ".join(filter(None, [reason, *(problem.cause for problem in problems)]))
     if running := [problem for problem in problems if problem.step != UNRESOLVED]:
@@ -118,6 +120,6 @@ def revise(
             other = f"{peer} serves another cluster or timeline"
             return reason, f"correct `peers`, because {other}; to join it: {admin_command('rejoin')}"
     if unreachable and not reports:
-        start_them, _, if_lost = remedy.partition("; ")
-        remedy = f"{start_them}; {COPY_PEERS}; {if_lost}"
-    return reason, "; ".join([*(problem.remedy for problem in problems), remedy])
+        start_them, *rest = advice.first
+        advice = replace(advice, first=(start_them, COPY_PEERS, *rest))
+    return reason, "; ".join([*(problem.remedy for problem in problems), str(advice)])

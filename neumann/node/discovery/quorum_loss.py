@@ -15,6 +15,7 @@ tests/campaigns/advice runs these lines, and checks what becomes of the cluster.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from neumann.format.history import History
@@ -44,6 +45,28 @@ class NodeState(NamedTuple):
     data_dir: str = ""
 
 
+@dataclass(frozen=True)
+class Advice:
+    """Recovery instructions. They become a line of text only after `diagnosis.revise` has checked them.
+
+    - `first`: the steps to run in any case.
+    - `if_lost`: the steps to run only if the nodes in `silent` are permanently lost.
+    - `starts_over`: the steps may start the cluster again from one node's state or from a backup.
+    """
+
+    first: tuple[str, ...]
+    starts_over: bool
+    silent: tuple[str, ...] = ()
+    if_lost: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        line = "; ".join(self.first)
+        if not self.if_lost:
+            return line
+        are = "is" if len(self.silent) == 1 else "are"
+        return f"{line}; if {_listed(self.silent)} {are} permanently lost: {'; '.join(self.if_lost)}"
+
+
 def rejoin(node_id: str, lost: str = "") -> str:
     """For a node that is of no use as it is, where another node leads. `lost`: see `only_here`."""
     cost = f", without {lost}" if lost else ""
@@ -63,20 +86,20 @@ def only_here(own: History, end_index: int, other: History) -> str:
     return " and ".join(f"{n} {'entries' if n > 1 else 'entry'} after index {begin}" for begin, n in lost)
 
 
-def recovery_steps(states: Mapping[str, NodeState], silent: Mapping[str, str], repo: str) -> str:
+def recovery_steps(states: Mapping[str, NodeState], silent: Mapping[str, str], repo: str) -> Advice:
     """What to do. `states`: of all nodes that respond, this one included; `silent`: the addresses of the
     other configured nodes; `repo`: the repository of backups that the configuration names, or ""."""
     voting = [n for n, state in states.items() if state.can_vote]
     if 2 * len(voting) > len(states) + len(silent):
-        return f"check the network between {_listed(voting)}: they are a majority, and elect a leader"
-    steps = begin(states, repo)
+        step = f"check the network between {_listed(voting)}: they are a majority, and elect a leader"
+        return Advice((step,), starts_over=False)
     if not silent:
-        return steps
+        return begin(states, repo)
+    if_lost = begin(states, repo).first
     if not repo and not any(state.end > (0, 0) for state in states.values()):
         # An empty cluster would replace what the silent nodes may have.
-        steps = _FROM_A_BACKUP
-    are = "is" if len(silent) == 1 else "are"
-    return f"{start_silent(silent)}; if {_listed(silent)} {are} permanently lost: {steps}"
+        if_lost = (_FROM_A_BACKUP,)
+    return Advice((start_silent(silent),), starts_over=True, silent=tuple(silent), if_lost=if_lost)
 
 
 def start_silent(silent: Mapping[str, str]) -> str:
@@ -84,24 +107,18 @@ def start_silent(silent: Mapping[str, str]) -> str:
     return "start " + ", ".join(f"{node_id} at {address}" for node_id, address in sorted(silent.items()))
 
 
-def starts_over(steps: str) -> bool:
-    """Whether these steps may start the cluster again from one node's state or from a backup."""
-    return any(
-        part in steps for part in (_FROM_A_BACKUP, " permanently lost: ", " --if-log-end ", " --until ")
-    )
-
-
-def begin(states: Mapping[str, NodeState], repo: str) -> str:
+def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
     """Start from the newest state. The others join it: automatically, or their own remedy is then to
     rejoin. Without a repository, the state of that node must be intact."""
     corrupt = [n for n, state in states.items() if not state.intact]
     intact = [n for n, state in states.items() if state.intact and state.end > (0, 0)]
     if corrupt and not intact and not repo:
-        return f"the state of {_listed(corrupt)} is corrupt, so restore a backup: {_FROM_A_BACKUP}"
+        step = f"the state of {_listed(corrupt)} is corrupt, so restore a backup: {_FROM_A_BACKUP}"
+        return Advice((step,), starts_over=True)
     first = max(sorted(states if repo or not corrupt else intact), key=lambda n: states[n])
     own = states[first]
     if own.aside:
-        return run_stopped(first, "aside-return", own.aside)
+        return Advice(run_stopped(first, "aside-return", own.aside), starts_over=False)
     if repo:
         words = ["restore", "--repo", repo, "--until", "latest"]
         words += ["--include-tail", f"{own.data_dir}/raft/wal"] if own.member else []
@@ -113,13 +130,13 @@ def begin(states: Mapping[str, NodeState], repo: str) -> str:
     remark = "" if repo or own.end > (0, 0) else ", which creates an empty cluster"
     steps = run_stopped(first, *words, remark=remark)
     if own.can_vote and (others := [n for n, state in states.items() if state.can_vote and n != first]):
-        steps += f"; neumann-admin rejoin on {_listed(others)}"
-    return steps
+        steps += (f"neumann-admin rejoin on {_listed(others)}",)
+    return Advice(steps, starts_over=bool(repo) or (own.member and own.end != UNKNOWN))
 
 
-def run_stopped(node_id: str, *words: str, remark: str = "") -> str:
+def run_stopped(node_id: str, *words: str, remark: str = "") -> tuple[str, ...]:
     """The steps that run a command on a node while its server is stopped."""
-    return f"stop {node_id}; {admin_command(*words)} on {node_id}{remark}; start {node_id}"
+    return f"stop {node_id}", f"{admin_command(*words)} on {node_id}{remark}", f"start {node_id}"
 
 
 def steps_after_bootstrap(first: str, others: Collection[str]) -> str:

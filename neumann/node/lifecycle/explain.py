@@ -35,7 +35,7 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
         problem = formation.unreachable.get(peer)
         lines.append(f"{peer}: {problem.cause if problem else _report_text(reports[peer])}")
     lines.append(f"start: {decision.action} ({decision.reason})")
-    if remedy := formation.revise("", decision.remedy, on_disk.history)[1]:
+    if remedy := formation.revise("", decision.advice, on_disk.history)[1]:
         lines.append(f"remedy: {remedy}")
     return "\n".join(lines) + "\n"
 

@@ -35,6 +35,7 @@ from neumann.node.discovery.decision import (
     remedy_without_leader,
 )
 from neumann.node.discovery.formation import Formation
+from neumann.node.discovery.quorum_loss import Advice
 from neumann.node.discovery.split_brain import TimelineGuard
 from neumann.node.lifecycle import overdue_merge
 from neumann.node.lifecycle.directory import DataDirectory, DirectoryWatch, explaining_errors
@@ -261,9 +262,9 @@ class Host:
         if not replica.raft.leader:
             if not reason and (problem := self._disk_problem(replica)):
                 return False, f"no leader: {problem.cause}", problem.remedy
-            remedy = remedy or self._remedy_without_leader(replica)
+            advice = remedy or self._remedy_without_leader(replica)
             history = replica.manifest.history
-            return False, *self.formation.revise(reason or "no leader", remedy, history)
+            return False, *self.formation.revise(reason or "no leader", advice, history)
         if not self.guard.serves:
             return False, reason or "checking the peers for other timelines", remedy or "try again"
         if (problem := self.follower_problem) is not None:
@@ -292,7 +293,7 @@ class Host:
             return Problem("disk-space", cause, FREE_SPACE_AND_WAIT)
         return diagnosis.of_slow_syncs(syncs_s, self.config.raft.election_timeout_ms)
 
-    def _remedy_without_leader(self, replica: Replica) -> str:
+    def _remedy_without_leader(self, replica: Replica) -> Advice | str:
         last = replica.raft.last
         lost = "" if replica.raft.floor == (0, 0) else "the log lost entries"
         on_disk = self.state_of(replica)._replace(end=(last.term, last.index), corruption=lost)

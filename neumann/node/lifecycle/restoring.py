@@ -68,7 +68,7 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
         return Decision(Action.RESTORE, reason, "wait", is_about_repository=True)
     return waiting(
         f"no node has data, and {repo} has backups of a cluster; a new one needs another repository",
-        run_stopped(config.node.id, "restore", "--repo", repo, "--until", "latest"),
+        "; ".join(run_stopped(config.node.id, "restore", "--repo", repo, "--until", "latest")),
     )._replace(has_backups=True)
 
 

@@ -105,7 +105,7 @@ class Starter:
                     async with host.transition:
                         again = host.replica is None and await self._act(reports)
                 except (Unavailable, OutcomeUnknown) as error:
-                    host.decision = host.decision._replace(reason=error.message, remedy=error.remedy)
+                    host.decision = host.decision._replace(reason=error.message, advice=error.remedy)
                     log.debug("not a member yet: %s", error)
                     await host.read_disk()
                 except NeumannError as error:
@@ -188,7 +188,7 @@ class Starter:
         reason, remedy = f"joining: {decision.reason}", ""
         if (last := self._join_error) is not None:
             reason, remedy = f"joining again, because {last.message}", last.remedy
-        self._host.decision = decision._replace(reason=reason, remedy=remedy)
+        self._host.decision = decision._replace(reason=reason, advice=remedy)
         try:
             await self._host.formation.join(on_disk, decision.leader)
         except Unavailable as error:
@@ -257,9 +257,9 @@ class Starter:
 
     def _revised(self, decision: Decision) -> Decision:
         reason, remedy = self._host.formation.revise(
-            decision.reason, decision.remedy, self._host.on_disk.history
+            decision.reason, decision.advice, self._host.on_disk.history
         )
-        return decision._replace(reason=reason, remedy=remedy)
+        return decision._replace(reason=reason, advice=remedy)
 
     async def open_replica(self) -> bool:
         """Open the replica. Return whether that has to be tried again, as for a corrupt table file that no

@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from neumann.node.discovery import quorum_loss
 from tests.campaigns.protection.booting import PEERS, boot, is_ready, until
 from tests.campaigns.protection.world import Host, World
 from tests.sim.loop import SimLoop
@@ -44,7 +43,7 @@ def test_the_founder_does_not_take_its_peers_for_empty(has_peers):
             n1.process.run(lambda: n1.node.take_config(config))
         for host in others:
             host.crash(loses_power=False)
-        drastic = [*filter(quorum_loss.starts_over, await remedies(n1))]
+        drastic = [remedy for remedy in await remedies(n1) if "neumann-admin" in remedy]
         assert drastic and all(remedy.startswith("start n2 at n2:7878, n3 at n3:7878;") for remedy in drastic)
 
     simulate(script)

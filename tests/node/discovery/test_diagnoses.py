@@ -12,7 +12,7 @@ from neumann.format.status import Problem
 from neumann.node import change_log, status
 from neumann.node.discovery import diagnosis
 from neumann.node.discovery.decision import PeerReport
-from neumann.node.discovery.quorum_loss import NodeState, recovery_steps
+from neumann.node.discovery.quorum_loss import Advice, NodeState, recovery_steps
 from neumann.server.running import running
 from tests.server.authority import Authority
 from tests.support.nodes import cluster, config_of, configs_of, leads, start
@@ -150,10 +150,18 @@ async def test_an_unknown_name_differs_from_a_stopped_peer(tmp_path):
 def test_no_restore_is_advised_beside_a_serving_peer():
     steps = recovery_steps({"n1": NodeState(), "n2": NodeState()}, {"n3": "h:1"}, "/repo")
     silent = {"n3": Problem(diagnosis.SILENT, "", "")}
-    assert "restore" in steps
-    assert diagnosis.revise("why", steps, silent, {"n2": PeerReport("n2")}, None) == ("why", steps)
+    assert "restore" in str(steps)
+    assert diagnosis.revise("why", steps, silent, {"n2": PeerReport("n2")}, None) == ("why", str(steps))
     reports = {"n2": PeerReport("n2", leader="n3", serves=True)}
     assert "restore" not in diagnosis.revise("why", steps, silent, reports, None)[1]
+
+
+@pytest.mark.parametrize("starts_over", [True, False])
+def test_the_guard_does_not_depend_on_the_wording(starts_over):
+    advice = Advice(("any words",), starts_over=starts_over)
+    running = {"n2": Problem(diagnosis.BUSY, "n2 is busy", "wait")}
+    _, remedy = diagnosis.revise("", advice, running, {}, None)
+    assert remedy == ("wait" if starts_over else "any words")
 
 
 async def test_every_empty_node_names_the_restore(tmp_path, caplog):

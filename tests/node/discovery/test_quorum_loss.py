@@ -11,9 +11,13 @@ from tests.node.discovery.reports import AUNT, FOREIGN, NEW, OLD, choose, empty,
 MEMBER = NodeState(1, (3, 40), member=True, can_vote=True, data_dir="/d")
 
 
+def printed_steps(states, silent, repo):
+    return str(recovery_steps(states, silent, repo))
+
+
 def test_a_snapshot_that_is_newer_than_a_log_wins() -> None:
     """Bug: a node with a vote went first, although it had been away since before that snapshot."""
-    remedy = recovery_steps({"n1": MEMBER, "n2": NodeState(1, (3, 50))}, {"n3": "h:1"}, "")
+    remedy = printed_steps({"n1": MEMBER, "n2": NodeState(1, (3, 50))}, {"n3": "h:1"}, "")
     steps = "stop n2; neumann-admin init-cluster --bootstrap on n2; start n2"
     assert remedy == f"start n3 at h:1; if n3 is permanently lost: {steps}"
 
@@ -28,26 +32,24 @@ def test_a_state_in_aside_comes_back_if_it_is_the_newest() -> None:
 
 def test_members_that_can_not_vote_are_no_majority() -> None:
     corrupt = MEMBER._replace(can_vote=False)
-    remedy = recovery_steps({"n1": MEMBER, "n2": corrupt}, {"n3": "h:1"}, "")
+    remedy = printed_steps({"n1": MEMBER, "n2": corrupt}, {"n3": "h:1"}, "")
     assert "if n3 is permanently lost" in remedy and "they are a majority" not in remedy
 
 
 def test_a_corrupt_state_starts_no_cluster() -> None:
     """Bug: the node with the newest entry was named, and init-cluster then refused its damaged table."""
     corrupt = MEMBER._replace(end=(3, 50), intact=False)
-    remedy = recovery_steps({"n1": corrupt, "n2": MEMBER._replace(can_vote=False), "n3": NodeState()}, {}, "")
+    remedy = printed_steps({"n1": corrupt, "n2": MEMBER._replace(can_vote=False), "n3": NodeState()}, {}, "")
     assert remedy.startswith(
         "stop n2; neumann-admin init-cluster --bootstrap --new-timeline --if-log-end 40 on n2"
     )
-    remedy = recovery_steps({"n1": corrupt, "n2": NodeState()}, {"n3": "h:1"}, "")
+    remedy = printed_steps({"n1": corrupt, "n2": NodeState()}, {"n3": "h:1"}, "")
     assert remedy.startswith("start n3 at h:1; if n3 is permanently lost: the state of n1 is corrupt")
     assert "neumann-admin" not in remedy and "docs/runbook.md" in remedy
 
 
 def test_an_archive_makes_up_for_corruption() -> None:
-    remedy = recovery_steps(
-        {"n1": MEMBER._replace(intact=False), "n2": NodeState()}, {"n3": "h:1"}, "/backup"
-    )
+    remedy = printed_steps({"n1": MEMBER._replace(intact=False), "n2": NodeState()}, {"n3": "h:1"}, "/backup")
     assert "neumann-admin restore --repo /backup --until latest --include-tail /d/raft/wal" in remedy
 
 
@@ -69,5 +71,5 @@ def test_beside_a_corrupt_state_no_empty_cluster_is_advised() -> None:
 
 
 def test_paths_with_spaces_survive_a_paste_into_a_shell() -> None:
-    steps = recovery_steps({"n1": NodeState(1, (2, 9), member=True, data_dir="/my data")}, {}, "/my backups")
+    steps = printed_steps({"n1": NodeState(1, (2, 9), member=True, data_dir="/my data")}, {}, "/my backups")
     assert {"/my backups", "/my data/raft/wal"} < set(shlex.split(steps))
