@@ -61,6 +61,8 @@ _OPTIONAL = frozenset({"abort_multipart_upload", "delete_objects", "list_multipa
 _CHANGED = frozenset({"412", "PreconditionFailed"})
 _CONFLICT = frozenset({"409", "ConditionalRequestConflict"})
 _UNSUPPORTED = frozenset({"501", "NotImplemented"})
+_BAD_CREDENTIALS = ("ExpiredToken", "InvalidAccessKeyId", "SignatureDoesNotMatch")
+_NEEDS_RESTART = "a running node needs a restart to see a change of its environment"
 _DENIED = frozenset({"403", "AccessDenied"})
 _FULL = frozenset({"QuotaExceeded", "XMinioAdminBucketQuotaExceeded"})
 """The codes of Ceph and MinIO for a bucket at its quota. A store whose disks are full replies with 507."""
@@ -613,14 +615,19 @@ def _denied(path: str, permission: str, reason: str) -> AccessDenied:
         permission = named[1]
     return AccessDenied(
         f"{path}: access denied ({reason}): the credentials are invalid or lack the permission {permission}",
-        remedy=f"check the AWS_ variables of the environment, and grant {permission}",
+        remedy=f"check the AWS_ variables of the environment, and grant {permission}; {_NEEDS_RESTART}",
         detail={"path": path, "permission": permission, "reason": reason},
     )
 
 
 def _failed(path: str, error: object, kind: type[Unavailable] = Unavailable) -> Unavailable:
-    text = " ".join(str(error).split())[:500]
-    return kind(
-        f"{path}: the object store failed: {text}",
-        remedy="check the AWS_ variables of the environment; try again",
-    )
+    text = " ".join(str(error).split())
+    remedy = "check the AWS_ variables of the environment; try again"
+    if "CERTIFICATE_VERIFY_FAILED" in text:
+        remedy = (
+            "check the endpoint and its certificate; for a private authority, set AWS_CA_BUNDLE to that "
+            f"authority's PEM file, even if the system trusts it; {_NEEDS_RESTART}"
+        )
+    elif any(f"({code})" in text for code in _BAD_CREDENTIALS):
+        remedy = f"check the credentials, such as the AWS_ variables of the environment; {_NEEDS_RESTART}"
+    return kind(f"{path}: the object store failed: {text[:500]}", remedy=remedy)
