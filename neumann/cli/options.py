@@ -181,7 +181,7 @@ def repo_option(function: Any) -> Any:
 
 @contextlib.contextmanager
 def open_repository(
-    call: Call, repo: str | None, *, create: bool = False, profile: str = ""
+    call: Call, repo: str | None, *, create: bool = False, may_be_new: bool = False, profile: str = ""
 ) -> Iterator[RepositoryFiles]:
     """The repository of backups in --repo, or the configured one, while the `with` block runs."""
     from neumann.backup.files import access
@@ -197,7 +197,7 @@ def open_repository(
         files.outlast_outages()
         if create:
             files.backend(name).make_directory()
-        yield access.open_repository(file_env(files), name, call.key_file)
+        yield access.open_repository(file_env(files), name, call.key_file, may_be_new=may_be_new)
 
 
 @contextlib.contextmanager

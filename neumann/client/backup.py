@@ -45,7 +45,7 @@ async def back_up(
                 with suppress(NeumannError):  # the second attempt reports a directory that is still missing
                     if cluster.info().get("protect") == location:
                         bridge.wait(lambda: operation("archive_flush", {"timeout_s": _FIRST_UPLOAD_S}))
-                env, files = stack.enter_context(opened(location, key_path))
+                env, files = stack.enter_context(opened(location, key_path, may_be_new=True))
             if key_file is None:
                 status = StatusView.from_json(bridge.wait(lambda: operation("status", {})))
                 refuse_clear_text(files.files, files.backend, SNAPSHOTS, status)

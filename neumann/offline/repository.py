@@ -448,7 +448,7 @@ class Repository:
         )
         with (
             opened(self.location, self._key_file) as (env, files),
-            opened(target.location, target._key_file, target_profile) as (_, there),
+            opened(target.location, target._key_file, target_profile, may_be_new=True) as (_, there),
         ):
             return copy.copy(
                 files, there, env.clock.wall_ns, progress, backups_only=backups_only, start_over=start_over

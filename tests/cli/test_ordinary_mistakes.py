@@ -1,7 +1,11 @@
 """The error for a newcomer's mistake names what was meant, in the commands and in Python."""
 
+import os
 import pickle
+import pty
 import re
+import select
+import subprocess
 
 import pytest
 
@@ -11,9 +15,9 @@ from neumann.cli.commands import group
 from neumann.cli.server import parser
 from neumann.client.typed.models import FoundRow, TypedRow
 from neumann.config import from_names, load
-from neumann.errors import BadInput, ConfigError, Unavailable
+from neumann.errors import BadInput, ConfigError, NotFound, Unavailable
 from tests.support.cli import run_admin
-from tests.support.cluster import Cluster
+from tests.support.cluster import BIN, Cluster
 
 
 @pytest.mark.integration
@@ -164,3 +168,59 @@ def test_a_first_snapshot_and_backup(tmp_path):
         (tmp_path / "repo").mkdir()
         for command in ("backup", "verify"):
             assert re.search(r"\b1 row\b", node.must_admin(command, "--repo", tmp_path / "repo"))
+
+
+@pytest.mark.parametrize(
+    ("line", "is_advised"),
+    [
+        ("backup --repo new", True),
+        ("backup-copy --repo mnt new", True),
+        ("backup-copy --repo new mnt", False),
+        ("verify --repo new", False),
+        ("backup --repo mnt/new", False),
+        ("backup --repo mnt/below/new", False),
+        ("backup --repo link", False),
+    ],
+)
+def test_mkdir_is_advised_only_for_a_repository_that_may_be_new(
+    admin, tmp_path, monkeypatch, line, is_advised
+):
+    monkeypatch.chdir(tmp_path)
+    os.mkdir("mnt")
+    os.symlink("mnt/new", "link")
+    ended = admin(*line.split(), "--admin", "127.0.0.1:1", "--format", "json")
+    assert ended.code and ("mkdir " in ended.error["remedy"]) == is_advised
+    assert sorted(path.name for path in tmp_path.rglob("*")) == ["link", "mnt"]
+
+
+def test_the_remedy_of_a_first_backup_works(tmp_path):
+    repository = tmp_path / "my backups"
+    with neumann.sync.open(tmp_path / "data") as db:
+        with pytest.raises(NotFound) as refused:
+            db.backup(repository)
+        subprocess.run(re.search("mkdir .*", refused.value.remedy)[0], shell=True, check=True)
+        db.backup(repository)
+
+
+@pytest.mark.integration
+def test_put_says_that_it_reads_the_terminal():
+    ours, theirs = pty.openpty()
+    command = [BIN / "neumann-admin", "put", "foo", "bar", "--admin", "127.0.0.1:1"]
+    with subprocess.Popen(command, stdin=theirs, stderr=subprocess.PIPE) as process:
+        try:
+            assert select.select([process.stderr], [], [], 60)[0]
+            assert b"Ctrl-D" in process.stderr.readline()
+        finally:
+            process.kill()
+            os.close(ours)
+            os.close(theirs)
+
+
+def test_a_drill_without_disk_space_names_tmpdir(admin, tmp_path, monkeypatch):
+    """Bug: it advised --to, which the drill lacks, and aside-delete, which deletes rows."""
+    (tmp_path / "repo").mkdir()
+    with neumann.sync.open(tmp_path / "data") as db:
+        db.backup(tmp_path / "repo")
+    monkeypatch.setattr("neumann.env.disk.RealDisk.free_bytes", lambda disk, path: 1024)
+    remedy = admin("drill", "--repo", tmp_path / "repo", "--format", "json").error["remedy"]
+    assert "TMPDIR" in remedy and "--to" not in remedy and "aside-delete" not in remedy

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import posixpath
+import shlex
 from collections.abc import Iterator
 
+from neumann.backends.location import join, normalize, parse
 from neumann.backends.router import Backends
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Env
-from neumann.errors import StorageFailed
+from neumann.errors import NeumannError, NotFound, StorageFailed
 from neumann.runtime import file_env
 
 _TOKEN_BYTES = 8
@@ -21,25 +24,56 @@ def backends_of(env: Env) -> Backends:
     return env.backends
 
 
-def open_repository(env: Env, location: str, key_file: str) -> RepositoryFiles:
-    """The repository at `location`. Its connections belong to the backends of `env`."""
-    return RepositoryFiles(backends_of(env), location, env.entropy.token(_TOKEN_BYTES), key_file)
+def open_repository(env: Env, location: str, key_file: str, *, may_be_new: bool = False) -> RepositoryFiles:
+    """The repository at `location`. Its connections belong to the backends of `env`.
+
+    With `may_be_new`, the error for a missing directory says how to create it."""
+    backends = backends_of(env)
+    try:
+        return RepositoryFiles(backends, location, env.entropy.token(_TOKEN_BYTES), key_file)
+    except NotFound as error:
+        if may_be_new and (step := _creation_step(backends, normalize(location))):
+            error.remedy += f"; if the repository is new, {step}"
+        raise
+
+
+def _creation_step(backends: Backends, location: str) -> str:
+    """How to create a missing directory, or "" if it may be on a volume that is not mounted: its parent is
+    empty or unreadable, or it is a dangling link.
+
+    The step is not `backup --init`, which would stay in a script and hide a lost mount."""
+    _, root, key = parse(location)
+    parent_key, name = posixpath.split(key)
+    try:
+        parent = backends.backend(join(root, parent_key))
+        siblings = parent.list() if parent.capabilities.directories else {}
+    except (NeumannError, OSError):
+        return ""
+    if not siblings or name in siblings:
+        return ""
+    if root == "/":
+        return f"create it first: mkdir {shlex.quote(location)}"
+    return "create it first with mkdir on that host"
 
 
 @contextlib.contextmanager
-def opened(location: str, key_file: str = "", profile: str = "") -> Iterator[tuple[Env, RepositoryFiles]]:
+def opened(
+    location: str, key_file: str = "", profile: str = "", *, may_be_new: bool = False
+) -> Iterator[tuple[Env, RepositoryFiles]]:
     """The repository with an Env of its own, for one call of the library. OSError becomes StorageFailed."""
     env = file_env(Backends(RealDisk(), profile=profile))
-    with opened_in(env, location, key_file) as repository:
+    with opened_in(env, location, key_file, may_be_new=may_be_new) as repository:
         yield env, repository
 
 
 @contextlib.contextmanager
-def opened_in(env: Env, location: str, key_file: str) -> Iterator[RepositoryFiles]:
+def opened_in(
+    env: Env, location: str, key_file: str, *, may_be_new: bool = False
+) -> Iterator[RepositoryFiles]:
     """Like `opened`, with an Env that nothing else uses meanwhile: its connections end with the block."""
     backends_of(env).outlast_outages()
     try:
-        yield open_repository(env, location, key_file)
+        yield open_repository(env, location, key_file, may_be_new=may_be_new)
     except OSError as error:
         raise StorageFailed(f"{error.filename or location}: {error.strerror or error}") from error
     finally:

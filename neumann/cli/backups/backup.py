@@ -33,7 +33,9 @@ _ROUTES = {
 
 @subcommand("backup", "backup-create")
 @click.option("--name", default="", metavar="N", help="A name for this backup, in addition to its id.")
-@click.option("--init", is_flag=True, help="Start again in a directory that has lost its history file.")
+@click.option(
+    "--init", is_flag=True, help="Start in a directory that is missing, or has lost its history file."
+)
 @repo_option
 def backup_create(call: Call, name: str, init: bool, repo: str | None) -> None:
     """Back up the running cluster to a repository while writes continue.
@@ -46,7 +48,7 @@ def backup_create(call: Call, name: str, init: bool, repo: str | None) -> None:
     """
     priority.lower()
     with (
-        open_repository(call, repo, create=init) as repository,
+        open_repository(call, repo, create=init, may_be_new=True) as repository,
         output.progress("copying", quiet=call.quiet, in_bytes=True) as progress,
     ):
         if call.lacks_key:

@@ -260,7 +260,7 @@ def backup_copy(
     for_target = call if target_key_file is None else replace(call, key_option=target_key_file)
     with (
         open_repository(call, repo) as source,
-        open_repository(for_target, local(target), profile=target_profile or "") as other,
+        open_repository(for_target, local(target), may_be_new=True, profile=target_profile or "") as other,
         output.progress("copying", quiet=call.quiet) as advance,
     ):
         done = copy(source, other, time.time_ns, advance, backups_only=backups_only, start_over=start_over)

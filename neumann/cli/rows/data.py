@@ -137,6 +137,10 @@ def put(
         key = None
     key = key_of(key, key_json)
     from_input = value is None or value == "-"
+    if value is None and sys.stdin.isatty():
+        call.note(
+            f"reading the JSON value of key {key!r} in table {table!r} from the terminal; end it with Ctrl-D"
+        )
     most = HTTP_BODY_BYTES_MAX
     # It may be UTF-16 from Windows.
     body = sys.stdin.buffer.read(most + 1) if from_input else os.fsencode(value or "")
