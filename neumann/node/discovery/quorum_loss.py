@@ -50,7 +50,8 @@ class Advice:
     """Recovery instructions. They become a line of text only after `diagnosis.revise` has checked them.
 
     - `first`: the steps to run in any case.
-    - `if_lost`: the steps to run only if the nodes in `silent` are permanently lost.
+    - `silent`: the nodes without a report, which the first step starts.
+    - `if_lost`: the steps to run only if those nodes are permanently lost.
     - `starts_over`: the steps may start the cluster again from one node's state or from a backup.
     """
 
@@ -118,7 +119,7 @@ def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
     first = max(sorted(states if repo or not corrupt else intact), key=lambda n: states[n])
     own = states[first]
     if own.aside:
-        return Advice(run_stopped(first, "aside-return", own.aside), starts_over=False)
+        return Advice(run_stopped(first, "aside-return", own.aside), starts_over=True)
     if repo:
         words = ["restore", "--repo", repo, "--until", "latest"]
         words += ["--include-tail", f"{own.data_dir}/raft/wal"] if own.member else []
@@ -131,7 +132,7 @@ def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
     steps = run_stopped(first, *words, remark=remark)
     if own.can_vote and (others := [n for n, state in states.items() if state.can_vote and n != first]):
         steps += (f"neumann-admin rejoin on {_listed(others)}",)
-    return Advice(steps, starts_over=bool(repo) or (own.member and own.end != UNKNOWN))
+    return Advice(steps, starts_over=True)
 
 
 def run_stopped(node_id: str, *words: str, remark: str = "") -> tuple[str, ...]:

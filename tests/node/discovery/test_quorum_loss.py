@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shlex
 
+import pytest
+
 from neumann.node.discovery.decision import Action, DiskState, GivenUp, PeerReport, remedy_elsewhere
 from neumann.node.discovery.quorum_loss import NodeState, only_here, recovery_steps
 from tests.node.discovery.reports import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
@@ -28,6 +30,15 @@ def test_a_state_in_aside_comes_back_if_it_is_the_newest() -> None:
     decision = choose(DiskState(given_up=gave_up), empty("n2"), empty("n3"), bootstrap=True)
     assert decision.action is Action.WAIT
     assert decision.remedy == "stop n1; neumann-admin aside-return 2024-01-15T103000Z on n1; start n1"
+
+
+@pytest.mark.parametrize(
+    "state",
+    [NodeState(), NodeState(1, (3, 50)), NodeState(1, (3, 50), aside="A"), MEMBER],
+    ids=["empty", "snapshot", "set aside", "member"],
+)
+def test_every_start_from_one_node_is_guarded(state: NodeState) -> None:
+    assert recovery_steps({"n1": state, "n2": NodeState()}, {}, "").starts_over
 
 
 def test_members_that_can_not_vote_are_no_majority() -> None:
