@@ -6,6 +6,7 @@ named_writes.py       keeps named sessions for the writers over HTTP
 direct.py             fast paths for a caller in the only member's process
 leader_operations.py  what the leader does for admin operations
 status.py             what a node reports about itself; change_log.py logs when that changes
+missing_nodes.py      the remedies for silent members, and for too few voters
 peers_note.py         the note in the status about an outdated `peers`
 
 protection/  the leader's automatic backups

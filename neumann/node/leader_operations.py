@@ -32,7 +32,7 @@ from neumann.format.ids import LEARNER, VOTER, Configuration, Member
 from neumann.format.manifest import layout_digest
 from neumann.format.special import Break, Pause, Publish, Resume
 from neumann.format.times import time_text
-from neumann.node import status
+from neumann.node import missing_nodes, status
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.waiters import Condition
 from neumann.raft.quorum import majority
@@ -451,11 +451,10 @@ async def member_promote(replica: Replica, node_id: str) -> dict[str, Any]:
     if known.role == VOTER:
         raise _refusal("is_voter", f"{node_id} is a voter already", "neumann-admin member-list")
     if not known.storage_id:
-        raise _refusal(
-            "not_joined",
-            f"{node_id} has not joined yet",
-            f"start it at {known.address}: it joins automatically",
-        )
+        remedy = f"start it at {known.address}: it joins automatically"
+        if missing_nodes.has_answered(replica, node_id):
+            remedy = "; ".join(missing_nodes.remedies_from_probe(replica, [node_id]))
+        raise _refusal("not_joined", f"{node_id} has not joined yet", remedy)
     if not replica.membership.has_caught_up(node_id):
         member = next(member for member in status.member_statuses(replica) if member["node_id"] == node_id)
         lag = f"lacks {member['lag_entries']} entries" if member["match"] else "has confirmed no entry yet"

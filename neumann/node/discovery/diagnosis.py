@@ -43,6 +43,11 @@ def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
     return Problem(SILENT, f"{where} does not respond", f"start {peer}, or check the network")
 
 
+def is_running(failure: Problem) -> bool:
+    """Whether this failed probe shows that something runs at the peer's address."""
+    return failure.step not in (SILENT, UNRESOLVED)
+
+
 def of_wrong_response(peer: str, address: str, what: str) -> Problem:
     """The problem of an address at which something other than the peer responds."""
     return Problem(WRONG_RESPONSE, f"{peer} at {address} {what}", f"correct the address of {peer} in `peers`")
@@ -62,6 +67,17 @@ def of_other_cluster(own: Mapping[str, bytes], foreign: Mapping[str, bytes]) -> 
     """The problem of missing nodes that are members of another cluster. Both map node ids to cluster ids."""
     cause = f"another cluster runs on {', '.join(sorted(foreign))}"
     return Problem("other-cluster", cause, choose_a_cluster({**own, **foreign}))
+
+
+def of_other_timeline(is_fenced: Mapping[str, bool]) -> Problem:
+    """The problem of missing nodes that run on another timeline. It never advises `rejoin`: even a fenced
+    node may have the writes to keep, and only its own remedy says what it would give up."""
+    nodes = ", ".join(sorted(is_fenced))
+    remedy = f"read /health on {nodes}, and choose the timeline to keep"
+    if all(is_fenced.values()):
+        return Problem("other-timeline", f"a fenced timeline runs on {nodes}", remedy)
+    remedy += "; if that side serves, read /health on this side"
+    return Problem("other-timeline", f"another timeline runs on {nodes}", remedy)
 
 
 def of_unreachable_leader(node_id: str, leader: str, address: str, failure: Problem) -> Problem:
@@ -104,13 +120,15 @@ def revise(
 ) -> tuple[str, str]:
     """Correct the steps of `quorum_loss.recovery_steps`, which takes a peer without a report for stopped and
     the cluster for down. Beside a cluster that may be running, a restore would discard its newer writes.
-    Any other remedy stays as it is. Returns the reason and the remedy as text."""
-    if isinstance(advice, str) or not advice.starts_over:
+    A peer that has refused the probe needs no start. Returns the reason and the remedy as text."""
+    if isinstance(advice, str) or not (advice.starts_over or advice.silent):
         return reason, str(advice)
     problems = [problem for _, problem in sorted(unreachable.items()) if problem.step != SILENT]
     reason = "; ".join(filter(None, [reason, *(problem.cause for problem in problems)]))
-    if running := [problem for problem in problems if problem.step != UNRESOLVED]:
+    if running := [problem for problem in problems if is_running(problem)]:
         return reason, running[0].remedy
+    if not advice.starts_over:
+        return reason, str(advice)
     if choice := remedy_for_two_clusters(own, "this node", reports):
         return reason, choice
     for peer, report in sorted(reports.items()):
@@ -119,7 +137,6 @@ def revise(
         if report.serves:
             other = f"{peer} serves another cluster or timeline"
             return reason, f"correct `peers`, because {other}; to join it: {admin_command('rejoin')}"
-    if unreachable and not reports:
-        start_them, *rest = advice.first
-        advice = replace(advice, first=(start_them, COPY_PEERS, *rest))
+    if advice.silent and unreachable and not reports:
+        advice = replace(advice, first=(*advice.first, COPY_PEERS))
     return reason, "; ".join([*(problem.remedy for problem in problems), str(advice)])

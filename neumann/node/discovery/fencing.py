@@ -83,6 +83,18 @@ def led_beside(own: History, reports: Mapping[str, PeerReport]) -> list[PeerTime
     ]
 
 
+def members_beside(own: History, reports: Mapping[str, PeerReport]) -> dict[str, bool]:
+    """The members of this cluster's other timelines, even without a leader, and whether each is fenced."""
+    return {
+        node_id: report.ended
+        for node_id, report in reports.items()
+        if report.has_member_state
+        and report.history is not None
+        and report.history.cluster_id == own.cluster_id
+        and report.history.timeline != own.timeline
+    }
+
+
 def _ended(reports: Mapping[str, PeerReport]) -> set[Timeline]:
     return {a.history.timeline for a in reports.values() if a.ended and a.history is not None}
 

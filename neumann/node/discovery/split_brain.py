@@ -126,6 +126,7 @@ class TimelineGuard:
             self._callers = {}
             reports = await self._formation.probe(self._unheard(replica))
             replica.peers.foreign = _foreign_members(replica.identity.cluster_id, reports)
+            replica.peers.other_timeline = fencing.members_beside(replica.manifest.history, reports)
             members = replica.raft.configuration
             reports |= {n: a for n, a in callers.items() if members.member(n) is None and n not in reports}
             await self._check_refusals(replica, reports)

@@ -147,6 +147,7 @@ class Host:
         self.replica = replica
         replica.page = self.page
         self.formation.expect_members_of(replica)
+        replica.peers.responding = self.formation.responding.keys()
         replica.peers.unreachable = self.formation.unreachable
         self.env.net.bind(replica.peers)
         try:

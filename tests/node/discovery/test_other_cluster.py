@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from neumann.errors import RefusedByState
+from neumann.errors import RefusedByState, Unauthorized
 from neumann.node import status
 from neumann.node.discovery import diagnosis
 from neumann.node.discovery.decision import Action, DiskState, remedy_without_leader
@@ -47,7 +47,7 @@ def test_a_waiting_node_is_not_told_to_give_up_its_state(on_disk):
 def test_a_longer_log_of_another_cluster_is_not_the_newest_state():
     other = leader(history=FOREIGN)._replace(leader="", end=(9, 99))
     peers = {node_id: f"{node_id}:1" for node_id in ("n2", "n3", "n4")}
-    assert remedy_without_leader(MEMBER, "n1", peers, {"n2": other}, "").endswith(CHOICE)
+    assert str(remedy_without_leader(MEMBER, "n1", peers, {"n2": other}, "")).endswith(CHOICE)
 
 
 def test_a_stopped_member_is_started_before_any_node_is_emptied():
@@ -56,6 +56,13 @@ def test_a_stopped_member_is_started_before_any_node_is_emptied():
     remedy = remedy_without_leader(MEMBER, "n1", peers, reports, "")
     assert diagnosis.revise("", remedy, {}, reports, OLD) == ("", f"start n3 at n3:1; {CHOICE}")
     assert remedy_without_leader(MEMBER, "n1", {"n2": "n2:1"}, reports, "") == CHOICE
+
+
+def test_a_member_that_refuses_the_probe_is_not_to_be_started():
+    peers, reports = {"n2": "n2:1", "n3": "n3:1"}, {"n2": leader(history=FOREIGN)}
+    refusal = diagnosis.of_error("n3", "n3:1", Unauthorized("not a member"), "n1=n1:1")
+    advice = remedy_without_leader(MEMBER, "n1", peers, reports, "")
+    assert diagnosis.revise("", advice, {"n3": refusal}, reports, OLD) == (refusal.cause, refusal.remedy)
 
 
 def test_revised_steps_do_not_offer_to_join_another_cluster():

@@ -1,0 +1,96 @@
+"""What to do about the nodes that a serving cluster lacks: silent members, and peers that do not vote.
+
+Such a node may well be running, for example on a fenced timeline or as a learner. No remedy says to start a
+node that has answered the latest probe, which tests/campaigns/advice checks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from neumann.format.status import Problem
+from neumann.node.discovery import diagnosis
+from neumann.node.replica.replica import Replica
+from neumann.remedy import admin_command
+
+_START = "start {}, or check the network; if a disk is lost, start that node with an empty data directory"
+
+
+def other_timeline_problems(replica: Replica, missing: Collection[str]) -> list[Problem]:
+    """Name those of the missing nodes that run on another timeline, as after a restore without `rejoin`."""
+    is_fenced = {n: fenced for n, fenced in replica.peers.other_timeline.items() if n in missing}
+    return [diagnosis.of_other_timeline(is_fenced)] if is_fenced else []
+
+
+def contact_problem(replica: Replica, lost: list[str]) -> Problem:
+    """The problem of the members that this leader has not heard lately."""
+    stopped = [n for n in lost if not has_answered(replica, n)]
+    listed = [n for n in stopped if n in replica.config.node.peers]
+    remedies = [_START.format(", ".join(listed))] if listed else []
+    remedies += remedies_from_probe(replica, lost)
+    for node_id in lost:
+        if node_id not in replica.config.node.peers:
+            subject = f"start {node_id}, which" if node_id in stopped else node_id
+            remove = admin_command("member-remove", node_id)
+            remedies.append(f"{subject} is not in `peers`; if it was retired: {remove}")
+    causes = [f"no recent contact with {', '.join(lost)}", *(one.cause for one in _failures(replica, lost))]
+    return Problem("contact", "; ".join(causes), "; ".join(remedies))
+
+
+def without_vote(replica: Replica) -> list[str]:
+    """The configured nodes and the members that could become voters."""
+    configuration = replica.raft.configuration
+    nodes = {*replica.config.node.peers, *configuration.learners}
+    return sorted(nodes - {*configuration.voters, *configuration.removed, *configuration.held})
+
+
+def remedy_for_few_voters(replica: Replica, heard: Collection[str]) -> str:
+    """How the cluster gets its missing voters. `heard` are the members that this node knows to be running."""
+    missing = without_vote(replica)
+    learners = [n for n in missing if n in heard]
+    absent = [n for n in missing if n not in heard]
+    remedies = []
+    if replica.leads:
+        stopped = [n for n in absent if n in replica.peers.unreachable and not has_answered(replica, n)]
+        if stopped:
+            remedies.append(f"start {', '.join(stopped)}, or correct `peers`")
+        remedies += remedies_from_probe(replica, absent)
+    if absent and not remedies:  # Only the leader probes them, and it may not have done so yet.
+        remedies.append(f"check that {_are(absent)} running, and see {admin_command('status')}")
+    if learners:
+        remedies.append(_promotion(replica, learners))
+    if learners and len(replica.raft.configuration.voters) + len(missing) == 2:
+        remedies.append("two voters tolerate no failure, so consider a third node")
+    return "; ".join(remedies)
+
+
+def _promotion(replica: Replica, learners: list[str]) -> str:
+    commands = " and ".join(admin_command("member-promote", node_id) for node_id in learners)
+    wait = "wait for the automatic promotion, or " if replica.config.raft.auto_promote else ""
+    return f"{_are(learners)} running without a vote: {wait}run {commands}"
+
+
+def has_answered(replica: Replica, node_id: str) -> bool:
+    """Whether anything answered this leader's latest probe of that node, even with a refusal."""
+    failure = replica.peers.unreachable.get(node_id)
+    return node_id in replica.peers.responding or (failure is not None and diagnosis.is_running(failure))
+
+
+def remedies_from_probe(replica: Replica, node_ids: list[str]) -> list[str]:
+    """The steps for those of the nodes about which the latest probe found more than silence."""
+    remedies = [problem.remedy for problem in other_timeline_problems(replica, node_ids)]
+    remedies += [problem.remedy for problem in _failures(replica, node_ids)]
+    peers = replica.peers
+    if running := [n for n in node_ids if n in peers.responding and n not in peers.other_timeline]:
+        remedies.append(f"{_are(running)} running: read /health and the log there, and check the network")
+    return remedies
+
+
+def _failures(replica: Replica, node_ids: list[str]) -> list[Problem]:
+    """The failed probes of these nodes that have a known cause."""
+    failures = replica.peers.unreachable
+    return [failures[n] for n in node_ids if n in failures and failures[n].step != diagnosis.SILENT]
+
+
+def _are(node_ids: list[str]) -> str:
+    return f"{', '.join(node_ids)} {'is' if len(node_ids) == 1 else 'are'}"
