@@ -13,4 +13,4 @@ pytestmark = pytest.mark.integration
 
 def test_what_real_nodes_say_leads_out(tmp_path: Path) -> None:
     outcome = RealDeadEnd(1, tmp_path).run()
-    assert outcome.serves and not outcome.refused and not outcome.missing, outcome.story
+    assert outcome.is_good, outcome.story

@@ -4,6 +4,8 @@
     simulated.py    thousands of dead ends, on whole nodes in the simulation (tests/sim)
     real.py         some on real servers and the real neumann-admin
     stray.py        in both, a `rejoin` beside a node that has started without `peers`
+    fenced.py       in both, a restore without `rejoin` on the other nodes
+    rules.py        what no remedy may say
 
 `scripts/campaign advice` runs them.
 

@@ -13,17 +13,21 @@ import time
 from collections import Counter
 from pathlib import Path
 
+from tests.campaigns.advice.fenced import Fenced, RealFenced
 from tests.campaigns.advice.real import RealDeadEnd
 from tests.campaigns.advice.simulated import DeadEnd, Outcome
 from tests.campaigns.advice.stray import RealStray, Stray
 from tests.support.environment import isolate
 
 SERVE_SHARE_MIN = 0.95
-SEEDS_PER_STRAY = 8
+SCENE_EVERY = 8
+SCENES = {0: (Stray, RealStray), 4: (Fenced, RealFenced)}
+"""The special scenes, by the remainder of the seed."""
+FAULTS = "rows lost without notice", "remedies refused", "misleading remedies", "quorums lost to rejoin"
 
 
 def _run(seed: int, *, is_real: bool) -> Outcome:
-    simulated, real = (DeadEnd, RealDeadEnd) if seed % SEEDS_PER_STRAY else (Stray, RealStray)
+    simulated, real = SCENES.get(seed % SCENE_EVERY, (DeadEnd, RealDeadEnd))
     if not is_real:
         return simulated(seed).run()
     with tempfile.TemporaryDirectory(prefix="neumann-advice-") as root:
@@ -31,8 +35,8 @@ def _run(seed: int, *, is_real: bool) -> Outcome:
 
 
 def main() -> int:
-    """Run dead ends; Ctrl-C ends it earlier. Exits 1 if rows went without notice, a remedy was refused, a
-    `rejoin` cost the quorum, or too few ended well."""
+    """Run dead ends; Ctrl-C ends it earlier. Exits 1 if rows went without notice, a remedy was refused or
+    misleading, a `rejoin` cost the quorum, or too few ended well."""
     parser = argparse.ArgumentParser(prog="scripts/campaign advice", description="Follow the advice.")
     parser.add_argument("--dead-ends", type=int, default=200, metavar="N", help="simulated ones")
     parser.add_argument("--real", type=int, default=0, metavar="N", help="real ones in their place")
@@ -50,16 +54,15 @@ def main() -> int:
         counts["serve"] += outcome.serves
         counts["remedies refused"] += len(outcome.refused)
         counts["rows lost without notice"] += outcome.missing
+        counts["misleading remedies"] += len(outcome.misleading)
         counts["rows given up"] += outcome.given_up
         counts["quorums lost to rejoin"] += outcome.lost_quorum
-        if arguments.story or not outcome.serves or outcome.missing or outcome.refused or outcome.lost_quorum:
+        if arguments.story or not outcome.is_good:
             sys.stdout.write(f"--- seed {seed}: {outcome._replace(story='')}\n{outcome.story}\n")
     summary = ", ".join(f"{count} {what}" for what, count in counts.items())
     sys.stdout.write(f"{summary}, in {time.monotonic() - began_s:.0f} s\n")
-    is_wrong = (
-        counts["rows lost without notice"] or counts["remedies refused"] or counts["quorums lost to rejoin"]
-    )
-    return int(bool(is_wrong) or counts["serve"] < SERVE_SHARE_MIN * counts["dead ends"])
+    is_wrong = any(counts[fault] for fault in FAULTS)
+    return int(is_wrong or counts["serve"] < SERVE_SHARE_MIN * counts["dead ends"])
 
 
 if __name__ == "__main__":

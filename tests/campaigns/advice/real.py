@@ -9,9 +9,12 @@ from __future__ import annotations
 import re
 import shutil
 import time
+import tomllib
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
+from tests.campaigns.advice.rules import needless_starts
 from tests.campaigns.advice.simulated import Outcome
 from tests.campaigns.advice.steps import Step, steps
 from tests.support.bits import flip
@@ -28,8 +31,17 @@ FATES = ("whole", "whole", "off", "lost", "wiped", "wiped", "without raft/", "vo
 ROUNDS_MAX = 6
 LOOK_S = 1.0
 SERVES_S = 12.0
+LASTING_S = 20.0
 _STARTING = "it starts", ""
 _COUNTED = re.compile(r"(\d+) entr(?:y|ies) after index (\d+)")
+
+
+def lasting(find_faults: Callable[[], list[str]]) -> list[str]:
+    """The faults that outlast many probes. A node may not have probed a peer that has just started."""
+    deadline = time.monotonic() + LASTING_S
+    while (faults := find_faults()) and time.monotonic() < deadline:
+        time.sleep(LOOK_S / 4)
+    return faults
 
 
 class RealDeadEnd:
@@ -50,6 +62,7 @@ class RealDeadEnd:
         self.fates: dict[str, str] = {}
         self.written: dict[str, int] = {}
         self.refused: list[str] = []
+        self.misleading: list[str] = []
         self.counted: list[range] = []
         self.story: list[str] = []
 
@@ -77,9 +90,12 @@ class RealDeadEnd:
                 for key, index in self.written.items()
                 if key not in there and index <= kept and not any(index in some for some in self.counted)
             ]
-            why = "" if serves else self._why()
-            given_up = len(self.written.keys() - there)
-            return Outcome(serves, tuple(self.refused), len(missing), given_up, why, "\n".join(self.story))
+            return self._outcome(serves, len(missing), given_up=len(self.written.keys() - there))
+
+    def _outcome(self, serves: bool, missing: int, given_up: int, *, lost_quorum: bool = False) -> Outcome:
+        refused, misleading = tuple(dict.fromkeys(self.refused)), tuple(dict.fromkeys(self.misleading))
+        why, story = "" if serves else self._why(), "\n".join(self.story)
+        return Outcome(serves, refused, missing, given_up, why, story, lost_quorum, misleading)
 
     def _why(self) -> str:
         return "; ".join(" ".join(self._said(one)) for one in self.cluster.members)
@@ -167,6 +183,27 @@ class RealDeadEnd:
             return _STARTING
         return ("", "") if response.status == 200 else (response.body["error"], response.body["remedy"])
 
+    def _remedies(self, member: Member) -> list[str]:
+        """The remedies in the health, the readiness and the status of a node, if it responds."""
+        try:
+            bodies = [member.request("GET", path).body for path in ("/health", "/health/ready")]
+        except OSError:
+            return []
+        status = member.status()
+        return [body.get("remedy", "") for body in (*bodies, status, *status.get("problems", ()))]
+
+    def _needless_starts(self) -> list[str]:
+        up, faults = self.cluster.running(), []
+        peers = {one.id: tomllib.loads(one.config.read_text())["node"]["peers"] for one in up}
+        for member in up:
+            status = member.status()
+            # A follower passes on the status of its leader, which may have other addresses in `peers`.
+            dialled = set(peers[member.id]) & set(peers.get(status.get("leader", ""), peers[member.id]))
+            running = [one.id for one in up if f"{one.id}={one.address}" in dialled]
+            voters = [one["node_id"] for one in status.get("members", ()) if one["role"] != "learner"]
+            faults += needless_starts(self._remedies(member), running, self.fates.keys() - voters)
+        return faults
+
     def _follow(self) -> bool:
         """Type what is said until all that runs serves one timeline."""
         for _ in range(ROUNDS_MAX):
@@ -174,6 +211,7 @@ class RealDeadEnd:
             deadline = time.monotonic() + SERVES_S / 3
             while not self._is_one() and time.monotonic() < deadline:
                 time.sleep(LOOK_S / 4)
+            self.misleading += lasting(self._needless_starts)
             if self._is_one():
                 return True
             waiting = [one for one in self.cluster.members if any(self._said(one))]

@@ -27,9 +27,11 @@ from neumann.config import BackupConfig, Config
 from neumann.env import Env
 from neumann.errors import Corrupt, InUse, NeumannError
 from neumann.format.command import encode_put, pack_value
+from neumann.node import status
 from neumann.node.discovery.formation import remedy_elsewhere
-from neumann.node.lifecycle import rejoin
+from neumann.node.lifecycle import readiness, rejoin
 from neumann.storage.store.manifests import load_newest
+from tests.campaigns.advice.rules import needless_starts
 from tests.campaigns.advice.steps import Step, steps
 from tests.sim.disk import SimCrash
 from tests.sim.loop import ProcessDied
@@ -65,7 +67,7 @@ _COUNTED = re.compile(r"(\d+) entr(?:y|ies) after index (\d+)")
 class Outcome(NamedTuple):
     """`serves`: whether the advice led to a cluster that serves. `refused`: remedies that were refused.
     `missing`: rows that went without notice. `why`: of a cluster that does not serve. `lost_quorum`: a
-    `rejoin` gave up a state that the cluster needed."""
+    `rejoin` gave up a state that the cluster needed. `misleading`: remedies that break rules.py."""
 
     serves: bool
     refused: tuple[str, ...]
@@ -74,6 +76,11 @@ class Outcome(NamedTuple):
     why: str
     story: str
     lost_quorum: bool = False
+    misleading: tuple[str, ...] = ()
+
+    @property
+    def is_good(self) -> bool:
+        return self.serves and not (self.refused or self.missing or self.lost_quorum or self.misleading)
 
 
 class DeadEnd:
@@ -89,6 +96,7 @@ class DeadEnd:
         self.counted: list[range] = []
         self.refusals: dict[str, NeumannError] = {}
         self.refused: list[str] = []
+        self.misleading: list[str] = []
         self.story: list[str] = []
 
     def run(self) -> Outcome:
@@ -132,14 +140,14 @@ class DeadEnd:
             key for key, index in self.written.items() if key not in there and self._counts(index, kept)
         ]
         missing += [key for key, index in since.items() if key not in there and self._counts(index, index)]
-        return Outcome(
-            serves,
-            tuple(dict.fromkeys(self.refused)),
-            len(missing) if serves else 0,
-            sum(key not in there for key in self.written) if serves else 0,
-            "" if serves else self._why(),
-            "\n".join(self.story),
-        )
+        if not serves:
+            return self._outcome(serves, missing=0, given_up=0)
+        return self._outcome(serves, len(missing), given_up=len(self.written.keys() - there))
+
+    def _outcome(self, serves: bool, missing: int, given_up: int, *, lost_quorum: bool = False) -> Outcome:
+        refused, misleading = tuple(dict.fromkeys(self.refused)), tuple(dict.fromkeys(self.misleading))
+        why, story = "" if serves else self._why(), "\n".join(self.story)
+        return Outcome(serves, refused, missing, given_up, why, story, lost_quorum, misleading)
 
     def _counts(self, index: int, kept: int) -> bool:
         return index <= kept and not any(index in counted for counted in self.counted)
@@ -290,6 +298,25 @@ class DeadEnd:
                 found.append((machine, self.refusals[name].message, self.refusals[name].remedy))
         return found
 
+    def _remedies(self, machine: Machine) -> list[str]:
+        """The remedies in the health, the readiness and the status of a running node."""
+        _, node = machine.running
+        _, _, of_health = node.serving()
+        unready = readiness.problem(node.host, is_embedded=False)
+        problems = status.verdict(node.replica, None).problems if node.replica is not None else ()
+        return [of_health, unready.remedy if unready else "", *(problem.remedy for problem in problems)]
+
+    def _check_remedies(self) -> None:
+        """No node has started for some seconds, so each has probed the others since."""
+        up = [m for m in self.machines.values() if m.node is not None and not m.node.failed.done()]
+        for machine in up:
+            _, node = machine.running
+            running = [one.name for one in up if machine.config.node.peers.get(one.name) == one.address]
+            voters = node.replica.raft.voters if node.replica is not None else ()
+            self.misleading += needless_starts(
+                self._remedies(machine), running, self.machines.keys() - voters
+            )
+
     async def _restart_failed(self) -> None:
         """As systemd does it."""
         for machine in self.machines.values():
@@ -302,6 +329,7 @@ class DeadEnd:
         """Type what is said until all that is up serves, and has one leader."""
         for _ in range(ROUNDS_MAX):
             await asyncio.sleep(self.random.uniform(3.0, 8.0))
+            self._check_remedies()
             await self._restart_failed()
             if not (waiting := self._waiting()) and self._is_one():
                 return True

@@ -76,8 +76,7 @@ class Stray(DeadEnd):
         await self._reinstall(stray, config)
         serves = await self._follow(at_once=False)
         missing = len(self.written.keys() - await self._rows()) if serves else 0
-        why = "" if serves else self._why()
-        return Outcome(serves, tuple(self.refused), missing, missing, why, "\n".join(self.story), lost_quorum)
+        return self._outcome(serves, missing, given_up=missing, lost_quorum=lost_quorum)
 
     async def _reinstall(self, machine: Machine, config: Config) -> None:
         await machine.stop()
@@ -129,8 +128,7 @@ class RealStray(RealDeadEnd):
             stray.start("--bootstrap")
             serves = self._follow()
             missing = len(self.written.keys() - self._rows()) if serves else 0
-            why = "" if serves else self._why()
-        return Outcome(serves, tuple(self.refused), missing, missing, why, "\n".join(self.story), lost_quorum)
+            return self._outcome(serves, missing, given_up=missing, lost_quorum=lost_quorum)
 
     def _all_serve(self) -> bool:
         try:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.campaigns.advice.fenced import Fenced
+from tests.campaigns.advice.rules import needless_starts
 from tests.campaigns.advice.simulated import DeadEnd
 from tests.campaigns.advice.stray import Stray
 from tests.support.tiers import in_release
@@ -14,11 +16,34 @@ pytestmark = pytest.mark.integration
 @pytest.mark.parametrize("seed", [*range(5, 8), *in_release("campaigns", range(8, 13)), 20374, 30305, 70484])
 def test_what_the_nodes_say_leads_out(seed: int) -> None:
     outcome = DeadEnd(seed).run()
-    assert outcome.serves and not outcome.refused and not outcome.missing, outcome.story
+    assert outcome.is_good, outcome.story
 
 
 @pytest.mark.parametrize("seed", [80, 488, *in_release("campaigns", range(8, 80, 8))])
 def test_a_rejoin_beside_a_stray_node_keeps_the_quorum_and_the_rows(seed: int) -> None:
     """Bug, seed 488: the remedy ignored a state in aside/ that had the last writes, but no snapshot yet."""
     outcome = Stray(seed).run()
-    assert outcome.serves and not (outcome.lost_quorum or outcome.refused or outcome.missing), outcome.story
+    assert outcome.is_good, outcome.story
+
+
+@pytest.mark.parametrize("seed", [4, 12, *in_release("campaigns", range(20, 80, 8))])
+def test_after_a_restore_without_rejoin_the_advice_leads_to_the_old_nodes(seed: int) -> None:
+    """Bug: the restored node said to start them, although they were running."""
+    outcome = Fenced(seed).run()
+    assert outcome.is_good, outcome.story
+
+
+@pytest.mark.parametrize(
+    ("remedy", "is_fault"),
+    [
+        ("start n2, or correct peers", True),
+        ("start n1 at n1:1, n2 at n2:1; wait", True),
+        ("start the missing nodes or promote a learner", True),
+        ("start n2; stop n2", True),
+        ("stop n1, n2; neumann-admin restore on n1; start n1, n2", False),
+        ("start n3 at n2:1", False),
+        ("restart n2", False),
+    ],
+)
+def test_the_checker_finds_the_start_of_a_running_node(remedy: str, is_fault: bool) -> None:
+    assert bool(needless_starts([remedy], running=["n2"], missing=["n2", "n3"])) == is_fault
