@@ -79,41 +79,44 @@ def select_backups(source: Site, target: Site) -> Selection:
     that a corrupt one is replaced."""
     repository = source.repository
     latest = latest_history(source.catalog)
-    taken = inventory.take(repository, Running(str(latest.timeline)), source.catalog, source.backups)
-    bases = complete_on(latest, source.backups)
-    rejected = _failed_restore_tests(repository, taken) | taken.foreign
-    candidates = tuple(backup for backup in bases if backup.id not in rejected)
-    if not bases:
+    running = Running(str(latest.timeline))
+    source_inventory = inventory.take(repository, running, source.catalog, source.backups)
+    complete_backups = complete_on(latest, source.backups)
+    errors_by_id = _failed_restore_tests(repository, source_inventory) | source_inventory.foreign
+    candidates = tuple(backup for backup in complete_backups if backup.id not in errors_by_id)
+    if not complete_backups:
         raise RefusedByState(
             f"{repository.location} has no complete backup that `latest` can start from",
             remedy=f"take one: {_command('backup', repository)}",
         )
     if not candidates:
-        raise rejected[bases[0].id]
+        raise errors_by_id[complete_backups[0].id]
     newest = candidates[0]
-    skipped = [backup.id for backup in bases[: bases.index(newest)]]
+    skipped_ids = [backup.id for backup in complete_backups[: complete_backups.index(newest)]]
     # What a failed transfer left at the target must not make every later copy try that backup again.
-    held = _held(target) - inventory.unfinished(target.repository, target.backups)
-    wanted = {newest.id} | held | _pinned(source, inventory.state_ns(newest))
+    ids_at_target = _backup_ids(target) - inventory.unfinished(target.repository, target.backups)
+    selected_ids = {newest.id} | ids_at_target | _pinned(source, inventory.state_ns(newest))
     for backup in source.backups:
         if not backup.is_complete and backup.published.index > newest.published.index:
-            wanted.add(backup.id)  # the transfer reports it
-    unverified = (backup for backup, verdict in taken.verdicts.items() if not verdict.is_verified)
+            selected_ids.add(backup.id)  # the transfer reports it
+    unverified = (backup for backup, verdict in source_inventory.verdicts.items() if not verdict.is_verified)
     # Only the log shows that a timeline was fenced. Without a marker, its backup could become `latest` there.
-    ended = {timeline for timeline, item in taken.contents.timelines.items() if item.ended}
+    ended = {timeline for timeline, item in source_inventory.contents.timelines.items() if item.ended}
     current = frozenset(record.timeline for record in latest.records)
     return Selection(
-        backups=wanted.difference(skipped),
+        backups=selected_ids.difference(skipped_ids),
         log=[],
         retired=ended - current,
         current=current,
         candidates=candidates,
         unverified=frozenset(unverified),
-        problems=tuple(rejected[name] for name in skipped),
+        problems=tuple(errors_by_id[name] for name in skipped_ids),
     )
 
 
-def _failed_restore_tests(repository: RepositoryFiles, taken: inventory.Inventory) -> dict[str, NeumannError]:
+def _failed_restore_tests(
+    repository: RepositoryFiles, source_inventory: inventory.Inventory
+) -> dict[str, NeumannError]:
     """An error for each backup whose last check was a restore that failed, by id. The copy repeats any other
     failed check, but reading a backup cannot show what a restore has found."""
     test_again = _command("drill", repository)
@@ -122,7 +125,7 @@ def _failed_restore_tests(repository: RepositoryFiles, taken: inventory.Inventor
             f"backup {name} in {repository.location} has failed a restore test: {check.error}",
             remedy=f"take a new backup, or repair the cause and run {test_again}",
         )
-        for name, verdict in taken.verdicts.items()
+        for name, verdict in source_inventory.verdicts.items()
         if (check := verdict.check) is not None and check.error and check.kind != READ
     }
 
@@ -131,7 +134,7 @@ def select_all(source: Site, target: Site, listed: list[str], expired: Expired) 
     """Everything but what has expired at the target. Pinned backups and what `latest` needs are always
     included: after a restore to an earlier time, that can be files that the target has deleted."""
     backups = {backup.id for backup in source.backups}
-    gone_backups = backups.intersection(expired.backups) - _held(target)
+    gone_backups = backups.intersection(expired.backups) - _backup_ids(target)
     gone_log = set(filter(expired.has_log_file, set(listed).difference(target.catalog.names)))
     if gone_backups or gone_log:
         needed = _needed_by_latest(source, listed)
@@ -154,14 +157,15 @@ def newest_data_ns(site: Site) -> int:
 
 def abandoned_latest(source: Site, target: Site) -> list[RefusedByState]:
     """An error if `latest` in a backups-only copy is a backup that a restore at the source has undone."""
-    latest, meant = latest_history(source.catalog), timelines.current(target.catalog)
-    bases = complete_on(meant, target.backups) if meant is not None else []
-    if not bases or bases[0] in complete_on(latest, target.backups):
+    source_latest = latest_history(source.catalog)
+    target_latest = timelines.current(target.catalog)
+    target_backups = complete_on(target_latest, target.backups) if target_latest is not None else []
+    if not target_backups or target_backups[0] in complete_on(source_latest, target.backups):
         return []
     return [
         RefusedByState(
-            f"`latest` in {target.repository.location} is backup {bases[0].id}, which timeline "
-            f"{latest.timeline} in {source.repository.location} does not continue",
+            f"`latest` in {target.repository.location} is backup {target_backups[0].id}, which timeline "
+            f"{source_latest.timeline} in {source.repository.location} does not continue",
             remedy=f"take a backup with {_command('backup', source.repository)}; then copy again",
         )
     ]
@@ -171,8 +175,8 @@ def _command(name: str, repository: RepositoryFiles) -> str:
     return admin_command(name, *repository_options(repository.location, repository.key_file))
 
 
-def _held(target: Site) -> set[str]:
-    return {backup.id for backup in target.backups}
+def _backup_ids(site: Site) -> set[str]:
+    return {backup.id for backup in site.backups}
 
 
 def _pinned(source: Site, newest_ns: int) -> set[str]:
@@ -186,9 +190,9 @@ def _needed_by_latest(source: Site, listed: list[str]) -> set[str]:
     if (history := timelines.current(source.catalog)) is None:
         return needed
     base_index = 0
-    if bases := complete_on(history, source.backups):
-        needed.add(bases[0].id)
-        base_index = bases[0].published.index
+    if complete_backups := complete_on(history, source.backups):
+        needed.add(complete_backups[0].id)
+        base_index = complete_backups[0].published.index
     ends = timelines.last_indexes(history)
     for name in listed:
         if (parsed := names.parse_segment(name) or names.parse_part(name)) is not None:
