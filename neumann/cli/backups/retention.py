@@ -6,7 +6,6 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Any
 
 import click
 
@@ -15,8 +14,11 @@ from neumann.backup.archive.log_check import exit_code_of
 from neumann.backup.archive.running import NOT_RUNNING
 from neumann.backup.archive.targets import parse_time
 from neumann.backup.copy import copy
+from neumann.backup.expire import Expiry
 from neumann.backup.expire import expire as run_expire
 from neumann.backup.files import retire
+from neumann.backup.listing import BackupInfo, Listing, TimelineInfo
+from neumann.backup.restore.path import Window
 from neumann.backup.retention import limits
 from neumann.backup.retention.limits import Limit
 from neumann.backup.verify import QUICK
@@ -54,46 +56,73 @@ def backup_list(call: Call, repo: str | None) -> None:
     with open_repository(call, repo) as repository:
         report = check(call, repository, QUICK)
         keep = limits.for_listing(repository, _configured_limits(call, repo))
-        body = listing.listing_json(repository, keep, time.time_ns(), report)
-    finish(call, report, body, list(_list_lines(body)))
+        contents = listing.list_repository(repository, keep, time.time_ns(), report)
+        body = listing.listing_json(contents, report)
+    finish(call, report, body, list(_list_lines(contents, cluster_ids=body["clusters"])))
 
 
-def _list_lines(body: dict[str, Any]) -> Iterator[str]:
-    yield f"{body['repo']}, cluster {', '.join(body['clusters'])}"
-    for line in reversed(body["lines"]):
-        state = output.timeline_state(line["state"])
-        yield f"timeline {line['timeline']}, created {line['made'][:19]}Z: {state}"
-        own = [one for one in body["windows"] if one["timeline"] == line["timeline"]]
-        windows = [_window_text(one) for one in own if one["first_index"] < one["last_index"]]
-        yield from (f"  restorable   {text}" for text in windows or ["only to its backups, if any"])
-        points = [one for one in body["restore_points"] if one["timeline"] == line["timeline"]]
-        yield from (f"  named        {one['time']}  {one['name']}" for one in points)
-    rows = [
-        (
-            *(one["id"], one["name"], (one["time"] or "-")[:19], output.size(one["bytes"])),
-            *((one["verified"] or "-")[:10], one["damage"] or one["why"] or "expires"),
-        )
-        for one in body["backups"]
-    ]
-    if rows:
+def _list_lines(contents: Listing, cluster_ids: Sequence[str]) -> Iterator[str]:
+    yield f"{contents.location}, cluster {', '.join(cluster_ids)}"
+    for timeline in reversed(contents.timelines):
+        yield from _timeline_lines(timeline)
+    if rows := [_backup_row(backup) for backup in contents.backups]:
         yield output.table(("backup", "name", "time", "bytes", "verified", ""), rows)
-    verified = [f"{one['id']}, at {one['verified']}" for one in body["backups"] if one["verified"]]
-    restored = [f"{one['time']}, at {one['ended']}" for one in body["drills"]]
-    yield f"verified     {verified[0] if verified else 'never'}"
-    yield f"restored     {restored[0] if restored else 'never'}"
-    for one in body["copies"]:
-        outcome = "FAILED" if one["wrong"] else one["backup"] or "no backup"
-        yield f"copied       {one['time'][:19]}Z to {one['place']}: {outcome}"
-    yield from _expiry_lines(body["expire"])
+    yield f"verified     {_newest_verified_text(contents)}"
+    yield f"restored     {_last_restore_test_text(contents)}"
+    for copied in contents.copies:
+        outcome = "FAILED" if copied.problems else copied.newest_backup or "no backup"
+        yield f"copied       {time_text(copied.time_ns, 0)} to {copied.location}: {outcome}"
+    yield from _expiry_lines(contents.expiry, names_backups=False)
 
 
-def _window_text(window: dict[str, Any]) -> str:
+def _timeline_lines(timeline: TimelineInfo) -> Iterator[str]:
+    state = output.timeline_state(timeline.state)
+    yield f"timeline {timeline.id}, created {time_text(timeline.created_ns, 0)}: {state}"
+    windows = [_window_text(window) for window in timeline.windows if window.first_index < window.last_index]
+    for text in windows or ["only to its backups, if any"]:
+        yield f"  restorable   {text}"
+    for point in timeline.restore_points:
+        yield f"  named        {time_text(point.time_ns)}  {point.name}"
+
+
+def _window_text(window: Window) -> str:
     """Round inward to seconds, so that every printed time can be restored."""
-    first, last = window["first_time"], window["last_time"]
-    if first is None:
-        return f"up to {last[:19]}Z"
-    from_ns = -(-parse_time(first) // NS_PER_S) * NS_PER_S
-    return str(first) if from_ns > parse_time(last) else f"{time_text(from_ns, 0)} .. {last[:19]}Z"
+    last = time_text(window.last_time_ns, 0)
+    if not window.first_time_ns:
+        return f"up to {last}"
+    rounded_up_ns = -(-window.first_time_ns // NS_PER_S) * NS_PER_S
+    if rounded_up_ns > window.last_time_ns:
+        return time_text(window.first_time_ns)
+    return f"{time_text(rounded_up_ns, 0)} .. {last}"
+
+
+def _backup_row(backup: BackupInfo) -> tuple[str, ...]:
+    return (
+        backup.id,
+        backup.name,
+        _time_cell(backup.time_ns, "%Y-%m-%dT%H:%M:%S"),
+        output.size(backup.bytes),
+        _time_cell(backup.verified_ns, "%Y-%m-%d"),
+        backup.problem or backup.kept_because or "expires",
+    )
+
+
+def _time_cell(time_ns: int | None, pattern: str) -> str:
+    return time.strftime(pattern, time.gmtime(time_ns // NS_PER_S)) if time_ns else "-"
+
+
+def _newest_verified_text(contents: Listing) -> str:
+    for backup in contents.backups:
+        if backup.verified_ns:
+            return f"{backup.id}, at {time_text(backup.verified_ns, 0)}"
+    return "never"
+
+
+def _last_restore_test_text(contents: Listing) -> str:
+    if not (tests := listing.passed_restore_tests(contents)):
+        return "never"
+    last = tests[0]
+    return f"{time_text(last.time_ns) if last.time_ns else '-'}, at {time_text(last.ended_ns, 0)}"
 
 
 @subcommand("expire")
@@ -140,7 +169,7 @@ def expire(
         notes.append("`expire --confirm` deletes a file an hour or more after it was marked")
     if not confirm and (expiry.deleted or expiry.marked):
         notes.append("nothing was changed: add --confirm")
-    call.show(body, lambda: "\n".join([*_expiry_lines(body), *notes]))
+    call.show(body, lambda: "\n".join([*_expiry_lines(expiry, names_backups=True), *notes]))
 
 
 def _limits_line(applied: dict[str, Limit]) -> str:
@@ -148,11 +177,13 @@ def _limits_line(applied: dict[str, Limit]) -> str:
     return "limits       " + ", ".join(f"{key} {value} ({source})" for key, (value, source) in shown.items())
 
 
-def _expiry_lines(body: dict[str, Any]) -> Iterator[str]:
-    labels = ("deleted", "marked", "waiting") if body.get("done") else ("to delete", "to mark", "waiting")
-    groups = [body[key] for key in ("deletes", "condemns", "waits")]
-    if body["held"] or not any(groups):
-        yield f"expire       {'suspended: ' + body['held'] if body['held'] else 'nothing to delete'}"
+def _expiry_lines(expiry: Expiry, *, names_backups: bool) -> Iterator[str]:
+    labels = ("deleted", "marked", "waiting") if expiry.confirmed else ("to delete", "to mark", "waiting")
+    groups = expiry.deleted, expiry.marked, expiry.waiting
+    if expiry.held:
+        yield f"expire       suspended: {expiry.held}"
+    elif not any(groups):
+        yield "expire       nothing to delete"
     for label, paths in zip(labels, groups, strict=True):
         backups = [path for path in paths if path.startswith(f"{names.SNAPSHOTS}/")]
         log = [path for path in paths if path.startswith(f"{names.WAL}/")]
@@ -160,7 +191,8 @@ def _expiry_lines(body: dict[str, Any]) -> Iterator[str]:
         if paths:
             kinds = (backups, "backup"), (log, "log file"), (tables, "table file")
             yield f"{label:<12} {', '.join(_count(*kind) for kind in kinds if kind[0])}"
-        yield from (f"  {path}" for path in backups if "done" in body)
+        if names_backups:
+            yield from (f"  {path}" for path in backups)
 
 
 def _count(items: Sequence[str], noun: str) -> str:

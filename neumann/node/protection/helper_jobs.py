@@ -148,7 +148,7 @@ def list_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
         keep = limits.for_leader_listing(repository, config.backup)
         version, now_ns = _listing_version(repository, keep, timeline), env.clock.wall_ns()
         report = verify.verify(repository, verify.QUICK, env=env, cluster=cluster)
-        document = listing.listing_json(repository, keep, now_ns, report)
+        document = listing.listing_json(listing.list_repository(repository, keep, now_ns, report), report)
         if params["is_stored"] and sum(run["files"] for run in document["log"]) > LARGE_FILES:
             record = {"version": version, "listed_ns": now_ns, "listing": document}
             with contextlib.suppress(NeumannError, OSError):  # it is a cache, and the status reports writes
