@@ -150,7 +150,7 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
 
 def _is_running(paths: Paths) -> bool:
     try:
-        RealDisk().lock(paths.lock)()
+        RealDisk().lock(paths.lock).release()
     except InUse:
         return True
     return False

@@ -148,7 +148,7 @@ def is_placeholder(env: Env, config: Config) -> bool:
 def set_aside(env: Env, root: str) -> None:
     """Clear an EMPTY directory, which may belong to another cluster, for a restore."""
     with contextlib.ExitStack() as stack:
-        stack.callback(env.disk.lock(Paths(root).lock))
+        stack.callback(env.disk.lock(Paths(root).lock).release)
         swap.set_aside(env.disk, Paths(root), "restore", env.clock.wall_ns())
 
 
@@ -172,7 +172,7 @@ def _sole_member(disk: Disk, paths: Paths, node_id: str) -> tuple[Manifest, Cata
     """The state and the log of an intact store without other members. A starting node handles the rest."""
     if disk.exists(paths.journal):
         with contextlib.ExitStack() as stack:
-            stack.callback(disk.lock(paths.lock))
+            stack.callback(disk.lock(paths.lock).release)
             swap.finish_or_undo(disk, paths.root)
     state = look(disk, paths, node_id)
     if state.given_up is not None:  # the restore after `set_aside` may have failed

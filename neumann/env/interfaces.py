@@ -217,8 +217,8 @@ class Disk(WritableFiles, Protocol):
 class Lock(Protocol):
     """The lock of a directory. It holds even if its file is deleted."""
 
-    def __call__(self) -> None:
-        """Release it."""
+    def release(self) -> None:
+        """Unlock the directory and its file."""
         ...
 
     def renew(self) -> None:

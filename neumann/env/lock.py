@@ -35,10 +35,10 @@ class DirectoryLock:
             self._lock_file()
             self.directory = os.fstat(self._fds[0])
         except BaseException:
-            self()
+            self.release()
             raise
 
-    def __call__(self) -> None:
+    def release(self) -> None:
         _held.discard(self)
         while self._fds:
             os.close(self._fds.pop())
@@ -148,7 +148,7 @@ def try_lock_directory(fd: int) -> bool:
 
 def _release_all() -> None:
     for lock in list(_held):
-        lock()
+        lock.release()
 
 
 os.register_at_fork(after_in_child=_release_all)

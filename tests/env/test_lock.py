@@ -18,8 +18,8 @@ def test_the_lock_needs_no_free_block_and_names_no_earlier_holder(tmp_path, monk
     path = tmp_path / "lock"
     path.write_text("1\n")
     monkeypatch.setattr(os, "pwrite", no_space)
-    release = DirectoryLock(str(path))
+    lock = DirectoryLock(str(path))
     with pytest.raises(InUse):
         DirectoryLock(str(path))
-    release()
+    lock.release()
     assert not path.read_text()

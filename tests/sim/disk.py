@@ -110,11 +110,8 @@ class SimLock:
     """See env.interfaces.Lock."""
 
     def __init__(self, release: Callable[[], None], renew: Callable[[], None]) -> None:
-        self._release = release
+        self.release = release
         self.renew = renew
-
-    def __call__(self) -> None:
-        self._release()
 
 
 class SimDisk:

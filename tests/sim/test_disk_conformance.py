@@ -162,11 +162,11 @@ def test_symbolic_links(location: Location) -> None:
 
 def test_lock(location: Location) -> None:
     disk, root = location
-    unlock = disk.lock(f"{root}/lock")
+    lock = disk.lock(f"{root}/lock")
     with pytest.raises(InUse, match="is in use by"):
         disk.lock(f"{root}/lock")
-    unlock()
-    disk.lock(f"{root}/lock")()
+    lock.release()
+    disk.lock(f"{root}/lock").release()
     assert disk.exists(f"{root}/lock")
 
 

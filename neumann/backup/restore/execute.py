@@ -168,7 +168,7 @@ def _locked(env: Env, paths: Paths, plan: RestorePlan) -> Iterator[RestorePlan]:
     with plan, contextlib.ExitStack() as cleanup:
         check_directory(disk, paths, plan)
         disk.make_dirs(paths.root)
-        cleanup.callback(disk.lock(paths.lock))
+        cleanup.callback(disk.lock(paths.lock).release)
         yield _plan_again(env, plan) if swap.finish_or_undo(disk, paths.root) else plan
 
 

@@ -117,7 +117,7 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
         _check_directory(disk, paths, request)  # before the lock creates a file there
     disk.make_dirs(paths.root)
     entries_before = disk.list(paths.root)
-    release = disk.lock(paths.lock)
+    lock = disk.lock(paths.lock)
     try:
         swap.finish_or_undo(disk, paths.root)
         refuse_changed(disk, paths, request.if_log_end)
@@ -146,7 +146,7 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
         tarball.remove_leftovers(disk, paths, entries_before)
         raise
     finally:
-        release()
+        lock.release()
 
 
 def _check_directory(disk: Disk, paths: Paths, request: InitRequest) -> Paths | None:

@@ -77,13 +77,13 @@ def rejoin(disk: Disk, root: str, now_ns: int, check_consent: Callable[[], None]
     It is called while the directory is locked.
     """
     paths = Paths(root)
-    release = disk.lock(paths.lock)
+    lock = disk.lock(paths.lock)
     try:
         finish_or_undo(disk, root)
         check_consent()
         aside_id = set_aside(disk, paths, "rejoin", now_ns)
     finally:
-        release()
+        lock.release()
     if not aside_id:
         raise NotFound(f"{root} holds no state", remedy="start the node: it joins the cluster automatically")
     return aside_id
@@ -152,7 +152,7 @@ def return_aside(disk: Disk, root: str, aside_id: str, now_ns: int) -> str:
     InUse if the server runs. RefusedByState if that id holds no raft/ and no store/.
     """
     paths = Paths(root)
-    release = disk.lock(paths.lock)
+    lock = disk.lock(paths.lock)
     try:
         finish_or_undo(disk, root)
         aside = find_aside(disk, root, aside_id)
@@ -169,7 +169,7 @@ def return_aside(disk: Disk, root: str, aside_id: str, now_ns: int) -> str:
             disk.remove_tree(aside.path)
         return replaced
     finally:
-        release()
+        lock.release()
 
 
 def find_aside(disk: Disk, root: str, aside_id: str) -> Aside:

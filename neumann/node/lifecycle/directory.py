@@ -61,7 +61,7 @@ class DataDirectory:
         lock, self._lock = self._lock, None
         self._inodes = {}
         if lock is not None:
-            lock()
+            lock.release()
 
     def watch_state(self, wal: Log) -> None:
         """A replica was opened: its directories and its open segment must stay too."""

@@ -122,10 +122,10 @@ def test_however_a_restore_ends_its_threads_do(cluster: Cluster, tmp_path: Path)
     target = tmp_path / "target"
     assert not ask(target).already and not fetching()
     assert ask(target).already and not fetching()
-    release = RealDisk().lock(f"{target}/lock")
+    lock = RealDisk().lock(f"{target}/lock")
     with pytest.raises(InUse):
         ask(target)
-    release()
+    lock.release()
     assert not fetching()
     (tmp_path / "other").mkdir()
     (tmp_path / "other/file").touch()

@@ -69,7 +69,7 @@ def test_the_service_owns_what_is_left(data, restore_in_vain, monkeypatch, modul
 
 
 def test_a_refused_restore_keeps_the_owners_of_a_running_node(data, restore_in_vain):
-    release = RealDisk().lock(str(data / "lock"))
+    lock = RealDisk().lock(str(data / "lock"))
     try:
         os.chown(data / "lock", SERVICE, SERVICE)
         os.chown(data, 54_321, 54_321)  # as with a container's volume
@@ -77,4 +77,4 @@ def test_a_refused_restore_keeps_the_owners_of_a_running_node(data, restore_in_v
         restore_in_vain()
         assert owners(data) == before
     finally:
-        release()
+        lock.release()

@@ -260,10 +260,10 @@ def test_a_living_cluster_and_a_locked_directory_are_refused(tmp_path: Path) -> 
     for name, address in wanted.destination.peers.items():
         with pytest.raises(InUse, match=f"{name} at {address}"):
             run_restore(wanted, Peers({address: alive}))
-    release = DISK.lock(Paths(cluster.root).lock)
+    lock = DISK.lock(Paths(cluster.root).lock)
     with pytest.raises(InUse):
         run_restore(wanted)
-    release()
+    lock.release()
     assert rows_in(DISK, cluster.root) == before
     run_restore(
         wanted, Peers({"h2:7878": {**alive, "serves": False}, "h3:7878": {**alive, "cluster_id": b"x" * 16}})

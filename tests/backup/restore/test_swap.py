@@ -176,10 +176,10 @@ def test_rejoin_sets_the_state_aside_and_nothing_is_lost() -> None:
 
 def test_rejoin_of_a_running_server_is_refused() -> None:
     disk = prepared()
-    release = disk.lock(Paths(ROOT).lock)
+    lock = disk.lock(Paths(ROOT).lock)
     with pytest.raises(InUse):
         swap.rejoin(disk, ROOT, NOW)
-    release()
+    lock.release()
     assert state_of(disk, ROOT) == OLD
 
 
@@ -221,10 +221,10 @@ def test_a_return_to_an_empty_directory_sets_nothing_aside() -> None:
 
 def test_a_running_server_and_what_is_no_state_are_refused() -> None:
     disk, old_id = with_old_aside()
-    release = disk.lock(Paths(ROOT).lock)
+    lock = disk.lock(Paths(ROOT).lock)
     with pytest.raises(InUse):
         swap.return_aside(disk, ROOT, old_id, NOW)
-    release()
+    lock.release()
     put(disk, f"{Paths(ROOT).aside}/segments", {"1.wal.torn": b"torn"})
     with pytest.raises(RefusedByState, match="no state"):
         swap.return_aside(disk, ROOT, "segments", NOW)

@@ -142,7 +142,7 @@ def test_a_stop_that_can_not_write_its_mark_unlocks_the_directory() -> None:
         with pytest.raises(StorageFailed, match="sync-mark"):
             await machine.process.call(machine.node.stop())
         machine.disk.has_no_room = None
-        machine.disk.lock(machine.paths.lock)()
+        machine.disk.lock(machine.paths.lock).release()
         machine.exit()
         await world.start(machine)
         await world.write(machine, 2)

@@ -125,17 +125,17 @@ def lock_as_earlier_releases(path):
 
 def test_a_deleted_lock_file_admits_no_second_holder(tmp_path):
     path = tmp_path / "lock"
-    release = RealDisk().lock(str(path))
+    lock = RealDisk().lock(str(path))
     with pytest.raises(BlockingIOError):
         lock_as_earlier_releases(path)
     path.unlink()
     with pytest.raises(InUse):
         RealDisk().lock(str(path))
     assert not path.exists() and lock_holder(str(path)) == os.getpid()
-    release()
+    lock.release()
     with lock_as_earlier_releases(path), pytest.raises(InUse):
         RealDisk().lock(str(path))
-    RealDisk().lock(str(path))()
+    RealDisk().lock(str(path)).release()
 
 
 async def test_a_node_locks_a_new_file_for_earlier_releases_or_stops(tmp_path):
