@@ -1,31 +1,24 @@
 """Timelines and their forks: decides which timeline a recovery target means.
 
-A restore starts a new timeline, which shares its parent's entries up to the fork and numbers its own from a
-higher index. A `Lineage` is a timeline with its ancestors, or a list of stretches from fork to fork. A
-position is (number of the stretch, index). Indexes and times never decrease along a lineage.
+A restore starts a new timeline, which shares its parent's entries up to the fork. Here, a restore at 12:00
+went back to 10:00, and another at 15:00 went back to 13:00. Each letter is a write:
 
-Every restore numbers its timeline above all that it can see, so the highest timeline is the newest.
-`meanings` applies one rule:
+                  10:00     12:00   13:00     15:00
+    timeline 1  --a--+---b---|
+                     :
+    timeline 2       +.......|---c---+----d----|
+                                     :
+    timeline 3                       +.........|---e--->
 
-- `latest`, an index and a name mean the highest timeline that has neither ended nor been retired.
-- A time T means the highest timeline that existed at T and had not ended: the one that the cluster was on.
-  This reaches what a later restore has undone. A retired timeline counts only as the ancestor of another.
-  If its log ends before T, and the next run restored `latest`, T means the state at that fork (`next_run`).
+- `latest` means the end of timeline 3, which has a, c and e.
+- A time means the timeline that the cluster was on then. So 14:59 has a, c and d, and 11:59 has a and b,
+  although later restores have undone d and b.
 
-A target is refused if another timeline conflicts with the one that it means. The operator then has to choose
-one or retire the other. A running cluster always means its own timeline or an ancestor. A timeline that is
-neither fenced nor retired conflicts in these cases:
+`meanings` makes that choice. If clients kept writing to timeline 2 after 15:00, `latest` would be ambiguous.
+`conflicts` finds such timelines.
 
-- It is the parent at a marked fork of the lineage (format/history.py), and has a write beyond that fork.
-- It is a branch with a write, and the last restore that chose a point or a timeline cannot have seen it. So
-  nobody has decided to discard it. This happens when two instances restore at once.
-- Any other timeline was left on purpose, or by an earlier release. It conflicts if it has a write from after
-  the chosen timeline was created. Only this case depends on clocks.
-
-If the highest timeline only restored `latest` and took no write, it yields to a branch that has all writes.
-
-An entry has the time of its leader, and a timeline the time of its restore, which is never before the log
-that the restore saw. Markers are not writes. Deletions of expired rows count only in the last case.
+A `Lineage` is a timeline with its ancestors, and a `Stretch` is the part that one of them contributes. A new
+timeline numbers its entries from a higher index, so indexes and times never decrease along a lineage.
 """
 
 from __future__ import annotations
@@ -108,7 +101,8 @@ class Lineage(NamedTuple):
 
     @property
     def made_ns(self) -> int:
-        """When the timeline was created. The first one is older than any time."""
+        """When a restore created the timeline, which is never before the log that the restore saw. The first
+        timeline is older than any time."""
         return _made_ns(self.history.records[-1])
 
 
@@ -159,7 +153,8 @@ def ended_ns(catalog: Catalog, timeline: Timeline) -> int | None:
 
 
 def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
-    """The lineage that the target means. WrongHistory if only an operator can decide.
+    """The lineage that the target means. WrongHistory if another timeline conflicts with it: an operator then
+    has to choose one, or retire the other.
 
     `running` is the timeline of a cluster that runs: the target means that one or its ancestors.
     """
@@ -176,7 +171,15 @@ def resolve(catalog: Catalog, target: Target, running: str = "") -> Lineage | Co
 
 
 def meanings(catalog: Catalog, target: Target, running: str = "") -> list[Timeline]:
-    """The timeline that the target means, or the sides of a conflict with the highest one last."""
+    """The timeline that the target means, or the sides of a conflict with the highest one last.
+
+    Every restore numbers its timeline above all that it can see, so the highest timeline is the newest.
+
+    - `latest`, an index and a name mean the highest timeline that is neither fenced nor retired.
+    - A time means the highest timeline that existed then, and was not yet fenced. A retired timeline counts
+      only as the ancestor of another. For a time after the end of its log, see `next_run`.
+    - For a `running` cluster, every target means its own timeline or an ancestor, and nothing conflicts.
+    """
     records = _records_in(catalog)
     is_time = target.kind is TargetKind.TIME
     until_ns = _until_ns(target)
@@ -223,7 +226,8 @@ def is_live(catalog: Catalog, timeline: Timeline) -> bool:
 
 def next_run(catalog: Catalog, timeline: Timeline, target: Target) -> History | None:
     """If the target is a time after the log of this timeline: the child that was created after that time by a
-    restore of `latest`, and that has all of the timeline's writes. The store did not change in between."""
+    restore of `latest`, and that has all of the timeline's writes. The store did not change in between, so
+    the target means the state at that child's fork."""
     if target.kind is not TargetKind.TIME:
         return None
     time_ns = _until_ns(target)
@@ -261,8 +265,11 @@ def _existed_at(catalog: Catalog, record: HistoryRecord, time_ns: int) -> bool:
 def _yields_to(
     catalog: Catalog, highest: History, lower: Iterable[Timeline], until_ns: int
 ) -> Timeline | None:
-    """The branch that has all writes, if only idle runs rank above it. The history of a run that was killed
-    at its start may arrive after the next run has begun, and must not block that one."""
+    """The lower branch that the target means instead of the `highest` timeline, or None.
+
+    Timelines that only restored `latest` and took no write yield to a branch that has all writes. The history
+    of a run that was killed at its start may arrive after the next run has begun, and must not block it.
+    """
     ancestors = {record.timeline for record in highest.records}
     above = highest
     for timeline in lower:
@@ -291,7 +298,19 @@ def _last_choice(history: History) -> HistoryRecord:
 
 def conflicts(catalog: Catalog, history: History, until_ns: int = FOREVER_NS) -> dict[Timeline, int]:
     """The timelines that conflict with this lineage, each with the index after which the lineage lacks its
-    entries. The module has the rule. Only writes up to `until_ns` count."""
+    entries. A timeline that is neither fenced nor retired conflicts in three cases:
+
+    - It is an ancestor with a write beyond its fork, although the restore was meant to keep all of its writes
+      (`HistoryRecord.is_marked`).
+    - It is a branch with a write, and the last restore that chose a point or a timeline cannot have seen it.
+      So no operator has decided to discard it. This happens when two instances restore concurrently.
+    - Any other timeline was left on purpose, or by an earlier release. It conflicts if it has a write from
+      after the lineage's newest timeline was created. Only this case depends on clocks: it compares that of a
+      leader with that of the restore.
+
+    Only writes up to `until_ns` count. Markers are not writes, and deletions of expired rows count only in
+    the last case.
+    """
     forks = {record.parent: record for record in history.records}
     choice = _last_choice(history)
     made_ns = _made_ns(history.records[-1])
