@@ -1,9 +1,12 @@
 """When log time was wrong, according to the markers at the ends of segments, and which targets that affects.
 
-A marker that finds log time ahead of the clocks reveals more: what was written before it, and has a later
-time than these clocks, has a wrong time too. So a clock that was ahead while its node ran alone is found,
-although all markers of that time agreed with it. But if the clocks step forward again, they were behind by
-the size of that step, and only the rest of the difference counts against the time before.
+A marker can also show that earlier entries have a wrong time. Suppose that it finds log time at 12:00 while
+the clocks show 11:00. No earlier entry can have been written after 11:00, so the times from 11:00 to 12:00
+are unreliable. This finds a clock that was ahead while its node ran alone, although all markers of that
+period agreed with it.
+
+If the clocks then step forward by 40 minutes, they were that far behind, and the marker was really written at
+11:40. Of the earlier entries, only those after 11:40 are unreliable. After a step of the whole hour, none is.
 """
 
 from __future__ import annotations
