@@ -41,10 +41,10 @@ from neumann.progress import Progress
 from neumann.storage.machine.apply import (
     Rows,
     apply_data,
+    batches_and_conditionals,
     needed_rows,
     note_conditions,
     rows_of_batches,
-    unusual,
 )
 from neumann.storage.machine.state import MachineState, apply_special
 from neumann.storage.store.cache import BlockCache
@@ -169,7 +169,11 @@ class Replay:
         self._unflushed_bytes += header.body_bytes
 
     def _apply(self, header: FrameHeader, commands: Sequence[object] | None, frame: bytes) -> None:
-        if self._rows is None and self._helpers.count and not needed_rows(suspects := unusual(commands)):
+        if (
+            self._rows is None
+            and self._helpers.count
+            and not needed_rows(suspects := batches_and_conditionals(commands))
+        ):
             result = apply_data(self._state, header, commands, None, self._lookup)
             self._frames.append((frame, result.skipped))
             self._unflushed_rows += len(commands or ()) + rows_of_batches(suspects)

@@ -26,7 +26,7 @@ from neumann.node.replica.proposer import Proposer
 from neumann.node.replica.recent_changes import RecentChanges
 from neumann.node.replica.repair import Repair
 from neumann.node.replica.responses import Sink, Version, as_version
-from neumann.storage.machine.apply import apply_data, needed_rows, rows_of_batches, unusual
+from neumann.storage.machine.apply import apply_data, batches_and_conditionals, needed_rows, rows_of_batches
 from neumann.storage.machine.state import apply_special
 from neumann.storage.store.store import COLD
 from neumann.storage.wal import SegmentInfo
@@ -203,7 +203,7 @@ class Applier:
         commands: Sequence[Any] | None
         commands = waiting.commands if waiting and is_own else command_format.decode_body(frame.body)
         rows: dict[str, Version | None] = {}
-        if suspects := unusual(commands):
+        if suspects := batches_and_conditionals(commands):
             cold = [row for row in needed_rows(suspects) if not self._peek(row, rows)]
             self.rows_since_snapshot += rows_of_batches(suspects)
             self._note_expiring(header, commands or ())

@@ -78,7 +78,7 @@ _Decide = Callable[[int, list[Step]], int]
 """Takes the index and the operations of an entry, and returns its Outcome: whether it takes effect."""
 
 
-def unusual(commands: Commands | None) -> Commands:
+def batches_and_conditionals(commands: Commands | None) -> Commands:
     """The batches and the conditional commands, which need a closer look before they are applied. Most frames
     have none. The result may include malformed commands."""
     if commands is None:
@@ -99,7 +99,7 @@ def has_conditions(command: Any) -> bool:
 
 
 def needed_rows(commands: Commands) -> list[str]:
-    """Addresses of the rows that the conditions of these `unusual` commands look at."""
+    """Addresses of the rows that the conditions of these commands look at."""
     rows: dict[str, None] = {}
     for command in filter(has_conditions, commands):
         for _, row, condition, _ in steps_of(command):
@@ -278,7 +278,7 @@ def _is_plain_put(command: Any) -> bool:
 
 
 def _is_session(session: object, serial: object) -> bool:
-    return type(session) is int and type(serial) is int and session > 0 < serial
+    return type(session) is int and type(serial) is int and session > 0 and serial > 0
 
 
 def _plain_puts(command: Any) -> tuple[Sequence[str], Sequence[str], Sequence[bytes]] | None:
@@ -339,11 +339,12 @@ def _step(op: object, table: object, key: object, condition: object, value: obje
 
 def _condition(plain: object) -> tuple[int, int | bytes | None]:
     match plain:
-        case (1,):
+        case (kind,) if kind == ABSENT:
             return ABSENT, None
-        case (2, revision) if isinstance(revision, int):  # A class pattern would be much slower.
+        # The class pattern `int()` would be much slower than `isinstance`.
+        case (kind, revision) if kind == REVISION and isinstance(revision, int):
             return REVISION, revision
-        case (3, bytes() as value):
+        case (kind, bytes() as value) if kind == VALUE:
             return VALUE, value
     raise _NoCommand
 

@@ -13,7 +13,7 @@ from neumann.format.frame import Frame, Kind
 from neumann.format.ids import Configuration, LogPoint
 from neumann.format.manifest import Archiving
 from neumann.format.table import Version
-from neumann.storage.machine.apply import Result, Rows, apply_data, needed_rows, unusual
+from neumann.storage.machine.apply import Result, Rows, apply_data, batches_and_conditionals, needed_rows
 from neumann.storage.machine.state import MachineState
 
 BASE = LogPoint(0, 1, 7)
@@ -32,7 +32,7 @@ def apply(*entries: bytes, below: Rows | None = None, rows: Rows | None = None) 
     """Apply one frame to the memtable `rows`, which covers the rows `below`."""
     memtable: Rows = {} if rows is None else rows
     commands = c.decode_body(data_frame(*entries).body)
-    needed = needed_rows(unusual(commands))
+    needed = needed_rows(batches_and_conditionals(commands))
 
     def lookup(row: str) -> Version | None:
         assert row in needed

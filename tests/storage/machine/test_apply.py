@@ -15,7 +15,14 @@ from neumann.format import command as c
 from neumann.format.special import Pause
 from neumann.format.table import Version
 from neumann.storage.machine import apply as apply_module
-from neumann.storage.machine.apply import Result, Rows, apply_data, derive_rows, needed_rows, unusual
+from neumann.storage.machine.apply import (
+    Result,
+    Rows,
+    apply_data,
+    batches_and_conditionals,
+    derive_rows,
+    needed_rows,
+)
 from neumann.storage.machine.outcome import Outcome
 from tests.storage.machine.frames import (
     ENTRIES,
@@ -205,7 +212,7 @@ def test_without_a_memtable_the_results_are_the_same(frames: list[list[bytes]]) 
     for entries in frames:
         frame = data_frame(*entries, after=writing.applied)
         commands = c.decode_body(frame.body)
-        into = rows.copy() if needed_rows(unusual(commands)) else None
+        into = rows.copy() if needed_rows(batches_and_conditionals(commands)) else None
         result = apply_data(unread, frame.header, commands, into, {}.get)
         assert result == apply_data(writing, frame.header, commands, rows, {}.get)
         assert unread == replace(writing, sessions=unread.sessions)
