@@ -51,34 +51,60 @@ def after(events: str) -> NodeState:
     return node
 
 
-@pytest.mark.parametrize(
-    ("events", "defers_start", "awaits_stop", "error_without_directory"),
-    [
+RULES = {
+    "a node that serves owes its last upload":
         ("protect own ready", False, True, LOST),
+    "a stop before the exit excuses no lost directory":
         ("protect own ready checked", False, False, LOST),
+    "after a checked upload at exit the directory may go":
         ("protect own ready exit checked", True, False, None),
+    "after an unchecked upload the directory must stay":
         ("protect own ready exit stopped", True, False, LOST),
+    "a stop that close requested excuses no lost directory":
         ("protect own ready exit closed", False, False, LOST),
+    "a call during the exit needs a restart":
         ("protect own ready exit checked call", False, False, None),
+    "a new node process cancels the earlier stop":
         ("protect own ready exit checked other", False, False, LOST),
+    "a failed upload at exit is raised and not repeated":
         ("protect own ready exit upload-fails", True, False, UPLOAD),
+    "a later upload clears the failure":
         ("protect own ready exit upload-fails own ready checked", True, False, None),
+    "an upload that failed with other settings is still due":
         ("protect other ready exit upload-fails", False, True, LOST),
+    "an upload that failed before the exit is still due":
         ("protect own ready upload-fails", False, True, LOST),
+    "an upload that a dead process missed is still due":
         ("protect own ready exit own", False, True, LOST),
+    "the stop of a node that never served does not count":
         ("protect own exit checked", False, False, LOST),
+    "a cleanup at exit is not an error":
         ("protect own ready exit cleaned", False, True, None),
+    "the exit defers a restart again after its call":
         ("protect own ready exit checked call exit", True, False, None),
+    "a checked upload with other settings counts too":
         ("protect other ready exit checked", True, False, None),
+    "an application that has detached awaits no stop":
         ("protect own ready leave detached", False, False, LOST),
+    "a cleanup that was expected on detaching is not an error":
         ("protect own ready leave detached-for-cleanup", False, False, None),
+    "a failed restart ends the wait":
         ("protect own ready gone start-fails", False, False, LOST),
+    "an application with more credentials restarts first":
         ("protect more-credentials ready gone", True, True, LOST),
+    "an application that cannot restart the node awaits no stop":
         ("protect other ready-for-root", False, False, LOST),
+    "its own archive command is not repeated at exit":
         ("command own ready exit stopped", True, False, LOST),
+    "another application's archive command is tried again":
         ("command other ready exit stopped", False, False, LOST),
+    "a script cannot rely on a checked upload":
         ("script other ready exit checked", True, False, LOST),
-    ],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("events", "defers_start", "awaits_stop", "error_without_directory"), RULES.values(), ids=list(RULES)
 )
 def test_the_end_of_a_node_process(events, defers_start, awaits_stop, error_without_directory):
     node = after(events)
