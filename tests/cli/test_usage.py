@@ -30,7 +30,7 @@ def test_every_command_has_help_and_the_common_options(admin: Admin, name: str) 
     assert shown.code == 0
     for option in ("--admin", "--config", "--format", "--token-file", "--ca-file", "--timeout", "--quiet"):
         assert option in shown.out
-    assert (group.commands[name].help or "").strip().split("\n")[0].endswith((".", "or"))
+    assert (group.commands[name].help or "").strip().split("\n")[0].endswith(".")
 
 
 USAGE = [
