@@ -63,7 +63,8 @@ _SEGMENT = re.compile(r"([0-9]{8})-([0-9a-f]{16})-([0-9]{20})\.wal")
 _PART = re.compile(r"([0-9]{8})-([0-9a-f]{16})-([0-9]{20})(?:\.[0-9]{20})?\.wal\.part")
 _HISTORY = re.compile(r"([0-9]{8})-([0-9a-f]{16})\.history")
 _MANIFEST = re.compile(r"([0-9]+)-([0-9]+)\.manifest")
-_SNAPSHOT = re.compile(r"([0-9]+)-([0-9]+)")
+_SNAPSHOT = re.compile(r"([0-9]{1,20})-([0-9]{1,20})")
+"""Users type these, and `int` raises ValueError for thousands of digits. A 64-bit number has at most 20."""
 _TABLE = re.compile(r"([0-9a-f]{64})\.table")
 
 

@@ -15,7 +15,7 @@ from neumann.cli.commands import group
 from neumann.cli.server import parser
 from neumann.client.typed.models import FoundRow, TypedRow
 from neumann.config import from_names, load
-from neumann.errors import BadInput, ConfigError, NotFound, Unavailable
+from neumann.errors import BadInput, BeyondArchive, ConfigError, NotFound, Unavailable
 from tests.support.cli import run_admin
 from tests.support.cluster import BIN, Cluster
 
@@ -148,6 +148,22 @@ def test_a_row_names_its_value_and_stays_a_tuple(kind):
 def test_a_name_in_place_of_a_time_leads_to_the_right_form(admin, tmp_path, until, hint):
     ended = admin("restore", "--repo", tmp_path, "--data-dir", tmp_path / "data", "--until", until)
     assert ended.code == BadInput.exit_code and hint in ended.err and "latest" in ended.err
+
+
+@pytest.mark.parametrize(
+    ("command", "target", "error"),
+    [
+        ("restore --dry-run --until", "1" * 5000 + "-1", BadInput),
+        ("restore --dry-run --until", "1-" + "1" * 5000, BadInput),
+        ("restore --dry-run", "1" * 5000 + "-1", NotFound),
+        ("diff --from", "1" + ",000" * 1500, BeyondArchive),
+    ],
+    ids=["index", "term", "backup", "bound"],
+)
+def test_a_target_with_more_digits_than_python_converts_is_refused(admin, log, command, target, error):
+    log.open()
+    ended = admin(*command.split(), target, "--repo", log.repo().location, "--format", "json")
+    assert ended.error["code"] == error.code
 
 
 def test_a_command_for_the_server_leads_to_the_other_program():

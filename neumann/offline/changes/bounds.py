@@ -28,7 +28,7 @@ SHORT_HISTORY = "the history starts at the oldest restorable state"
 """The note for a store that is younger than the window. That is normal, so it is no cause for a warning."""
 
 _DAY_NS = 86_400 * NS_PER_S
-_INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3})+")
+_INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3}){1,6}")
 """After a restore an index has ten digits, so seconds since 1970 need a leading @."""
 _EXACT = re.compile(r"([0-9]{1,20})@([0-9]+-[0-9a-f]*)")
 
