@@ -111,6 +111,10 @@ class Repository:
             report = verify.verify(files, scope._replace(record=record and scope.record), progress=progress)
         if report.not_recorded:
             logging.getLogger("neumann.backup").warning("%s: %s", verify.NOT_RECORDED, report.not_recorded)
+        if report.log is not None:
+            # The catalog holds the closed repository and its locks, which can be neither pickled nor copied.
+            # Its type is not optional, because all code that reads it runs while the repository is open.
+            report.log = report.log._replace(catalog=None)  # type: ignore[arg-type]
         return report
 
     def restore(
