@@ -28,6 +28,16 @@ from neumann.server.service_status import reporting_status
 
 log = logging.getLogger("neumann")
 
+_EPILOG = """\
+example, a single node with its console at http://127.0.0.1:9090/:
+  neumann --bootstrap --node-id n1 --data-dir data
+
+environment:
+  NEUMANN_SECTION__KEY sets any key of the configuration file, as in
+  NEUMANN_NODE__ID=n1 or NEUMANN_BACKUP__PROTECT=/mnt/backup.
+  A flag overrides the environment, which overrides the file.
+"""
+
 
 def main() -> None:
     """The program."""
@@ -93,17 +103,28 @@ class _Parser(argparse.ArgumentParser):
 
 def parser() -> argparse.ArgumentParser:
     """The flags of `neumann`."""
-    parser = _Parser(prog="neumann", description="Run one node of a neumann cluster.", allow_abbrev=False)
+    defaults = Config().node
+    parser = _Parser(
+        prog="neumann",
+        description="Run one node of a neumann cluster.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
     parser.add_argument(
         "--config",
         metavar="FILE",
         help=f"configuration file; default: NEUMANN_CONFIG, or {settings.DEFAULT_PATH}",
     )
-    parser.add_argument("--data-dir", metavar="DIR", help="the data directory")
+    parser.add_argument("--data-dir", metavar="DIR", help=f"the data directory; default: {defaults.data_dir}")
     parser.add_argument("--node-id", metavar="ID", help="this node's name in the cluster")
-    parser.add_argument("--listen", metavar="H:P", help="address for clients and peers")
+    parser.add_argument(
+        "--listen", metavar="H:P", help=f"address for clients and peers; default: {defaults.listen}"
+    )
     parser.add_argument("--advertise", metavar="H:P", help="address that peers dial, if it is not --listen")
-    parser.add_argument("--admin-listen", metavar="H:P", help="address for HTTP")
+    parser.add_argument(
+        "--admin-listen", metavar="H:P", help=f"address for HTTP; default: {defaults.admin_listen}"
+    )
     parser.add_argument(
         "--peer", metavar="ID=H:P", action="append", help="a node of the cluster; once for each node"
     )

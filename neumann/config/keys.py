@@ -428,8 +428,11 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
     """(section, key, what is wrong, remedy), worst first."""
     node, raft, security = config.node, config.raft, config.security
     if not NODE_ID.fullmatch(node.id):
-        what = "is needed" if not node.id else f"invalid node id {node.id!r}"
-        yield "node", "id", what, 'a name such as id = "n1": 1 to 64 letters, digits, ".", "_", "-"'
+        rule = '1 to 64 letters, digits, ".", "_", "-"'
+        if node.id:
+            yield "node", "id", f"invalid node id {node.id!r}", f'a name such as id = "n1": {rule}'
+        else:
+            yield "node", "id", "is needed", f'set id = "n1", or start neumann with --node-id n1; use {rule}'
     if not node.data_dir:
         yield "node", "data_dir", "is empty", "name a directory"
     for section, key, path in (

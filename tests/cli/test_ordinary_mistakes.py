@@ -166,6 +166,20 @@ def test_a_target_with_more_digits_than_python_converts_is_refused(admin, log, c
     assert ended.error["code"] == error.code
 
 
+def test_the_help_of_the_server_has_its_ports_an_example_and_valid_variables():
+    text = parser().format_help()
+    config = load("", environ=dict(re.findall(r"(NEUMANN_\w+)=([\w/]+)", text)))
+    assert config.backup.protect and config.node.listen in text and config.node.admin_listen in text
+    (example,) = re.findall(r"^  neumann (.*)", text, re.MULTILINE)
+    assert parser().parse_args(example.split()).bootstrap
+
+
+def test_a_node_without_an_id_names_the_flag():
+    with pytest.raises(ConfigError) as caught:
+        load("", environ={})
+    assert "--node-id" in caught.value.remedy
+
+
 def test_a_command_for_the_server_leads_to_the_other_program():
     with pytest.raises(BadInput) as caught:
         parser().parse_args(["status"])
