@@ -158,8 +158,17 @@ The runbook also uses cluster-status, cluster-info, stats, pause-writes,
 resume-writes, verify-checksums, wal-replay and init-cluster.
 """
 
-_SYNONYMS = {"undo": "revert", "rollback": "revert", "backups": "backup-list"}
+_SYNONYMS = {
+    "undo": "revert",
+    "rollback": "revert",
+    "backups": "backup-list",
+    "members": "member-list",
+    "snapshots": "snapshot-list",
+}
 """Words that users try, and that resemble no command, or the wrong one."""
+
+_CONFIRMATIONS = {"--yes": "--confirm", "--confirm": "--yes"}
+"""A command that prompts takes --yes, and one that shows a preview takes --confirm."""
 
 
 def example_of(name: str) -> str:
@@ -241,9 +250,10 @@ class _Group(click.Group):
             self.parse_args(ctx, list(args))  # This handles `-- --help`, which click 8.1 does not.
         # A restore replaces a node's state, so a mistyped backup command must not lead to it.
         known = [name for name in _BY_NAME if name != "backup-restore"]
-        # `backup` takes no argument. After other commands, as in `delete all KEY`, the word may be one.
-        if args[0] == "backup" and args[1:] and (meant := f"backup-{args[1]}") in known:
-            raise BadInput(f"no such command 'backup {args[1]}'", remedy=hint(meant, known))
+        # These two take no argument. After other commands, as in `delete all KEY`, the next word may be one.
+        takes_no_argument = args[0] in ("backup", "snapshot") or args[0] not in _BY_NAME
+        if takes_no_argument and args[1:] and (meant := f"{args[0]}-{args[1]}") in known:
+            raise BadInput(f"no such command '{args[0]} {args[1]}'", remedy=hint(meant, known))
         if args[0] not in _BY_NAME:
             remedy = hint(args[0], known, see=f"{PROGRAM} --help-all", synonyms=_SYNONYMS)
             raise BadInput(f"no such command {args[0]!r}", remedy=remedy)
@@ -305,7 +315,9 @@ def _usage_error(error: click.UsageError) -> BadInput:
     if isinstance(error, click.NoSuchOption) and error.ctx:  # click would suggest any similar option
         params = error.ctx.command.get_params(error.ctx)
         known = [name for one in params for name in (*one.opts, *one.secondary_opts) if name.startswith("--")]
-        return BadInput(error.message.rstrip("."), remedy=hint(error.option_name, known, see=see))
+        synonyms = {given: meant for given, meant in _CONFIRMATIONS.items() if meant in known}
+        remedy = hint(error.option_name, known, see=see, synonyms=synonyms)
+        return BadInput(error.message.rstrip("."), remedy=remedy)
     return BadInput(error.format_message().rstrip("."), remedy=f"see {see}")
 
 

@@ -45,6 +45,12 @@ def test_the_wrong_port_names_the_other_one(tmp_path, monkeypatch, has_tls):
         ("undo", "revert"),
         ("backups", "backup-list"),
         ("backup list", "backup-list"),
+        ("member list", "member-list"),
+        ("members", "member-list"),
+        ("snapshots", "snapshot-list"),
+        ("snapshot list", "snapshot-list"),
+        ("delete-all t --confirm", "--yes"),
+        ("revert --yes", "--confirm"),
         ("restor", "restore"),
         ("histroy", "history"),
         ("history --since 5", "--from"),
@@ -59,7 +65,9 @@ def test_a_wrong_command_or_option(admin, line, meant):
     assert (ended.code, ended.error["remedy"]) == (BadInput.exit_code, f"did you mean {meant}?")
 
 
-@pytest.mark.parametrize("line", ["set", "member-demote", "backup-unpin", "import f --no-overwrite"])
+@pytest.mark.parametrize(
+    "line", ["set", "member-demote", "backup-unpin", "import f --no-overwrite", "put t k 1 --yes"]
+)
 def test_a_similar_word_of_another_meaning_gets_no_suggestion(admin, line):
     ended = admin(*line.split())
     assert ended.code == BadInput.exit_code and "--help" in ended.err and "?" not in ended.err
