@@ -57,6 +57,18 @@ class Backends:
         """The backend of a repository. WrongKey unless `key_file` fits it: an encrypted repository needs its
         key, and an unencrypted one takes none. From now on, reads by path below it are decrypted too."""
         location = normalize(location)
+        try:
+            self._use_key(location, key_file)
+        except NotADirectoryError as error:
+            storage = self.backend(location)
+            if storage.exists("") and storage.stat("").kind == "file":
+                error.filename = location
+                error.strerror = "a repository is a directory, not a file; if this is a tarball, unpack it"
+            raise
+        self._repositories.add(location)
+        return self.backend(location)
+
+    def _use_key(self, location: str, key_file: str) -> None:
         opened_with, storage = self._encrypted.get(location) or ("", self.backend(location))
         if not key_file:
             if storage.list(ENCRYPTED, limit=1):
@@ -71,8 +83,6 @@ class Backends:
 
             self.mount(EncryptedBackend(storage, key_file))
             self._encrypted[location] = key_file, storage
-        self._repositories.add(location)
-        return self.backend(location)
 
     def archive(self, location: str, key_file: str = "", *, is_new: bool = True) -> Backend:
         """The backend of a log directory, which may be `wal` in a repository. Without a key and `is_new`,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import os
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Mapping
@@ -17,6 +18,7 @@ from urllib.parse import urlencode, urlsplit
 from neumann.env import local
 from neumann.error_flags import BUSY
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Unavailable
+from neumann.format.names import RAFT
 from neumann.format.rpc import error_from_wire
 
 DEFAULT_PORT = 9090
@@ -71,6 +73,12 @@ def is_gateway_error(error: NeumannError) -> bool:
     return error.detail.get("http_status") in _GATEWAY_ERRORS
 
 
+def _invalid_address(url: str) -> BadInput:
+    return BadInput(
+        f"{url!r} is not the address of a node", remedy="give --admin one address, such as http://n1:9090"
+    )
+
+
 class Endpoint:
     """The HTTP port of a node. Each request but a GET tells the node `timeout_s`; this side waits a little
     longer."""
@@ -78,13 +86,13 @@ class Endpoint:
     def __init__(
         self, url: str, *, token: str = "", context: ssl.SSLContext | None = None, timeout_s: float
     ) -> None:
-        parts = urlsplit(url if "://" in url else f"http://{url}")
         try:
+            parts = urlsplit(url if "://" in url else f"http://{url}")
             port = parts.port
         except ValueError as error:
-            raise BadInput(f"{url!r}: {error}") from error
+            raise _invalid_address(url) from error
         if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/"):
-            raise BadInput(f"{url!r} is not the address of a node", remedy="one looks like http://n1:9090")
+            raise _invalid_address(url)
         self.url = f"{parts.scheme}://{parts.netloc}" + (f":{DEFAULT_PORT}" if port is None else "")
         self._host, self._port = parts.hostname, port or DEFAULT_PORT
         self._context = (context or ssl.create_default_context()) if parts.scheme == "https" else None
@@ -243,10 +251,20 @@ class LocalEndpoint(Endpoint):
         try:
             connection.sock = local.connect(self._data_dir, local.HTTP)
         except OSError as error:
-            raise Unavailable(
-                f"no node process is running in {self._data_dir}: {error.strerror}",
-                remedy="run this as the user of an application that has the store open with shared=True; "
-                "--admin URL names a server",
-            ) from error
+            raise self._unreachable(error) from error
         connection.sock.settimeout(self._timeout_s + _GRACE_S)
         return connection
+
+    def _unreachable(self, error: OSError) -> Unavailable:
+        has_no_listener = isinstance(error, FileNotFoundError | ConnectionRefusedError)
+        if has_no_listener and os.path.isdir(f"{self._data_dir}/{RAFT}"):
+            return Unavailable(
+                f"the store in {self._data_dir} is stopped, or is open without shared=True",
+                remedy="`export` and `query` read a stopped store with the same --data-dir; "
+                "for this command, open it with shared=True, or name a server with --admin URL",
+            )
+        return Unavailable(
+            f"no node process is running in {self._data_dir}: {error.strerror}",
+            remedy="run this as the user of an application that has the store open with shared=True; "
+            "--admin URL names a server",
+        )

@@ -191,7 +191,8 @@ def open_repository(
     if not name:
         raise BadInput(
             "no repository is named",
-            remedy="give --repo R, or --data-dir of a protected store that is open, or set [backup] repo",
+            remedy="give --repo R, or --config FILE of a node that sets [backup] protect or repo, "
+            "or --data-dir of a protected store that is open",
         )
     with open_backends(profile) as files:
         files.outlast_outages()

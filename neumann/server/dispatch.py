@@ -142,6 +142,8 @@ def _no_route(request: Request, allowed: list[str]) -> Reply:
     """404, or 405 if the path has other methods."""
     problem = "Method Not Allowed" if allowed else "Not Found"
     remedy = f"use {' or '.join(allowed)}" if allowed else "GET /openapi.json lists the routes"
+    if request.method in ("PUT", "DELETE") and f"{request.path}/".startswith("/kv/"):
+        remedy = f"name a table and a key, as in {request.method} /kv/TABLE/KEY"
     error = BadInput(f"{request.method} {request.path}: {problem}", remedy=remedy)
     response = error_response(error, 405 if allowed else 404)
     if allowed:

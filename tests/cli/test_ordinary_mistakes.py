@@ -5,6 +5,7 @@ import pickle
 import pty
 import re
 import select
+import shutil
 import subprocess
 
 import pytest
@@ -15,7 +16,7 @@ from neumann.cli.commands import group
 from neumann.cli.server import parser
 from neumann.client.typed.models import FoundRow, TypedRow
 from neumann.config import from_names, load
-from neumann.errors import BadInput, BeyondArchive, ConfigError, NotFound, Unavailable
+from neumann.errors import BadInput, BeyondArchive, ConfigError, NotFound, StorageFailed, Unavailable
 from tests.support.cli import run_admin
 from tests.support.cluster import BIN, Cluster
 
@@ -151,7 +152,12 @@ def test_a_row_names_its_value_and_stays_a_tuple(kind):
 
 @pytest.mark.parametrize(
     ("until", "hint"),
-    [("first", "--until-name first"), ("8-1", "--until-name 8-1"), ("yesterday", "'1 day ago'")],
+    [
+        ("first", "--until-name first"),
+        ("8-1", "--until-name 8-1"),
+        ("yesterday", "'1 day ago'"),
+        ("now", "--until latest"),
+    ],
 )
 def test_a_name_in_place_of_a_time_leads_to_the_right_form(admin, tmp_path, until, hint):
     ended = admin("restore", "--repo", tmp_path, "--data-dir", tmp_path / "data", "--until", until)
@@ -201,6 +207,8 @@ def test_a_first_snapshot_and_backup(tmp_path):
         node = cluster["n1"]
         refused = node.request("GET", "/admin/snapshot")
         assert refused.status == 405 and "POST" in refused.body["remedy"]
+        refused = node.request("PUT", "/kv/foo", 1)
+        assert refused.status == 405 and "PUT /kv/TABLE/KEY" in refused.body["remedy"]
 
         node.must_request("PUT", "/kv/t/k", 1)
         (tmp_path / "repo").mkdir()
@@ -262,3 +270,52 @@ def test_a_drill_without_disk_space_names_tmpdir(admin, tmp_path, monkeypatch):
     monkeypatch.setattr("neumann.env.disk.RealDisk.free_bytes", lambda disk, path: 1024)
     remedy = admin("drill", "--repo", tmp_path / "repo", "--format", "json").error["remedy"]
     assert "TMPDIR" in remedy and "--to" not in remedy and "aside-delete" not in remedy
+
+
+@pytest.fixture(scope="module")
+def first_backups(tmp_path_factory):
+    """A stopped store of one row, and two unverified backups of it without a log."""
+    root = tmp_path_factory.mktemp("first")
+    (root / "repo").mkdir()
+    with neumann.sync.open(root / "data") as db:
+        for name in ("monday", "tuesday"):
+            db.put("t", "k", name)
+            db.backup(root / "repo", name=name)
+    shutil.make_archive(str(root / "repo"), "tar", root / "repo")
+    return root
+
+
+@pytest.fixture
+def newcomer(integration, admin, first_backups, monkeypatch):
+    monkeypatch.chdir(first_backups)
+    return lambda line: admin(*line.split())
+
+
+@pytest.mark.parametrize(
+    ("line", "error", "advice"),
+    [
+        ("backup", BadInput, "--config .* protect"),
+        ("scan t --data-dir data", Unavailable, "stopped.*export.*query"),
+        ("stats --data-dir data", Unavailable, "stopped.*export.*query"),
+        ("stats --data-dir typo", Unavailable, "No such file"),
+        ("status --admin 127.0.0.1:1,127.0.0.1:2", BadInput, "one address"),
+        ("status --admin http://127.0.0.1:1,http://127.0.0.1:2", BadInput, "one address"),
+        ("status --admin [::1", BadInput, "one address"),
+        ("restore before-upgrade --repo repo --dry-run", NotFound, "--until-name before-upgrade"),
+        ("history --repo repo", BeyondArchive, "no log is archived"),
+        ("history t --repo repo", BeyondArchive, "no log is archived"),
+        ("history t k --repo repo", BeyondArchive, "no log is archived"),
+        ("backup-list --repo repo.tar", StorageFailed, "unpack"),
+        ("wal-list --repo repo.tar", StorageFailed, "unpack"),
+        ("restore --repo repo.tar --until latest --dry-run", StorageFailed, "unpack"),
+    ],
+)
+def test_a_first_mistake_gets_the_advice_that_ends_it(newcomer, line, error, advice):
+    ended = newcomer(line)
+    assert ended.code == error.exit_code and re.search(advice, ended.err), ended.err
+
+
+@pytest.mark.parametrize("line", ["export t --data-dir data", "export t --repo repo --until-name tuesday"])
+def test_the_advised_commands_need_neither_a_node_nor_a_log(newcomer, line):
+    ended = newcomer(line)
+    assert ended.code == 0 and "tuesday" in ended.out

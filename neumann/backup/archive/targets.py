@@ -99,6 +99,8 @@ def parse_target(
         if exclusive:
             raise BadInput("--exclusive needs a target that is a specific point; latest is not")
         return LATEST
+    if until.lower() == "now":
+        raise BadInput(f"invalid time {until!r}", remedy="for the newest archived state, use --until latest")
     if _NAME.fullmatch(until) or parse_snapshot(until) is not None:
         raise BadInput(
             f"invalid time {until!r}",

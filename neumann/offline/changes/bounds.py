@@ -104,6 +104,8 @@ class Planner(ExitStack):
         try:
             first = self._plan_start(since, last)
         except BeyondArchive as refusal:
+            if last.catalog.is_empty:
+                raise self._no_log() from refusal
             target, _ = target_of(since, self._now_ns)
             if OLDEST not in refusal.detail or not target.is_relative:
                 raise
@@ -136,6 +138,8 @@ class Planner(ExitStack):
         """Plan the oldest state before `last` that is followed by log. Older backups have outlived theirs."""
         if oldest := self.oldest_state(last):
             return self.at(last.path.cut.history, oldest.point.index)
+        if last.catalog.is_empty:
+            raise self._no_log()
         raise BeyondArchive(
             f"{self._files.location} has no log that leads to {last.path.target.text}",
             remedy="neumann-admin backup-list shows the restorable windows",
@@ -147,6 +151,13 @@ class Planner(ExitStack):
         snapshots = self.backups + empty_snapshots(last.catalog, self.backups, last.request.block_bytes)
         oldest = oldest_with_log(last.catalog, snapshots, cut.history)
         return oldest.manifest if oldest and oldest.manifest.point.index < cut.index else None
+
+    def _no_log(self) -> BeyondArchive:
+        return BeyondArchive(
+            f"no log is archived in {self._files.location}, and a history is read from the log",
+            remedy="name the repository that has the log, or set [backup] protect to archive it from now on; "
+            "`export --until-name BACKUP` reads a backup without a log",
+        )
 
     def _plan_start(self, since: BoundLike, last: Plan) -> Plan:
         """The refusal of a time that is too early has the earliest valid index in `detail["oldest"]`."""
