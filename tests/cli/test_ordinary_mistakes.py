@@ -1,5 +1,6 @@
 """The error for a newcomer's mistake names what was meant, in the commands and in Python."""
 
+import json
 import os
 import pickle
 import pty
@@ -319,3 +320,10 @@ def test_a_first_mistake_gets_the_advice_that_ends_it(newcomer, line, error, adv
 def test_the_advised_commands_need_neither_a_node_nor_a_log(newcomer, line):
     ended = newcomer(line)
     assert ended.code == 0 and "tuesday" in ended.out
+
+
+def test_the_first_listing_says_once_why_nothing_expires(newcomer):
+    listing = json.loads(newcomer("backup-list --repo repo --format json").out)
+    reason = listing["expire"]["held"]
+    assert [backup["why"] for backup in listing["backups"]] == [reason, reason]
+    assert newcomer("backup-list --repo repo").out.count(reason) == 1

@@ -65,8 +65,8 @@ def _list_lines(contents: Listing, cluster_ids: Sequence[str]) -> Iterator[str]:
     yield f"{contents.location}, cluster {', '.join(cluster_ids)}"
     for timeline in reversed(contents.timelines):
         yield from _timeline_lines(timeline)
-    if rows := [_backup_row(backup) for backup in contents.backups]:
-        yield output.table(("backup", "name", "time", "bytes", "verified", ""), rows)
+    if rows := [_backup_row(backup, contents.expiry) for backup in contents.backups]:
+        yield output.table(("backup", "name", "time", "bytes", "verified", "retention"), rows)
     yield f"verified     {_newest_verified_text(contents)}"
     yield f"restored     {_last_restore_test_text(contents)}"
     for copied in contents.copies:
@@ -96,14 +96,16 @@ def _window_text(window: Window) -> str:
     return f"{time_text(rounded_up_ns, 0)} .. {last}"
 
 
-def _backup_row(backup: BackupInfo) -> tuple[str, ...]:
+def _backup_row(backup: BackupInfo, expiry: Expiry) -> tuple[str, ...]:
+    # A suspension has the same long reason for every backup, which `_expiry_lines` prints once.
+    retention = "kept: expire is suspended" if expiry.held else backup.kept_because or "expires"
     return (
         backup.id,
         backup.name,
         _time_cell(backup.time_ns, "%Y-%m-%dT%H:%M:%S"),
         output.size(backup.bytes),
         _time_cell(backup.verified_ns, "%Y-%m-%d"),
-        backup.problem or backup.kept_because or "expires",
+        backup.problem or retention,
     )
 
 
