@@ -375,7 +375,7 @@ def _report_text(report: RestoreReport, destination: Destination) -> str:
     cluster, following = "", steps_after_bootstrap(destination.node_id, destination.peers)
     if report.silent:
         following += (
-            f"\nbut        {', '.join(report.silent)} did not respond. If they are serving behind a network "
+            f"\nwarning    {', '.join(report.silent)} did not respond. If they are serving behind a network "
             "partition, they keep running and this node is fenced"
         )
     if destination.as_new_cluster:
@@ -387,6 +387,7 @@ def _report_text(report: RestoreReport, destination: Destination) -> str:
         f"holds      {output.row_count(restored.rows)}, content digest {restored.digest.hex()}",
         f"is now     {cluster}timeline {restored.timeline}, index {output.count(restored.base_index)}, "
         f"sole voter {destination.node_id}",
+        "           the index skips ahead, so that no revision that a client may have seen is used again",
         f"took       {report.seconds:.1f} s for {output.count(report.entries)} entries",
     ]
     if report.adopted.aside_id:
