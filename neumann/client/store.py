@@ -309,7 +309,9 @@ class Store:
 
         Example:
             ```python
-            result = await db.query("SELECT key FROM cities WHERE population > ?", [1_000_000])
+            result = await db.query("SELECT key, country FROM cities WHERE population > ?", [1_000_000])
+            for key, country in result.rows:
+                print(key, country)
             ```
         """
         warn_in_transaction(self.transport.context)
