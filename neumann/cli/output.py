@@ -96,11 +96,6 @@ def count(number: object) -> str:
     return f"{number:,}" if isinstance(number, int) else "-" if number is None else str(number)
 
 
-def row_count(rows: object) -> str:
-    """1 row; 2,500 rows."""
-    return "1 row" if rows == 1 else f"{count(rows)} rows"
-
-
 def size(number: object) -> str:
     """41 GB; a dash for None. Decimal units, as disks are sold."""
     if not isinstance(number, int | float):

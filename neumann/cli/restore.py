@@ -40,6 +40,7 @@ from neumann.cli.options import (
 from neumann.env import Env
 from neumann.env.owner import give_to_owner
 from neumann.errors import ConfigError, NeumannError
+from neumann.format.counts import counted, entry_count, row_count
 from neumann.format.restored import Restored
 from neumann.format.times import time_text
 from neumann.node.discovery.quorum_loss import steps_after_bootstrap
@@ -234,7 +235,7 @@ def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) ->
         call.note(f"not compared with the running cluster: {error.message}")
         return
     if compare_restored(restored, summary["cluster_id"], summary["cut"]["timeline"], status, stats):
-        call.note(f"the running cluster has the same {output.row_count(restored.rows)}")
+        call.note(f"the running cluster has the same {row_count(restored.rows)}")
 
 
 def _execute(env: Env, plan: RestorePlan, roster: Roster, call: Call) -> RestoreReport:
@@ -314,9 +315,8 @@ def plan_lines(summary: dict[str, Any]) -> list[str]:
         begin = "none is needed: the log starts with the first entry"
     lines = [f"snapshot   {begin}"]
     if files := log["files"]:
-        count = f"{len(files)} file{'s' if len(files) > 1 else ''}"
         lines.append(
-            f"log        {log['first_index']:,}..{log['last_index']:,}  {count}, "
+            f"log        {log['first_index']:,}..{log['last_index']:,}  {counted(len(files), 'file')}, "
             f"{output.size(log['bytes'])}, every byte checked, no gap"
         )
     else:
@@ -384,11 +384,11 @@ def _report_text(report: RestoreReport, destination: Destination) -> str:
         following = f"start this node: a cluster of its own. It archives nothing before {begin}"
     lines = [
         f"restored   {output.count(restored.reached_index)}  {time_text(restored.reached_time_ns)}",
-        f"holds      {output.row_count(restored.rows)}, content digest {restored.digest.hex()}",
+        f"holds      {row_count(restored.rows)}, content digest {restored.digest.hex()}",
         f"is now     {cluster}timeline {restored.timeline}, index {output.count(restored.base_index)}, "
         f"sole voter {destination.node_id}",
         "           the index skips ahead, so that no revision that a client may have seen is used again",
-        f"took       {report.seconds:.1f} s for {output.count(report.entries)} entries",
+        f"took       {report.seconds:.1f} s for {entry_count(report.entries)}",
     ]
     if report.adopted.aside_id:
         lines.append(f"set aside  {root}/aside/{report.adopted.aside_id}")

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from neumann.errors import BadInput, Unavailable
 from neumann.format.command import SEPARATOR, pack_value, unpack_value
+from neumann.format.counts import row_count
 from neumann.format.sort_keys import (
     COERCED_TYPES,
     COERCING,
@@ -233,7 +234,7 @@ def index_name(table: str, fields: Sequence[Field]) -> str:
 def not_ready(query: Query, rows: int) -> Unavailable:
     """Return the error of a call whose time ended while the node built its index."""
     return Unavailable(
-        f"{index_name(query.table, query.fields)} is still being built, and has {rows} rows so far",
+        f"{index_name(query.table, query.fields)} is still being built, and has {row_count(rows)} so far",
         remedy="the build continues, so try again",
         detail={"table": query.table, "rows": rows},
     )

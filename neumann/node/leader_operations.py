@@ -28,6 +28,7 @@ from neumann.errors import (
 )
 from neumann.format import limits, names
 from neumann.format import manifest as manifest_format
+from neumann.format.counts import entry_count
 from neumann.format.ids import LEARNER, VOTER, Configuration, Member
 from neumann.format.manifest import layout_digest
 from neumann.format.special import Break, Pause, Publish, Resume
@@ -457,7 +458,9 @@ async def member_promote(replica: Replica, node_id: str) -> dict[str, Any]:
         raise _refusal("not_joined", f"{node_id} has not joined yet", remedy)
     if not replica.membership.has_caught_up(node_id):
         member = next(member for member in status.member_statuses(replica) if member["node_id"] == node_id)
-        lag = f"lacks {member['lag_entries']} entries" if member["match"] else "has confirmed no entry yet"
+        lag = (
+            f"lacks {entry_count(member['lag_entries'])}" if member["match"] else "has confirmed no entry yet"
+        )
         state = "has not been heard" if member["contact_age_s"] is None else lag
         raise Unavailable(f"{node_id} has not caught up: it {state}", remedy="try again; is it running?")
     await _change_members(replica, replica.raft.configuration.with_member(known._replace(role=VOTER)))

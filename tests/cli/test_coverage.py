@@ -190,4 +190,4 @@ def test_a_copy_of_the_cluster_has_archived_other_rows(
     assert good.code == 0 and "the running cluster has the same 3 rows" in good.err
     monkeypatch.setattr("neumann.backup.restore.prepare.check_rows", lambda path, catalog, expected: None)
     bad = local_admin(*restore, tmp_path / "bad", "--repo", other)
-    assert bad.code == 6 and "3 rows were restored, and they are not the 3 of the cluster" in bad.err, bad
+    assert bad.code == 6 and "3 rows, but not the 3 of the cluster" in bad.err, bad

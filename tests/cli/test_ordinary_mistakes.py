@@ -327,3 +327,10 @@ def test_the_first_listing_says_once_why_nothing_expires(newcomer):
     reason = listing["expire"]["held"]
     assert [backup["why"] for backup in listing["backups"]] == [reason, reason]
     assert newcomer("backup-list --repo repo").out.count(reason) == 1
+
+
+def test_a_restore_of_one_row_and_one_entry_uses_the_singular(admin, log, tmp_path):
+    index = log.write(0, neumann.Put("t", "k", 1))
+    options = "--repo", log.repo().location, "--to", tmp_path / "restored", "--until-index"
+    assert "batch of 1 row," in admin("restore", *options, index, "--dry-run").out
+    assert "for 1 entry\n" in admin("restore", *options, 1).out

@@ -36,6 +36,7 @@ from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.archive.writes import FOREVER_NS, Span, Writes, last_time_ns, writes_in
 from neumann.errors import BadInput, WrongHistory
 from neumann.format import names
+from neumann.format.counts import row_count
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.times import time_text
@@ -436,7 +437,7 @@ def _summaries(catalog: Catalog, timelines: list[Timeline], after_ns: int, until
     since = f"since {time_text(after_ns)}" if after_ns else "in all"
     summaries = [
         f"{lineage.timeline}, created {time_text(lineage.history.records[-1].time_ns)}, "
-        + (f"{rows[lineage.timeline]} rows {since}, the last {time_text(last)}" if last else "no rows")
+        + (f"{row_count(rows[lineage.timeline])} {since}, the last {time_text(last)}" if last else "no rows")
         for lineage in lineages
         for last in [last_ns.get(lineage.timeline, 0)]
     ]

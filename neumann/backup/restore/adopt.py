@@ -22,6 +22,7 @@ from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, NotFound, RefusedByState, WrongHistory
 from neumann.format import names, node_files
 from neumann.format import restored as restored_format
+from neumann.format.counts import row_count
 from neumann.format.frame import HEADER_BYTES, decode_header
 from neumann.format.history import History, HistoryRecord, Seen
 from neumann.format.ids import ID_BYTES, VOTER, Configuration, Member, Timeline
@@ -89,7 +90,7 @@ class Adopted(NamedTuple):
 
     def __str__(self) -> str:
         return (
-            f"adopted snapshot {self.manifest.point.index}, {self.content.rows} rows, last write "
+            f"adopted snapshot {self.manifest.point.index}, {row_count(self.content.rows)}, last write "
             f"{time_text(self.manifest.time_ns)}; later writes on these disks are not here"
         )
 

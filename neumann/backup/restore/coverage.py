@@ -16,6 +16,7 @@ from neumann.backup.archive.sources import Source
 from neumann.backup.restore.path import Window, empty_snapshots, snapshots_in, windows
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
+from neumann.format.counts import row_count
 from neumann.format.names import Paths
 from neumann.format.restored import Restored
 from neumann.format.status import StatusView
@@ -155,7 +156,7 @@ def compare_restored(
     if leader.lag_entries or not cluster.archived_index == index <= stats["index"]:
         return False
     if stats["content_digest"] != restored.digest.hex():
-        what = f"{restored.rows:,} rows were restored, and they are not the {stats['total_entries']:,}"
+        what = f"the restore gave {row_count(restored.rows)}, but not the {stats['total_entries']:,}"
         raise _other_rows(f"{what} of the cluster", index)
     return True
 

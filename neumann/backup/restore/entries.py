@@ -10,6 +10,7 @@ from neumann.backup.restore.path import CutPoint
 from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
 from neumann.format.command import BATCH, DELETE, OPEN, PUT, decode_body
+from neumann.format.counts import row_count
 from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
 from neumann.format.naming import read_naming
 from neumann.format.segment import SEGMENT_HEADER_BYTES
@@ -46,7 +47,7 @@ def describe_command(command: object) -> str:
             return f"{_OPERATIONS[op]} {table}/{key}"
         case (op, _, _, _, _, _, tuple() as rows) if op == BATCH and rows:
             tables = sorted({str(row[1]) for row in rows if isinstance(row, tuple) and len(row) > 1})
-            return f"batch of {len(rows)} rows, {', '.join(f'{table}/*' for table in tables)}"
+            return f"batch of {row_count(len(rows))}, {', '.join(f'{table}/*' for table in tables)}"
         case (op, "", "", None, 0, 0, None) if op == OPEN:
             return "a client session is opened"
     return _NO_EFFECT

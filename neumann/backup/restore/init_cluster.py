@@ -54,6 +54,7 @@ from neumann.config import BackupConfig
 from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.format import names, node_files
+from neumann.format.counts import entry_count, row_count
 from neumann.format.history import HistoryRecord, Seen
 from neumann.format.ids import ID_BYTES, LogPoint
 from neumann.format.manifest import Manifest
@@ -317,10 +318,10 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
     fork = Fork(reason, seen)
     adopted = begin_timeline(env, paths, reached, request.voter, fork)
     text = (
-        f"adopted this member's state up to {reached.point.index}, {adopted.content.rows} rows, last write "
-        f"{time_text(reached.time_ns)}. What may be lost: writes after that point which the other members "
-        f"acknowledged. What may be new: writes of the last {replay.entries} entries that were never "
-        "acknowledged"
+        f"adopted this member's state up to {reached.point.index}, {row_count(adopted.content.rows)}, "
+        f"last write {time_text(reached.time_ns)}. What may be lost: writes after that point which the other "
+        f"members acknowledged. What may be new: writes of the last {entry_count(replay.entries)} that were "
+        "never acknowledged"
     )
     return InitReport(InitOutcome.ADOPTED, text, adopted.base, adopted, roster.notes)
 

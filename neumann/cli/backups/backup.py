@@ -18,6 +18,7 @@ from neumann.cli.http_client import Endpoint
 from neumann.cli.options import open_repository, repo_option
 from neumann.env import priority
 from neumann.env.clock import RealClock
+from neumann.format.counts import row_count
 from neumann.format.names import SNAPSHOTS
 from neumann.format.times import time_text
 
@@ -69,7 +70,7 @@ def _text(done: BackupResult) -> str:
     name = f" ({done.name})" if done.name else ""
     moved = f"{output.size(done.moved_bytes)} of {output.size(done.bytes)} moved"
     return (
-        f"{done.id}{name}  {time_text(done.time_ns)}  {output.row_count(done.rows)}  {moved}, read back  "
+        f"{done.id}{name}  {time_text(done.time_ns)}  {row_count(done.rows)}  {moved}, read back  "
         f"{output.duration(done.seconds)}"
     )
 

@@ -29,6 +29,7 @@ from neumann.cli.options import local, open_repository, repo_option, running_tim
 from neumann.config.keys import Config
 from neumann.errors import BadInput
 from neumann.format import names
+from neumann.format.counts import counted
 from neumann.format.times import NS_PER_S, time_text
 
 _DATE = re.compile(r"\d{4}-\d\d-\d\d")
@@ -192,13 +193,9 @@ def _expiry_lines(expiry: Expiry, *, names_backups: bool) -> Iterator[str]:
         tables = [path for path in paths if path.startswith(f"{names.TABLES}/")]
         if paths:
             kinds = (backups, "backup"), (log, "log file"), (tables, "table file")
-            yield f"{label:<12} {', '.join(_count(*kind) for kind in kinds if kind[0])}"
+            yield f"{label:<12} {', '.join(counted(len(files), noun) for files, noun in kinds if files)}"
         if names_backups:
             yield from (f"  {path}" for path in backups)
-
-
-def _count(items: Sequence[str], noun: str) -> str:
-    return f"{len(items):,} {noun}{'' if len(items) == 1 else 's'}"
 
 
 @subcommand("backup-pin")
@@ -302,7 +299,7 @@ def backup_copy(
     body = {"log": done.log_files, "backups": done.backups, "moved_bytes": done.moved_bytes}
     body |= {"newest": done.newest_backup, "wrong": problems, "place": done.location}
     text = f"{done.location} has {done.newest_backup or 'no backup'}; {output.size(done.moved_bytes)} moved: "
-    text += f"{_count(done.backups, 'backup')}, {_count(done.log_files, 'log file')}"
+    text += f"{counted(len(done.backups), 'backup')}, {counted(len(done.log_files), 'log file')}"
     call.show(body, lambda: "\n".join([text, *(f"WRONG {output.one_line(one)}" for one in problems)]))
     if done.problems:
         click.get_current_context().exit(exit_code_of(done.problems))

@@ -9,7 +9,6 @@ from neumann.cli.call import Call
 from neumann.cli.changes.command_line import NODE_OPTIONS, command_text, given_options, this_command
 from neumann.cli.changes.text import describe, listed_row, row_name, rows_text
 from neumann.cli.changes.undo_file import UndoFile
-from neumann.cli.output import row_count
 from neumann.client.undo.conflicts import Conflict
 from neumann.client.undo.decision import Action, Decision, FieldConflict
 from neumann.client.undo.report import OUTCOMES
@@ -17,6 +16,7 @@ from neumann.client.undo.report_warnings import RevertWarning, counts_text, warn
 from neumann.client.undo.revert import Revert
 from neumann.client.undo.revert_batch import Step
 from neumann.errors import ConditionFailed, NeumannError, OutcomeUnknown, StorageFailed
+from neumann.format.counts import row_count
 from neumann.offline.changes.result import RowChanges
 from neumann.offline.tools.journal import LineJournal, open_journal
 from neumann.progress import no_progress

@@ -28,6 +28,7 @@ from neumann.errors import (
     Corrupt,
     Unavailable,
 )
+from neumann.format.counts import row_count
 from neumann.format.names import Paths
 from neumann.format.times import time_text
 from neumann.offline.tools.verify_directory import Corruption, Report, verify_directory
@@ -278,4 +279,4 @@ def _state_lines(state: State | None) -> list[str]:
     if state is None:
         return []
     rows, digest = state.content
-    return [f"content   {output.row_count(rows)} as of index {output.count(state.index)}, {digest.hex()}"]
+    return [f"content   {row_count(rows)} as of index {output.count(state.index)}, {digest.hex()}"]

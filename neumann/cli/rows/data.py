@@ -13,13 +13,13 @@ import click
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
-from neumann.cli.output import row_count
 from neumann.cli.row_keys import KeyArgument, key_cell, key_json_option, key_of, key_text
 from neumann.cli.rows.node_rows import NodeRows, path_of
 from neumann.config import parse_duration
 from neumann.errors import BadInput, NotFound, TooLarge, Unavailable
 from neumann.format import values
 from neumann.format.command import pack_value
+from neumann.format.counts import row_count
 from neumann.format.limits import HTTP_BODY_BYTES_MAX, VALUE_LIMIT_TEXT
 from neumann.format.times import time_text
 

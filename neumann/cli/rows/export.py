@@ -19,9 +19,9 @@ from neumann.cli.options import (
     archive_options,
     target_options,
 )
-from neumann.cli.output import row_count
 from neumann.cli.rows.node_rows import NodeRows
 from neumann.cli.termination import exit_with_error_on_sigterm
+from neumann.format.counts import row_count
 from neumann.offline.tools.export_rows import export_rows
 from neumann.offline.tools.export_sources import Source
 from neumann.offline.tools.streams import private_output

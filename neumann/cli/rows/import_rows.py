@@ -11,10 +11,10 @@ import click
 
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.output import row_count
 from neumann.cli.rows.node_rows import NodeRows
 from neumann.errors import BadInput, NeumannError
 from neumann.format import limits
+from neumann.format.counts import row_count
 from neumann.offline.tools.import_records import Notice, Reading
 from neumann.offline.tools.import_rows import Counts, Import
 from neumann.progress import no_progress

@@ -12,10 +12,10 @@ from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.offline import open_state
 from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
-from neumann.cli.output import row_count
 from neumann.cli.row_keys import key_cell
 from neumann.errors import TooLarge
 from neumann.format import values
+from neumann.format.counts import row_count
 from neumann.offline.past import query_without_logging
 from neumann.storage.query.statement import warnings_of
 

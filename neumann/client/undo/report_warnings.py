@@ -15,6 +15,7 @@ from neumann.client.undo.report import Report
 from neumann.client.undo.source import JobCounts, SplitTransactions, TransientRows
 from neumann.errors import BadInput
 from neumann.format import tuple_keys, values
+from neumann.format.counts import row_count
 
 _NAMES_LISTED = 10
 
@@ -54,12 +55,12 @@ def warnings_of(report: Report) -> Iterator[RevertWarning]:
         yield RevertWarning(f"a revert of named fields leaves inserts and deletes alone: {kinds}.")
     if report.loses_writes:
         yield RevertWarning(
-            f"{_rows(report.loses_writes)} had more than one write, and all are undone."
+            f"{row_count(report.loses_writes)} had more than one write, and all are undone."
             " If some were good, select the bad ones with --writer, or the damaged fields with --field."
         )
     if revived := report.actions[Action.REVIVE]:
         yield RevertWarning(
-            f"this restores {_rows(revived)} whose expiry time has passed."
+            f"this restores {row_count(revived)} whose expiry time has passed."
             " A client may have deleted some of them before that time."
         )
 
@@ -96,9 +97,9 @@ def _good_updates(report: Report, table: str) -> Iterator[RevertWarning]:
 
 def _transient_text(table: str, transient: TransientRows) -> str:
     return (
-        f"this does not bring back {_rows(transient.rows)} of {_name(table)}, created and deleted inside the"
-        f" window, such as {', '.join(map(_key, transient.keys))}. The table's history has those deletes"
-        f" after index {transient.since} and up to index {transient.until}."
+        f"this does not bring back {row_count(transient.rows)} of {_name(table)}, created and deleted"
+        f" inside the window, such as {', '.join(map(_key, transient.keys))}. The table's history has those"
+        f" deletes after index {transient.since} and up to index {transient.until}."
     )
 
 
@@ -123,10 +124,6 @@ def _jobs_text(jobs: JobCounts) -> str:
             f"The selected writes finished jobs, which will not run again: {counts_text(jobs.finished)}."
         )
     return " ".join([*sentences, "`neumann-admin jobs` lists and cancels jobs."])
-
-
-def _rows(rows: int) -> str:
-    return "1 row" if rows == 1 else f"{rows:,} rows"
 
 
 def _name(name: str) -> str:

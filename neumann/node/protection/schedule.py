@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from neumann.backup.files.check_records import DRILL
 from neumann.errors import Corrupt, NeumannError
 from neumann.format import names
+from neumann.format.counts import row_count
 from neumann.format.special import Publish
 from neumann.format.status import StepResult
 from neumann.node import leader_operations, status
@@ -283,7 +284,8 @@ class Schedule:
         info = status.cluster_info(self._replica, counted["rows"])
         directory = f"{node.paths.snapshots}/{snapshot}"
         taken = await self._submit(helper_jobs.TAKE_BACKUP, directory=directory, count=counted, info=info)
-        _log.info("backup: %s, %d rows, %d bytes copied", taken["id"], taken["rows"], taken["moved_bytes"])
+        rows = row_count(taken["rows"])
+        _log.info("backup: %s, %s, %d bytes copied", taken["id"], rows, taken["moved_bytes"])
         if repaired := taken.get("repaired"):
             _log.warning(
                 "replaced the corrupt table files of %d backups in %s", len(repaired), self._location

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from neumann.errors import NeumannError, TooLarge, Unavailable
 from neumann.format.command import SEPARATOR
+from neumann.format.counts import row_count
 from neumann.format.find import Field, Query, index_name
 from neumann.format.frame import Frame
 from neumann.node.replica.context import Context
@@ -178,7 +179,7 @@ class Indexes:
     def _too_large(self, index: Index, limit: int) -> TooLarge:
         return TooLarge(
             f"{index_name(index.table, index.fields)} does not fit in [limits] index_bytes_max = {limit}: "
-            f"it took {index.size_bytes} bytes at {index.entries.rows} rows, "
+            f"it took {index.size_bytes} bytes at {row_count(index.entries.rows)}, "
             f"and other indexes in use take {self._size_bytes() - index.size_bytes}",
             remedy=f"raise index_bytes_max and {restart_safely('the node')}, or use scan",
             detail={"table": index.table, "setting": "index_bytes_max"},

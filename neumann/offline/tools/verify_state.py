@@ -22,6 +22,7 @@ from neumann.errors import (
 )
 from neumann.format import manifest as manifest_format
 from neumann.format import restored as restored_format
+from neumann.format.counts import row_count
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
 from neumann.remedy import admin_command
@@ -122,7 +123,8 @@ def _check_restored(disk: Disk, paths: Paths, manifest: Manifest, content: Conte
         return state
     if (noted.rows, noted.digest) != content:
         raise Corrupt(
-            f"{paths.store}: holds {content.rows} rows with content digest {content.digest.hex()}, and "
+            f"{paths.store}: holds {row_count(content.rows)} "
+            f"with content digest {content.digest.hex()}, and "
             f"{paths.restored} records {noted.rows} and {noted.digest.hex()}",
             remedy=f"run: {admin_command('restore', '--again')}",
         )
@@ -188,8 +190,8 @@ def check_content(reference: Reference, state: State, where: str) -> None:
     the comparison is meaningless."""
     if state.content.digest == reference.content:
         return
-    here = f"{state.content.rows} rows with content digest {state.content.digest.hex()}"
-    rows = "rows" if reference.rows is None else f"{reference.rows} rows"
+    here = f"{row_count(state.content.rows)} with content digest {state.content.digest.hex()}"
+    rows = "rows" if reference.rows is None else row_count(reference.rows)
     there = f"{reference.where} records {rows} with {reference.content.hex()}"
     if reference.index not in state.indexes:
         raise RefusedByState(

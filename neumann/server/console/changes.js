@@ -14,7 +14,6 @@ let selection = null; // { first, last } are bucket numbers; a group also has `g
 let dragStart = null, summaryRequest = null;
 
 const shownSummary = () => zooms.at(-1);
-const plural = (number, noun, nouns = `${noun}s`) => `${count(number)} ${number === 1 ? noun : nouns}`;
 const withoutFractions = (text) => text.replace(/(T\d\d:\d\d:\d\d)\.\d+Z/g, "$1Z");
 const changesIn = (buckets, kinds = KINDS) => (
   buckets.reduce((sum, { counts }) => kinds.reduce((more, kind) => more + (counts[kind] ?? 0), sum), 0));

@@ -9,6 +9,7 @@ let status = {}, listing = null; // the latest responses of /admin/status and /a
 
 const at = (id) => document.getElementById(id);
 const count = (number) => (number == null ? "-" : Math.round(number).toLocaleString("en"));
+const plural = (number, noun, nouns = `${noun}s`) => `${count(number)} ${number === 1 ? noun : nouns}`;
 const ms = (time) => (time ? Date.parse(time.replace(/(\.\d{3})\d+/, "$1")) : NaN); // a Date has no nanoseconds
 const utc = (time) => new Date(time).toISOString().replace(/\.\d+/, "");
 const ago = (time) => `${duration(now - ms(time))} ago`;

@@ -146,7 +146,7 @@ at("sql-form").onsubmit = (event) => {
     const rowOf = (n) => [`Row ${n + 1}`, Object.fromEntries(columns.map((name, c) => [name, rows[n][c]]))];
     showRows(columns, rows.slice(0, SQL_ROWS_SHOWN), rowOf);
     const shown = rows.length > SQL_ROWS_SHOWN ? `; the first ${SQL_ROWS_SHOWN} are shown` : "";
-    const summary = `${count(rows.length)} row${rows.length === 1 ? "" : "s"} at index ${count(index)}${shown}.`;
+    const summary = `${plural(rows.length, "row")} at index ${count(index)}${shown}.`;
     put(at("rows-note"), [summary, ...warnings.map((text) => `Warning: ${visible(text)}.`)].join(" "));
   });
 };

@@ -47,7 +47,7 @@ function gapsOf(line) {
 function backupMark({ id, name, time, index, damage, verified, rows }) {
   const state = damage ? `corrupt: ${damage}` : verified ? `verified at ${verified}` : "not verified yet";
   return { time, track: 1, symbol: "backup", kind: damage ? "corrupt" : verified ? "backup" : "unverified",
-    words: `backup ${id}`, more: [name && `"${name}"`, rows != null && `${count(rows)} rows`, state],
+    words: `backup ${id}`, more: [name && `"${name}"`, rows != null && plural(rows, "row"), state],
     until: ["--until-index", `${index}`] };
 }
 

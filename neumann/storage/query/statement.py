@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from neumann.errors import BadInput, NeumannError, TooLarge
 from neumann.format.command import prefix_end
+from neumann.format.counts import row_count
 from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
 from neumann.remedy import install_extra
 from neumann.storage.query import spelling, syntax, warnings
@@ -589,9 +590,11 @@ def _execute(
         rows.append(row)
         size += sum(map(_packed_bytes, row))
         if len(rows) > rows_max:
-            raise TooLarge(f"the result has more than {rows_max} rows", remedy="LIMIT, or a narrower WHERE")
+            raise TooLarge(
+                f"the result has more than {row_count(rows_max)}", remedy="LIMIT, or a narrower WHERE"
+            )
         if size > RESULT_BYTES_MAX:
-            what = f"the result has more than {RESULT_BYTES_MAX} bytes in {len(rows)} rows"
+            what = f"the result has more than {RESULT_BYTES_MAX} bytes in {row_count(len(rows))}"
             raise TooLarge(what, remedy="LIMIT, or fewer columns")
     if not statements:
         raise BadInput("there is no statement", remedy="one looks like SELECT COUNT(*) FROM cities")

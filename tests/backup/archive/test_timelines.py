@@ -108,8 +108,8 @@ def test_a_trial_that_archived_into_the_repository_of_the_cluster(
     for target in (LATEST, by_time(last.time_ns), parse_target(until_name="nightly")):
         with pytest.raises(WrongHistory, match="may mean either of 2 timelines") as refused:
             plan(production, target)
-        for cluster, made, rows in ((production, "22:13:20", 2), (trial, "23:13:20", 1)):
-            summary = f"{own(cluster)}, created 2023-11-14T{made}.000000000Z, {rows} rows since"
+        for cluster, made, rows in ((production, "22:13:20", "2 rows"), (trial, "23:13:20", "1 row")):
+            summary = f"{own(cluster)}, created 2023-11-14T{made}.000000000Z, {rows} since"
             assert summary in refused.value.message
         choices = {f"--timeline {own(cluster)}" for cluster in (production, trial)}
         assert set(re.findall(r"--timeline [\w-]+", refused.value.remedy)) == choices

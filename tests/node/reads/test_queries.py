@@ -146,7 +146,7 @@ async def test_a_client_and_an_embedded_store_give_the_same_result(tmp_path: Pat
         revision = await db.put("cities", "ulm", value)
         assert await db.query(sql, params) == QueryResult(*expected, revision)
         assert (await db.query("SELECT ?, ?", [1, None], stale=True)).rows == [(1, None)]
-        with pytest.raises(TooLarge, match="more than 1 rows"):
+        with pytest.raises(TooLarge, match="more than 1 row;"):
             await db.query("SELECT 1 UNION SELECT 2", rows_max=1)
         with pytest.raises(BadInput, match="tables here: cities"):
             await db.query("SELECT COUNT(*) FROM ...")

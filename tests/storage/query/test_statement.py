@@ -181,7 +181,7 @@ def test_counting_decodes_no_value(many: Counting, monkeypatch: pytest.MonkeyPat
 
 def test_rows_are_bounded(many: Counting) -> None:
     assert len(run_query(many, "SELECT key FROM many", rows_max=2000).rows) == 2000
-    with pytest.raises(TooLarge, match="more than 1999 rows; LIMIT"):
+    with pytest.raises(TooLarge, match="more than 1,999 rows; LIMIT"):
         run_query(many, "SELECT key FROM many", rows_max=1999)
 
 
