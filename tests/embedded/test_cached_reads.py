@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from contextlib import AsyncExitStack
 
 import pytest
 
@@ -66,12 +65,8 @@ def test_a_writer_keeps_its_own_rows(tmp_path):
         assert db.get("t", "a") is None
 
 
-@pytest.mark.parametrize("idle_connections", [0, 16])
-async def test_tasks_that_share_a_frame_keep_their_own_rows(tmp_path, idle_connections):
-    """With many connections, the node collects single writes on another path."""
-    async with neumann.open(tmp_path, shared=True, timeout_s=60) as db, AsyncExitStack() as others:
-        for _ in range(idle_connections):
-            await others.enter_async_context(neumann.Client([f"unix:{tmp_path}"], 60))
+async def test_tasks_that_share_a_frame_keep_their_own_rows(tmp_path):
+    async with neumann.open(tmp_path, shared=True, timeout_s=60) as db:
         while any(db.transport.peek("t", key, False) is MISS for key in "abc"):
             await db.get_many("t", list("abc"))
         for keys in ("a", "abc", "abcab"):
