@@ -176,5 +176,6 @@ def test_with_its_extras_it_runs_the_readme(
 
     with Cluster(tmp_path, ids=("n1",)) as cluster:
         cluster.start("--bootstrap", launcher=(bin_directory / "neumann",))
-        assert readme.check("Start a node", {"http://127.0.0.1:9090": cluster["n1"].admin_url}) == 2
+        cluster["n1"].must_request("PUT", "/kv/cities/berlin", {"country": "DE"})
+        assert cluster["n1"].must_request("GET", "/kv/cities/berlin") == {"country": "DE"}
         assert "<html" in cluster["n1"].must_request("GET", "/")

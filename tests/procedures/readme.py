@@ -1,7 +1,6 @@
 """The commands in README.md, for the tests and scripts that execute them as printed.
 
     python -m tests.procedures.readme --print SECTION    its sh blocks
-    python -m tests.procedures.readme --check SECTION    runs its console block: what is printed must come out
 
 A console block has lines `$ command`, each followed by the output that it must print, byte for byte.
 test_readme.py, scripts/compose-test and scripts/bare-install-test use this.
@@ -60,11 +59,6 @@ def dialogue(text: str) -> list[Spoken]:
     return [Spoken(command, output) for command, _, output in (part.partition("\n") for part in parts[1:])]
 
 
-def check(section: str, replaced: Mapping[str, str] | None = None) -> int:
-    """Run a section's console block with `check_text`."""
-    return check_text(block(section, "console"), replaced)
-
-
 def check_text(text: str, replaced: Mapping[str, str] | None = None) -> int:
     """Run a console block. AssertionError if a command prints something else. Returns how many ran.
 
@@ -85,14 +79,8 @@ def check_text(text: str, replaced: Mapping[str, str] | None = None) -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.procedures.readme")
-    what = parser.add_mutually_exclusive_group(required=True)
-    what.add_argument("--print", metavar="SECTION", help="its sh blocks")
-    what.add_argument("--check", metavar="SECTION", help="run its console block")
-    options = parser.parse_args()
-    if options.print:
-        print(block(options.print, "sh"), end="")
-    else:
-        print(f"{check(options.check)} commands printed what the page shows")
+    parser.add_argument("--print", metavar="SECTION", required=True, help="its sh blocks")
+    print(block(parser.parse_args().print, "sh"), end="")
 
 
 if __name__ == "__main__":

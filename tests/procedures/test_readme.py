@@ -13,7 +13,7 @@ import pytest
 from tests.procedures import readme
 from tests.procedures.readme import ROOT
 from tests.support import programs
-from tests.support.cluster import Cluster, run
+from tests.support.cluster import BIN, run
 from tests.support.environment import download_settings
 
 SMALL = {
@@ -26,14 +26,14 @@ SMALL = {
 ELSEWHERE = {
     "Install": "scripts/bare-install-test",
     "A cluster in Docker": "scripts/compose-test",
-    "Start a node": "scripts/bare-install-test",
 }
 """Section -> the script that executes its sh block."""
+RUNBOOK = "The runbook"
 
 
 def commands() -> list[str]:
     """The lines of the other sh blocks, without their comments."""
-    texts = [block.text for block in readme.blocks("sh") if block.section not in ELSEWHERE]
+    texts = [block.text for block in readme.blocks("sh") if block.section not in (*ELSEWHERE, RUNBOOK)]
     lines = [line.partition("#")[0].strip() for text in texts for line in text.splitlines()]
     return [line for line in lines if line]
 
@@ -76,12 +76,28 @@ def test_the_script_executes_the_section(section: str) -> None:
 
 
 @pytest.mark.integration
-def test_curl_prints_what_the_readme_shows(tmp_path: Path) -> None:
-    programs.require("curl")
-    with Cluster(tmp_path, ids=("n1",)) as cluster:
-        cluster.start("--bootstrap")
-        own = cluster.members[0].admin_url
-        assert readme.check("Start a node", {"http://127.0.0.1:9090": own}) == 2
+@pytest.mark.timeout(300)
+def test_the_runbook_restores_both_rows_and_leaves_the_shell_as_it_was(tmp_path: Path) -> None:
+    """In namespaces of its own, the printed ports are free, and no node outlives the test."""
+    programs.require("curl", "ip", "rsync", "unshare")
+    isolated = ["unshare", "--map-root-user", "--net", "--pid", "--fork", "--mount-proc", "--kill-child"]
+    if run([*isolated, "true"]).code:
+        pytest.skip("this machine does not allow new namespaces")
+    script = f"""
+        set -e
+        ip link set lo up
+        sleep 600 &
+        export -p >before
+        {readme.block(RUNBOOK, "sh")}
+        export -p | diff before -
+        kill $!
+        ! grep -x neumann /proc/*/comm
+    """
+    environ = {"PATH": f"{BIN}:{os.environ['PATH']}:/usr/sbin:/sbin", "TMPDIR": str(tmp_path)}
+    ended = run([*isolated, "env", "-C", tmp_path, "bash", "-c", script], environ, timeout_s=280)
+    assert ended.code == 0, ended.out + ended.err
+    rows = [line.split() for line in ended.out.splitlines()]
+    assert ["berlin", "DE"] in rows and ["rome", "IT"] in rows, ended.out
 
 
 @pytest.mark.integration
