@@ -79,7 +79,10 @@ def site(tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch) -> 
     programs.require("curl", "jq", "rsync", "aws")
     repository = tmp_path / "backup/backups/neumann"
     [config] = [block for block in blocks(PAGE) if block.language == "toml"]
-    site = ByHand(tmp_path, PAGE, tomllib.loads(config.text.replace("/mnt/backup", str(repository))))
+    sections = tomllib.loads(config.text)
+    [copy] = re.findall(r"`(cp %p .*?)`", PAGE.read_text())  # test_destinations.py runs wal-push.
+    sections["wal"]["archive_command"] = copy.replace("/mnt/backup", str(repository))
+    site = ByHand(tmp_path, PAGE, sections)
     (repository / "wal").mkdir(parents=True)  # as the page says
     (tmp_path / "sshd").mkdir()
     with remotes.ssh_host(tmp_path / "sshd") as host, remotes.store() as bucket:

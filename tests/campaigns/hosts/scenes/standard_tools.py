@@ -18,12 +18,16 @@ _SCRIPTS_OF_A_NODE = ("Copy a snapshot", "Create a full backup", "Pack all snaps
 _CREATE_ARCHIVE = "install -d -o neumann -g neumann /mnt/backup/wal"
 
 
+def _wal_section() -> dict[str, object]:
+    return tomllib.loads(manual.block(TOOLS, "Archive the log", "toml"))["wal"]
+
+
 def _install_with_archive_command(site: Site, **variables: object) -> None:
-    """Run the playbook on hosts that have only the package, with the page's `[wal]` section."""
+    """Run the playbook on hosts that have only the package, with the page's `[wal]` section and `cp`."""
     site.start_from(installed)
     site.each(NODES, "rm -r /etc/neumann")
     site.run("n1", _CREATE_ARCHIVE)
-    wal = tomllib.loads(manual.block(TOOLS, "Archive the log", "toml"))["wal"]
+    wal = _wal_section() | {"archive_command": manual.inline(TOOLS, "cp %p")}
     site.set(neumann_protect=None, neumann_archive_command=wal.pop("archive_command"))
     site.set(neumann_config={"wal": wal}, **variables)
     example = yaml.safe_load((HOME / "deploy/ansible/inventory.example.yml").read_text())["all"]["vars"]
@@ -143,7 +147,7 @@ def scene_archive_commands(site: Site) -> None:
         "cp -p %p /mnt/backup/wal/%f",
         "rsync -a %p backup:/backups/neumann/wal/%f",
         "scp %p backup:/backups/neumann/wal/%f",
-        manual.inline(TOOLS, "neumann-admin wal-push"),
+        _wal_section()["archive_command"],
         "neumann-admin wal-push %p backup:/backups/neumann/wal",
         manual.inline(TOOLS, "aws s3 cp %p"),
     )
