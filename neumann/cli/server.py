@@ -62,6 +62,9 @@ def main() -> None:
         _end(error)
     except OSError as error:
         _end(StorageFailed(f"{error.filename or 'this machine'}: {error.strerror or error}"))
+    except Exception:  # Python's own traceback would have neither a priority nor the log's format.
+        log.critical("the node has crashed", exc_info=True)
+        sys.exit(1)
     finally:
         _drop_unwritten()
 
@@ -182,10 +185,10 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
             server.reload.on_sighup()
         daemon.tune_collector()
         own = config.node
-        _write(
-            sys.stdout,
+        ready = (
             f"neumann {__version__} node {own.id} ready: rpc {own.listen}, admin {own.admin_listen}, "
-            f"data {own.data_dir}\n",
+            f"data {own.data_dir}"
         )
+        _write(sys.stdout, systemd.with_priority(ready, logging.INFO, systemd.STDOUT) + "\n")
         with reporting_status(server.node, notifier):
             await server.until(stop)

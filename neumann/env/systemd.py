@@ -7,7 +7,7 @@ import os
 import socket
 from dataclasses import dataclass
 
-_STDERR = 2
+STDOUT, STDERR = 1, 2
 _PRIORITIES = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}
 _DEBUG_PRIORITY = 7
 _STATUS_CHARS_MAX = 1000
@@ -42,18 +42,18 @@ def take_notifier() -> Notifier | None:
     return Notifier("\0" + address[1:] if address.startswith("@") else address)
 
 
-def with_priority(text: str, level: int) -> str:
-    """The text for standard error. If that is the journal, each line gets the priority of this logging level
-    as a prefix, which the journal removes."""
-    if not _writes_to_journal():
+def with_priority(text: str, level: int, descriptor: int = STDERR) -> str:
+    """The text for a standard stream. If that is the journal, each line gets the priority of this logging
+    level as a prefix, which the journal removes."""
+    if not _is_journal(descriptor):
         return text
     priority = next((value for least, value in _PRIORITIES.items() if level >= least), _DEBUG_PRIORITY)
     return "\n".join(f"<{priority}>{line}" for line in text.split("\n"))
 
 
-def _writes_to_journal() -> bool:
+def _is_journal(descriptor: int) -> bool:
     """The variable alone does not tell: a process also inherits it if its output is redirected."""
     if not (journal := os.environ.get("JOURNAL_STREAM")):
         return False
-    stream = os.fstat(_STDERR)
+    stream = os.fstat(descriptor)
     return journal == f"{stream.st_dev}:{stream.st_ino}"

@@ -90,6 +90,17 @@ def test_only_the_journal_gets_the_priority_of_a_refusal(tmp_path, journal, pref
     assert (tmp_path / "errors").read_text().startswith(f"{prefix}neumann: ")
 
 
+def test_the_journal_gets_the_priority_of_a_crash(tmp_path):
+    """Bug: `journalctl -p warning` did not show the traceback."""
+    (tmp_path / "aiohttp.py").write_text('raise ImportError("undefined symbol")')
+    journal = tmp_path / "journal"
+    with journal.open("w") as errors:
+        environ = {**os.environ, "JOURNAL_STREAM": stream_id(journal), "PYTHONPATH": str(tmp_path)}
+        command = [NEUMANN, "--node-id", "n1", "--data-dir", tmp_path / "data"]
+        assert subprocess.run(command, env=environ, stderr=errors).returncode == 1
+    assert "<2>ImportError: undefined symbol" in journal.read_text().splitlines()
+
+
 def test_all_lines_of_a_traceback_have_its_priority(monkeypatch):
     monkeypatch.setenv("JOURNAL_STREAM", stream_id(2))
     assert systemd.with_priority("Traceback\n  File", logging.ERROR) == "<3>Traceback\n<3>  File"

@@ -73,6 +73,10 @@ def test_the_helpers_of_a_node_are_not_signalled() -> None:
     assert keys_of("neumann.service")["KillMode"] == ["mixed"]
 
 
+def test_a_helper_that_is_killed_for_lack_of_memory_does_not_stop_the_node() -> None:
+    assert keys_of("neumann.service")["OOMPolicy"] == ["continue"]
+
+
 def test_the_start_of_a_node_depends_on_no_mount() -> None:
     """systemd resolves the paths in these settings before the start, and fails if one is on a dead mount."""
     assert not [key for key in keys_of("neumann.service") if key.endswith(("Paths", "MountsFor"))]

@@ -93,3 +93,8 @@ def scene_journal(site: Site) -> None:
     assert 0 < len(warnings) < len(lines)
     assert site.run("n1", f"{journal} -p warning").splitlines() == warnings
     assert not [line for line in lines if line.startswith("<")], "a priority has become part of the text"
+
+    # This crash comes before the node has a log.
+    site.run("n1", "sed -i '1i raise ImportError(1234)' /opt/neumann/lib/*/site-packages/uvloop/__init__.py")
+    assert not site.succeeds("n1", "systemctl start neumann")
+    site.wait_for("n1", f"{journal} -p warning | grep 'ImportError: 1234'", 30)
