@@ -5,13 +5,6 @@ from pathlib import Path
 from ansible.module_utils import neumann_host as host
 from ansible.module_utils.basic import AnsibleModule
 
-_READ_AT_START = (
-    Path("/opt/neumann"),
-    Path("/etc/systemd/system/neumann.service"),
-    host.CONFIG,
-    host.ENVIRONMENT,
-)
-
 
 def main() -> None:
     module = AnsibleModule({}, supports_check_mode=True)
@@ -25,7 +18,7 @@ def main() -> None:
         admin_listen=host.admin_address(),
         has_archive=bool(config["backup"].get("protect") or config["wal"].get("archive_command")),
         has_new_environment=host.changed_since_start(host.ENVIRONMENT),
-        needs_restart=host.changed_since_start(*_READ_AT_START),
+        needs_restart=host.needs_restart(),
         needs_reload=host.needs_reload(),
     )
 
