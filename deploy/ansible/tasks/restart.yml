@@ -8,6 +8,11 @@
         seconds: "{{ neumann_wait_s | default(120) }}"
         # Only a restart applies new credentials, so a repository that rejects the old ones must not prevent it.
         ignore_repository: "{{ neumann_node.has_new_environment and not neumann_health.safe | default(true) }}"
+        # The run may stop here because of a later node, so the error must name those that only a restart can repair.
+        awaiting_restart: >-
+          {{ ansible_play_hosts[ansible_play_hosts.index(inventory_hostname) + 1 :] | map('extract', hostvars)
+          | selectattr('neumann_health.awaits_restart', 'defined') | selectattr('neumann_health.awaits_restart')
+          | map(attribute='inventory_hostname') | list }}
 
     - name: Restart the node, or reload it if only certificates or tokens have changed
       ansible.builtin.systemd:
