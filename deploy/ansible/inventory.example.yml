@@ -8,7 +8,7 @@ all:
     n3: {ansible_host: n3.example.org, neumann_address: 10.0.0.3}
   vars:
     ansible_become: true # also for the `ansible` commands of the runbook
-    # Made by `python -m build --wheel`.
+    # Made by `python -m build --wheel`. Other code needs another name, such as neumann-VERSION-2-py3-none-any.whl.
     neumann_wheel: ../../dist/neumann-0.14.0-py3-none-any.whl
     # The HTTP address, which Prometheus must reach (../prometheus/scrape.yml).
     neumann_admin_listen: "{{ neumann_address }}:9090"
@@ -27,8 +27,9 @@ all:
     neumann_tokens: true # uses tokens
     neumann_encryption: true # uses backup.key
     # A file with one shared token for HTTP. Without TLS, neumann_tokens needs it for neumann-admin.
+    # "" removes an installed one.
     neumann_token_file: ""
     # Further keys by section (docs/reference/config.md), such as {backup: {keep_full_days: 60}}.
     neumann_config: {}
-    # How long to wait for SAFE before and after each node's turn.
+    # How long to wait for SAFE before and after each node's turn, for the repository, and for each archived file.
     neumann_wait_s: 120

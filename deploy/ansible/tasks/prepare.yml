@@ -4,6 +4,10 @@
     config: "{{ lookup('ansible.builtin.template', 'config.toml.j2') }}"
     secrets: "{{ neumann_secret_files }}"
     has_secrets_directory: "{{ neumann_has_secrets }}"
+    has_token_variable: "{{ neumann_token_file is defined }}"
+    switches:
+      neumann_tokens: "{{ neumann_tokens | default(false) }}"
+      neumann_encryption: "{{ neumann_encryption | default(false) }}"
   register: neumann_checked
   any_errors_fatal: true
 
