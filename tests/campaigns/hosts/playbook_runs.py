@@ -29,8 +29,8 @@ def assert_idempotent(site: Site) -> None:
         assert re.findall(r"changed=(\d+)", site.play()) == ["0"] * len(NODES)
 
 
-def assert_fails(site: Site, naming: str) -> None:
-    ended = site.attempt_play()
+def assert_fails(site: Site, naming: str, *arguments: str) -> None:
+    ended = site.attempt_play(*arguments)
     failures = [line for line in ended.out.splitlines() if line.startswith("fatal")]
     assert ended.code != 0 and any(naming in line for line in failures), failures
 
