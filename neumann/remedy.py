@@ -1,6 +1,47 @@
 """The commands that errors and the status tell an operator to run."""
 
+import re
 import shlex
+from typing import NamedTuple
+
+_COMMAND = re.compile(r"neumann-admin (?P<name>[a-z][a-z-]*)(?P<rest>.*?)(?=; |neumann-admin |$)")
+_CREATE_A_MEMBER = "init-cluster", "restore"
+_USE_THE_DIRECTORY = *_CREATE_A_MEMBER, "rejoin", "aside-list", "aside-return"
+
+
+class NodeFlags(NamedTuple):
+    """The options that neumann-admin needs for a server that was started without a configuration file.
+
+    All are empty for any other node. `admin` is also empty if the server has the default HTTP address."""
+
+    data_dir: str = ""
+    node_id: str = ""
+    advertise: str = ""
+    admin: str = ""
+
+    def add_to(self, remedy: str) -> str:
+        """Add the options that the commands in `remedy` lack. All of them must be meant for this node."""
+        return _COMMAND.sub(self._complete, remedy)
+
+    def add_address_to(self, remedy: str) -> str:
+        """Add only `--admin`, for commands that concern the whole cluster."""
+        return NodeFlags(admin=self.admin).add_to(remedy)
+
+    def _complete(self, command: re.Match[str]) -> str:
+        name, rest = command["name"], command["rest"]
+        options = {"--admin": self.admin}
+        if name in _USE_THE_DIRECTORY:
+            options["--data-dir"] = self.data_dir
+        if name in _CREATE_A_MEMBER:
+            options |= {"--node-id": self.node_id, "--advertise": self.advertise}
+        words = [name]
+        for option, value in options.items():
+            if value and option not in rest.split():
+                words += [option, value]
+        return admin_command(*words) + rest
+
+
+NO_FLAGS = NodeFlags()
 
 
 def admin_command(*words: object) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from neumann.backup.restore import swap
+from neumann.backup.restore.adopt import stored_node_id
 from neumann.backup.restore.init_cluster import left_by
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
@@ -52,7 +53,9 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
             replaced = swap.return_aside(disk, root, aside_id, RealClock().wall_ns())
             give_to_owner(root)
     else:
-        config = find_node(call, NodeOptions(root))
+        # After a `rejoin`, only the state in aside/ has the name of a node without a configuration.
+        node_id = None if call.config else stored_node_id(disk, root) or stored_node_id(disk, aside.path)
+        config = find_node(call, NodeOptions(root, node_id))
         report = begin(config, aside=aside.path)
         replaced = report.adopted.aside_id if report.adopted else ""
         text += f" as timeline {report.base.history.timeline}"

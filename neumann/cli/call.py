@@ -20,7 +20,7 @@ import click
 from click.core import ParameterSource
 
 from neumann.cli import option_groups, output, settings
-from neumann.config import BackupConfig, Config, SecurityConfig, decode, split_address
+from neumann.config import BackupConfig, Config, SecurityConfig, decode
 from neumann.errors import BadInput, ConfigError, NeumannError, Unavailable
 
 if TYPE_CHECKING:  # loaded by the commands that need a node; wal-push runs for each segment and needs none
@@ -72,10 +72,7 @@ class Call:
             if self.config is None or self.config.node.data_dir != directory or _is_shared(directory):
                 return LocalEndpoint(directory, timeout_s=self.timeout_s)
         if url is None:
-            host, port = split_address(self._here[0])
-            host = settings.WILDCARDS.get(host, host)
-            scheme = "https" if self._security.tls in ("prefer", "require") else "http"
-            url = f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+            url = settings.admin_url(self._here[0], self._security.tls)
         context = self._context if url.startswith("https:") else None
         return Endpoint(url, token=self.token, context=context, timeout_s=self.timeout_s)
 

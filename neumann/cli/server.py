@@ -42,6 +42,7 @@ environment:
 def main() -> None:
     """The program."""
     output.keep_standard_streams()
+    config = Config()
     try:
         arguments = parser().parse_args()
         source = _Settings(arguments)
@@ -59,6 +60,7 @@ def main() -> None:
             daemon.tune_allocator()
             uvloop.run(_serve(config, source, arguments.bootstrap))
     except NeumannError as error:
+        error.remedy = config.node_flags.add_to(error.remedy)
         _end(error)
     except OSError as error:
         _end(StorageFailed(f"{error.filename or 'this machine'}: {error.strerror or error}"))
@@ -162,7 +164,9 @@ class _Settings:
         path = settings.config_path(self._path)
         config = daemon.with_open_files(settings.read_config(path, self._overrides))
         self._path = path
-        return config
+        if path or os.environ.get("NEUMANN_NODE__ID"):  # neumann-admin reads these too
+            return config
+        return settings.with_node_flags(config)
 
     def begin_log(self, config: Config) -> None:
         """Apply the section [log]."""

@@ -12,8 +12,9 @@ from dataclasses import replace
 
 from neumann import config
 from neumann.backends.location import normalize
-from neumann.config import Config
+from neumann.config import Config, split_address
 from neumann.errors import BadInput, ConfigError
+from neumann.remedy import NodeFlags
 
 DEFAULT_PATH = "/etc/neumann/config.toml"
 WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
@@ -48,6 +49,22 @@ def read_config(path: str | None, overrides: Mapping[str, object]) -> Config:
         repo = protect if loaded.backup.repo == loaded.backup.protect else loaded.backup.repo
         loaded = replace(loaded, backup=replace(loaded.backup, protect=protect, repo=repo))
     return replace(loaded, node=replace(loaded.node, data_dir=os.path.abspath(loaded.node.data_dir)))
+
+
+def with_node_flags(server: Config) -> Config:
+    """The configuration of a server without a file, with the options that neumann-admin needs instead."""
+    own, default = server.node, Config()
+    url = admin_url(own.admin_listen, server.security.tls)
+    is_default = url == admin_url(default.node.admin_listen, default.security.tls)
+    return replace(server, flags=NodeFlags(own.data_dir, own.id, own.advertise, "" if is_default else url))
+
+
+def admin_url(admin_listen: str, tls: str) -> str:
+    """The URL at which this machine reaches a node with these settings."""
+    host, port = split_address(admin_listen)
+    host = WILDCARDS.get(host, host)
+    scheme = "https" if tls in ("prefer", "require") else "http"
+    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 
 
 def find_node(path: str | None) -> tuple[str, str] | None:

@@ -15,6 +15,7 @@ from typing import Any
 
 from neumann.errors import BadInput, ConfigError
 from neumann.pickling import accepts_older_pickles
+from neumann.remedy import NO_FLAGS, NodeFlags
 
 KIB, MIB = 1024, 1024 * 1024
 NODE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -369,9 +370,18 @@ class Config:
     explicit_keys: InitVar[frozenset[tuple[str, str]]] = frozenset()
     """Each (section, key) that the user has named, even with its default. A helper process is not told.
     It is not a field, because callers of `fields` and `asdict` expect only sections. `replace` keeps it."""
+    flags: InitVar[NodeFlags] = NO_FLAGS
+    """Set by a server without a configuration file. It is not a field, for the same reason."""
 
-    def __post_init__(self, explicit_keys: frozenset[tuple[str, str]]) -> None:
+    def __post_init__(self, explicit_keys: frozenset[tuple[str, str]], flags: NodeFlags) -> None:
         object.__setattr__(self, "explicit_keys", explicit_keys)
+        object.__setattr__(self, "flags", flags)
+
+    @property
+    def node_flags(self) -> NodeFlags:
+        """The options with which the commands in a remedy find this node."""
+        flags: NodeFlags = vars(self).get("flags", NO_FLAGS)  # an older pickle has none
+        return flags
 
     def is_set(self, section: str, key: str) -> bool:
         """Whether the user has chosen this key's value, and has not just left it at its default."""

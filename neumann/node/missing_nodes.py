@@ -31,7 +31,7 @@ def contact_problem(replica: Replica, lost: list[str]) -> Problem:
     for node_id in lost:
         if node_id not in replica.config.node.peers:
             subject = f"start {node_id}, which" if node_id in stopped else node_id
-            remove = admin_command("member-remove", node_id)
+            remove = _command(replica, "member-remove", node_id)
             remedies.append(f"{subject} is not in `peers`; if it was retired: {remove}")
     causes = [f"no recent contact with {', '.join(lost)}", *(one.cause for one in _failures(replica, lost))]
     return Problem("contact", "; ".join(causes), "; ".join(remedies))
@@ -56,7 +56,7 @@ def remedy_for_few_voters(replica: Replica, heard: Collection[str]) -> str:
             remedies.append(f"start {', '.join(stopped)}, or correct `peers`")
         remedies += remedies_from_probe(replica, absent)
     if absent and not remedies:  # Only the leader probes them, and it may not have done so yet.
-        remedies.append(f"check that {_are(absent)} running, and see {admin_command('status')}")
+        remedies.append(f"check that {_are(absent)} running, and see {_command(replica, 'status')}")
     if learners:
         remedies.append(_promotion(replica, learners))
     if learners and len(replica.raft.configuration.voters) + len(missing) == 2:
@@ -65,7 +65,7 @@ def remedy_for_few_voters(replica: Replica, heard: Collection[str]) -> str:
 
 
 def _promotion(replica: Replica, learners: list[str]) -> str:
-    commands = " and ".join(admin_command("member-promote", node_id) for node_id in learners)
+    commands = " and ".join(_command(replica, "member-promote", node_id) for node_id in learners)
     wait = "wait for the automatic promotion, or " if replica.config.raft.auto_promote else ""
     return f"{_are(learners)} running without a vote: {wait}run {commands}"
 
@@ -90,6 +90,10 @@ def _failures(replica: Replica, node_ids: list[str]) -> list[Problem]:
     """The failed probes of these nodes that have a known cause."""
     failures = replica.peers.unreachable
     return [failures[n] for n in node_ids if n in failures and failures[n].step != diagnosis.SILENT]
+
+
+def _command(replica: Replica, *words: str) -> str:
+    return replica.config.node_flags.add_address_to(admin_command(*words))
 
 
 def _are(node_ids: list[str]) -> str:

@@ -13,7 +13,7 @@ from neumann.node.discovery import quorum_loss
 from neumann.node.discovery.decision import PeerReport, remedy_for_two_clusters
 from neumann.node.discovery.other_cluster import choose_a_cluster
 from neumann.node.discovery.quorum_loss import Advice
-from neumann.remedy import admin_command
+from neumann.remedy import NO_FLAGS, NodeFlags, admin_command
 
 SILENT, UNRESOLVED = "silent", "unresolved"
 """The steps of a peer that may be down. Any other step means that something runs at its address."""
@@ -89,10 +89,10 @@ def of_unreachable_leader(node_id: str, leader: str, address: str, failure: Prob
     return Problem(LEADER_PORT, cause, f"open {address} to the other members")
 
 
-def of_rollback(node_id: str) -> Problem:
+def of_rollback(node_id: str, flags: NodeFlags) -> Problem:
     """The problem of a member that has forgotten votes or acknowledged entries."""
     cause = f"{node_id} was rolled back to an earlier state, such as an old image of its disk"
-    return Problem("rollback", cause, quorum_loss.rejoin(node_id))
+    return Problem("rollback", cause, quorum_loss.rejoin(node_id, flags))
 
 
 def of_slow_syncs(syncs_s: Mapping[str, float], election_timeout_ms: int) -> Problem | None:
@@ -117,6 +117,7 @@ def revise(
     unreachable: Mapping[str, Problem],
     reports: Mapping[str, PeerReport],
     own: History | None,
+    flags: NodeFlags = NO_FLAGS,
 ) -> tuple[str, str]:
     """Correct the steps of `quorum_loss.recovery_steps`, which takes a peer without a report for stopped and
     the cluster for down. Beside a cluster that may be running, a restore would discard its newer writes.
@@ -136,7 +137,8 @@ def revise(
             return reason, f"check the network between this node and {report.leader}, which is the leader"
         if report.serves:
             other = f"{peer} serves another cluster or timeline"
-            return reason, f"correct `peers`, because {other}; to join it: {admin_command('rejoin')}"
+            rejoin = flags.add_to(admin_command("rejoin"))
+            return reason, f"correct `peers`, because {other}; to join it: {rejoin}"
     if advice.silent and unreachable and not reports:
         advice = replace(advice, first=(*advice.first, COPY_PEERS))
     return reason, "; ".join([*(problem.remedy for problem in problems), str(advice)])

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from neumann.format.history import History
-from neumann.remedy import admin_command
+from neumann.remedy import NO_FLAGS, NodeFlags, admin_command
 
 UNKNOWN = 1 << 63, 0
 """The end of a member's log that does not report it: it may be the longest."""
@@ -34,6 +34,7 @@ class NodeState(NamedTuple):
     - `member`: it is a member's state, with a log, and not only a snapshot.
     - `can_vote`: False for a member whose vote is corrupt, or that the others dial at another address.
     - `aside`: the id in aside/, if the node has given its state up and nothing has replaced it.
+    - `flags`: the options that a command on this node needs.
     """
 
     timeline: int = 0
@@ -43,6 +44,7 @@ class NodeState(NamedTuple):
     can_vote: bool = False
     aside: str = ""
     data_dir: str = ""
+    flags: NodeFlags = NO_FLAGS
 
 
 @dataclass(frozen=True)
@@ -68,10 +70,10 @@ class Advice:
         return f"{line}; if {_listed(self.silent)} {are} permanently lost: {'; '.join(self.if_lost)}"
 
 
-def rejoin(node_id: str, lost: str = "") -> str:
+def rejoin(node_id: str, flags: NodeFlags, lost: str = "") -> str:
     """For a node that is of no use as it is, where another node leads. `lost`: see `only_here`."""
     cost = f", without {lost}" if lost else ""
-    return f"neumann-admin rejoin on {node_id}, which sets its state aside and joins{cost}"
+    return flags.add_to(f"neumann-admin rejoin on {node_id}, which sets its state aside and joins{cost}")
 
 
 def only_here(own: History, end_index: int, other: History) -> str:
@@ -119,7 +121,7 @@ def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
     first = max(sorted(states if repo or not corrupt else intact), key=lambda n: states[n])
     own = states[first]
     if own.aside:
-        return Advice(run_stopped(first, "aside-return", own.aside), starts_over=True)
+        return Advice(run_stopped(first, own.flags, "aside-return", own.aside), starts_over=True)
     if repo:
         words = ["restore", "--repo", repo, "--until", "latest"]
         words += ["--include-tail", f"{own.data_dir}/raft/wal"] if own.member else []
@@ -129,15 +131,29 @@ def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
         _, last_index = own.end
         words += ["--if-log-end", str(last_index if own.member else 0)]
     remark = "" if repo or own.end > (0, 0) else ", which creates an empty cluster"
-    steps = run_stopped(first, *words, remark=remark)
-    if own.can_vote and (others := [n for n, state in states.items() if state.can_vote and n != first]):
-        steps += (f"neumann-admin rejoin on {_listed(others)}",)
+    steps = run_stopped(first, own.flags, *words, remark=remark)
+    if own.can_vote:
+        steps += _rejoin_each(
+            {n: state.flags for n, state in states.items() if state.can_vote and n != first}
+        )
     return Advice(steps, starts_over=True)
 
 
-def run_stopped(node_id: str, *words: str, remark: str = "") -> tuple[str, ...]:
+def _rejoin_each(nodes: Mapping[str, NodeFlags]) -> tuple[str, ...]:
+    """Nodes that need the same command share a step."""
+    by_command: dict[str, list[str]] = {}
+    for node_id, flags in sorted(nodes.items()):
+        by_command.setdefault(flags.add_to(admin_command("rejoin")), []).append(node_id)
+    return tuple(f"{command} on {_listed(node_ids)}" for command, node_ids in by_command.items())
+
+
+def run_stopped(node_id: str, flags: NodeFlags, *words: str, remark: str = "") -> tuple[str, ...]:
     """The steps that run a command on a node while its server is stopped."""
-    return f"stop {node_id}", f"{admin_command(*words)} on {node_id}{remark}", f"start {node_id}"
+    return (
+        f"stop {node_id}",
+        f"{flags.add_to(admin_command(*words))} on {node_id}{remark}",
+        f"start {node_id}",
+    )
 
 
 def steps_after_bootstrap(first: str, others: Collection[str]) -> str:

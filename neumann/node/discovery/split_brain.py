@@ -109,7 +109,8 @@ class TimelineGuard:
         both = f"{other.node_id} serves {fencing.describe(other.history)}, and this node is of {own}"
         if replica.raft.leader:
             return f"{both}; one of them ends within {fencing.LIMIT_ROUNDS} s", "wait"
-        return f"{both}, which has no leader", quorum_loss.rejoin(replica.identity.node_id, lost)
+        rejoin = quorum_loss.rejoin(replica.identity.node_id, replica.config.node_flags, lost)
+        return f"{both}, which has no leader", rejoin
 
     def observe(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
         """Remember the timelines that others lead."""

@@ -15,7 +15,7 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
     """Describe the data directory, the state of the peers, and what a start would do. Changes nothing."""
     env, paths = real_env(tls_of(config.security)), Paths(config.node.data_dir)
     formation = Formation(env, config, paths, 0)
-    on_disk = look(env.disk, paths, config.node.id, config.node.advertise)
+    on_disk = look(env.disk, paths, config.node.id, config.node.advertise)._replace(flags=config.node_flags)
     reports = await formation.probe()
     peers = formation.peers
     decision = decide(

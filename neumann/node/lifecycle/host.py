@@ -135,7 +135,8 @@ class Host:
         return self._look()
 
     def _look(self) -> DiskState:
-        return look(self.env.disk, self.paths, self.config.node.id, self.config.node.advertise)
+        on_disk = look(self.env.disk, self.paths, self.config.node.id, self.config.node.advertise)
+        return on_disk._replace(flags=self.config.node_flags)
 
     # --- the replica ------------------------------------------------------------------------------
 

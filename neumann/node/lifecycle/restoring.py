@@ -62,13 +62,15 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
         return decision._replace(action=Action.FORM)
     if not has_backups:
         remedy = f"correct protect; for a new cluster: {admin_command('init-cluster', '--bootstrap')}"
-        return waiting(f"no node has data, and {repo} has no backups", remedy)
+        return waiting(f"no node has data, and {repo} has no backups", config.node_flags.add_to(remedy))
     if restores:
         reason = f"no node has data: restoring the latest state from {repo}"
         return Decision(Action.RESTORE, reason, "wait", is_about_repository=True)
     return waiting(
         f"no node has data, and {repo} has backups of a cluster; a new one needs another repository",
-        "; ".join(run_stopped(config.node.id, "restore", "--repo", repo, "--until", "latest")),
+        "; ".join(
+            run_stopped(config.node.id, config.node_flags, "restore", "--repo", repo, "--until", "latest")
+        ),
     )._replace(has_backups=True)
 
 

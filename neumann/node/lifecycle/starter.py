@@ -275,7 +275,7 @@ class Starter:
                 [*host.formation.peers.values()],
             )
         except (RefusedByState, NotFound) as error:
-            host.decision = Decision(Action.WAIT, error.message, error.remedy)
+            host.decision = Decision(Action.WAIT, error.message, host.config.node_flags.add_to(error.remedy))
             log.error("%s", error)
             return False
         except Corrupt as error:

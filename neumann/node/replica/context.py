@@ -106,12 +106,15 @@ class Context(ABC):
         others = ", ".join(node_id for node_id in node_ids if node_id != own)
         bootstrap = admin_command("init-cluster", "--bootstrap", "--new-timeline")
         overturn = f"stop {', '.join(node_ids)}; {bootstrap} on {own}; start {own}"
-        if others:
+        flags = self.config.node_flags
+        if others and any(flags):  # Only the others know the options that their `rejoin` needs.
+            overturn += f", {others}; follow /health on {others}"
+        elif others:
             overturn += f", {others}; neumann-admin rejoin on {others}"
         accept = (
             f"neumann-admin rejoin on {own}, which joins the other timeline and sets its own writes aside"
         )
-        return Unavailable(text, remedy=f"to accept it: {accept}; to overturn it: {overturn}")
+        return Unavailable(text, remedy=flags.add_to(f"to accept it: {accept}; to overturn it: {overturn}"))
 
     @abstractmethod
     def write_gate(self) -> NeumannError | None:

@@ -343,6 +343,7 @@ class Membership:
         known = configuration.member(node_id)
         refused, remedy = self._refusal(known, node_id, storage_id, address)
         if refused:
+            remedy = self._context.config.node_flags.add_address_to(remedy)
             return {"accepted": False, "text": refused, "remedy": remedy, "term": 0}
         wanted = Member(node_id, storage_id, address, LEARNER)
         if known is None or (known.role == LEARNER and known != wanted):

@@ -7,7 +7,8 @@ import shlex
 import pytest
 
 from neumann.node.discovery.decision import Action, DiskState, GivenUp, PeerReport, remedy_elsewhere
-from neumann.node.discovery.quorum_loss import NodeState, only_here, recovery_steps
+from neumann.node.discovery.quorum_loss import NodeState, begin, only_here, recovery_steps
+from neumann.remedy import NodeFlags
 from tests.node.discovery.reports import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
 
 MEMBER = NodeState(1, (3, 40), member=True, can_vote=True, data_dir="/d")
@@ -79,6 +80,18 @@ def test_a_rejoin_names_what_it_costs() -> None:
 
 def test_beside_a_corrupt_state_no_empty_cluster_is_advised() -> None:
     assert remedy_elsewhere({"n2": "h:1", "n3": "h:2"}, {"n2": PeerReport("n2")}, "") == ""
+
+
+def test_each_command_has_the_options_of_the_node_that_runs_it() -> None:
+    n1 = MEMBER._replace(end=(3, 50), flags=NodeFlags("/a", "n1", "h:1"))
+    n2 = MEMBER._replace(flags=NodeFlags("/b", "n2", "h:2", "http://h:9"))
+    _, restore, _, *rejoins = begin({"n1": n1, "n2": n2, "n3": MEMBER, "n4": MEMBER}, "/backup").first
+    assert restore.startswith("neumann-admin restore --data-dir /a --node-id n1 --advertise h:1 --repo ")
+    assert rejoins == [
+        "neumann-admin rejoin --admin http://h:9 --data-dir /b on n2",
+        "neumann-admin rejoin on n3, n4",
+    ]
+    assert n1.flags.add_to(restore) == restore
 
 
 def test_paths_with_spaces_survive_a_paste_into_a_shell() -> None:
