@@ -9,10 +9,15 @@ from neumann.errors import RefusedByState
 from neumann.node import status
 from neumann.node.lifecycle import readiness
 from tests.campaigns.advice.rules import needless_starts
-from tests.node.discovery.test_other_cluster import simulate, start_alone
-from tests.sim.formed import formed
+from tests.sim.formed import formed, start_alone
+from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
+
+
+def simulate(script):
+    with World("missing nodes") as world:
+        world.loop.run(script(world))
 
 
 def unready(machine):

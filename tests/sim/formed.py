@@ -38,6 +38,16 @@ async def formed(world: World) -> Machine:
     return await form(world)
 
 
+async def start_alone(world: World, machine: Machine) -> None:
+    """Start it on an empty disk and without `peers`, so that it forms a cluster of its own."""
+    world.wipe(machine)
+    machine.is_stale = machine.is_apart = True  # The world's checkers stay with the first cluster.
+    machine.set_peers([machine])
+    await world.start(machine)
+    _, node = machine.running
+    await world.until(lambda: node.serving()[0], LIMIT_S, "it serves")
+
+
 async def freeze_leader(world: World) -> tuple[Process, list[Machine]]:
     """Return the frozen process and the followers, which have open connections to it."""
     leading = await formed(world)

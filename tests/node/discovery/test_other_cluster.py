@@ -13,7 +13,7 @@ from neumann.node.discovery.other_cluster import choose_a_cluster
 from neumann.node.discovery.quorum_loss import NodeState, begin
 from neumann.node.lifecycle.rejoin import request_consent_offline
 from tests.node.discovery.reports import CLUSTER, FOREIGN, OLD, OTHER, choose, leader
-from tests.sim.formed import LIMIT_S, formed, write
+from tests.sim.formed import LIMIT_S, formed, start_alone, write
 from tests.sim.world import World
 from tests.support.nodes import keys_of
 
@@ -75,15 +75,6 @@ def test_revised_steps_do_not_offer_to_join_another_cluster():
 def simulate(script):
     with World("other cluster") as world:
         world.loop.run(script(world))
-
-
-async def start_alone(world, machine):
-    """Start it on an empty disk and without `peers`, so that it forms a cluster of its own."""
-    world.wipe(machine)
-    machine.is_stale = machine.is_apart = True  # The world's checkers stay with the first cluster.
-    machine.set_peers([machine])
-    await world.start(machine)
-    await world.until(lambda: machine.node.serving()[0], LIMIT_S, "it serves")
 
 
 async def steps_of(*machines):
