@@ -7,6 +7,7 @@ direct.py             fast paths for a caller in the only member's process
 leader_operations.py  what the leader does for admin operations
 status.py             what a node reports about itself; change_log.py logs when that changes
 missing_nodes.py      the remedies for silent members, and for too few voters
+archive_gap.py        what the status reports about a gap in the archive
 peers_note.py         the note in the status about an outdated `peers`
 
 protection/  the leader's automatic backups

@@ -411,6 +411,7 @@ class ArchiveLag:
 
     def __init__(self) -> None:
         self.break_index = 0
+        self.break_term = 0
         self.last_write_index = 0
         """The last client entry, unless it was archived and in a snapshot before this start."""
         self.archived_time_ns = 0
@@ -437,6 +438,7 @@ class ArchiveLag:
             return
         if header.kind is Kind.BREAK:
             self.break_index = header.first_index
+            self.break_term = header.term
         if not self._entries_at or self._entries_at[-1][1] != self._entries:
             if len(self._entries_at) >= _LAG_SAMPLES_MAX:
                 self._entries_at = deque(islice(self._entries_at, 0, None, 2))
