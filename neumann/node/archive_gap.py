@@ -6,7 +6,9 @@ snapshot from the leader. So only that leader knows of the backup, and no node k
 
 from __future__ import annotations
 
+from neumann.format.status import Problem
 from neumann.node.replica.replica import Replica
+from neumann.remedy import admin_command
 
 
 def open_gap_index(replica: Replica) -> int:
@@ -24,3 +26,18 @@ def is_gap_critical(replica: Replica) -> bool:
         return open_gap_index(replica) > 0
     # Any other node may have missed the backup, so it reports the gap only while its log has it.
     return open_gap_index(replica) > replica.wal.base.index
+
+
+def gap_notes(replica: Replica) -> list[Problem]:
+    """A note once a requested snapshot has ended the problem, because its backup may have failed."""
+    backup, index = replica.config.backup, replica.applier.lag.break_index
+    if backup.protect or backup.repo:  # The leader, or the command `status`, reads that repository.
+        return []
+    if not replica.state.archiving.on or not index or open_gap_index(replica):
+        return []
+    cause = (
+        f"archiving was interrupted before index {index}, and the cluster cannot see whether the backup "
+        "after that has succeeded"
+    )
+    drill = admin_command("drill", "--repo", "REPO")
+    return [Problem("archive", cause, f"run {drill}; if that fails, take another backup")]

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from neumann.errors import ArchiveGap
 from tests.campaigns.outage import remedies
 from tests.campaigns.outage.site import STOPPED, VOTERS, Archiving, Site
 from tests.support.polling import wait_until
@@ -258,6 +259,24 @@ def archive_gap(site: Site) -> Iterator[State]:
     yield State("no backup follows", "n1", "DEGRADED", alerts="ArchiveBroken Degraded", checks_tools=False)
 
 
+def failed_backup(site: Site) -> Iterator[State]:
+    """The backup after a gap gets its snapshot from the leader, but cannot store it."""
+    yield from archive_gap(site)
+    snapshots = site.repo / "snapshots"
+    moved = snapshots.rename(site.root / "snapshots")
+    snapshots.touch()
+    assert site.attempt("n1", "backup").code
+    snapshots.unlink()
+    moved.rename(snapshots)
+    assert site.attempt(STOPPED, "drill").code == ArchiveGap.exit_code
+    yield _after_gap("the backup has failed")
+
+
+def _after_gap(name: str) -> State:
+    """The nodes cannot tell a good backup from a failed one, so both raise the warning."""
+    return State(name, "n1", "SAFE", alerts="ArchiveHadGap", minutes=35, checks_tools=False)
+
+
 def overdue_copy(site: Site) -> Iterator[State]:
     site.must("n1", "put t uploaded 1")
     yield State("a write is uploaded, but not sealed", "n1", "SAFE", checks_tools=False)
@@ -317,9 +336,13 @@ class Incident(NamedTuple):
     archiving: Archiving
 
     @property
+    def has_gap(self) -> bool:
+        return self.states in (archive_gap, failed_backup)
+
+    @property
     def needs_one_leader(self) -> bool:
         """A new leader does not know of the backup that has followed a gap, so the alert would return."""
-        return self.states is archive_gap
+        return self.has_gap
 
     def from_start_to_end(self, site: Site) -> Iterator[State]:
         """Its states, between the healthy one before it and the one after its remedy."""
@@ -335,7 +358,8 @@ class Incident(NamedTuple):
             120,
             every_s=1,
         )
-        yield State("after the remedy", node_id, "SAFE", alerts=usual)
+        name = "after the remedy"
+        yield _after_gap(name) if self.has_gap else State(name, node_id, "SAFE", alerts=usual)
 
 
 INCIDENTS = {
@@ -355,6 +379,7 @@ INCIDENTS = {
         (conflict, remedies.retire_rehearsal, ("command",)),
         (rolled_back, remedies.start_nodes, ("command", "protect")),
         (archive_gap, remedies.take_backup, ("command",)),
+        (failed_backup, remedies.take_backup, ("command",)),
         (overdue_copy, remedies.copy_off_site, ("protect",)),
         (crash_loop, remedies.start_nodes, ("protect",)),
     )

@@ -296,7 +296,10 @@ async def test_segments_that_no_voter_has_become_a_break_and_a_snapshot(tmp_path
         status = await node.status()
         assert (status["verdict"], status["archive"]["state"]) == ("DEGRADED", "trouble") and status["remedy"]
         assert node.gauges()["archive_broken"] == 1
-        await node.snapshot()  # as each base backup does
+        assert not status["notes"]
+        await node.snapshot()  # as each base backup does, even one that then fails
+        [note] = (await node.status())["notes"]
+        assert note["step"] == "archive" and "neumann-admin drill" in note["remedy"]
         assert (await node.status())["verdict"] == "SAFE" and node.gauges()["archive_broken"] == 0
     found = check_log(Catalog(RealDisk(), f"{tmp_path}/archive"), bodies=True)
     assert found.problems == [] and found.ranges[0].first_index == lost + 1
