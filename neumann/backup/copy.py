@@ -30,6 +30,7 @@ from neumann.backup.archive.ownership import require_own
 from neumann.backup.archive.parts import PartBytes
 from neumann.backup.archive.push import PushResult, push
 from neumann.backup.archive.writer import read_intact
+from neumann.backup.copy_check import latest_warning
 from neumann.backup.copy_selection import (
     Selection,
     Site,
@@ -71,11 +72,13 @@ from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.times import time_text
 from neumann.progress import Progress
 from neumann.remedy import admin_command, repository_options
-from neumann.storage.wal.segment_file import End, intact_frames, scan_part
+from neumann.storage.wal.segment_file import End, SegmentScan, intact_frames, scan_part
 
 _logger = logging.getLogger("neumann.backup")
 _Work = dict[str, Callable[[], int | None]]
 """Transfers by backup id or file name. Each returns the bytes that it moved, or None for nothing to do."""
+_PushLog = Callable[[str], PushResult]
+"""Transfers the history file or sealed segment of this name."""
 _FENCED = b"fenced at the source of this copy\n"
 """The content of a `.retired` marker that no operator asked for: see `select_backups`."""
 
@@ -111,12 +114,13 @@ def copy(
     *,
     backups_only: bool = False,
     start_over: bool = False,
+    warn: Callable[[str], object] = _logger.warning,
 ) -> CopyResult:
     """Copy what the target lacks, or with `backups_only` the newest good backup and the pinned ones.
 
     Raises WrongHistory if the target belongs to another cluster, and RefusedByState if it is a copy in the
     other mode. It also refuses an empty directory that once had a copy, unless `start_over` is set.
-    `progress` counts backups and log files.
+    `progress` counts backups and log files. `warn` is called if `latest` cannot be restored from a full copy.
     """
     if _is_same(source, target):
         raise BadInput(f"cannot copy {source.location} to itself", remedy="name another location")
@@ -141,16 +145,12 @@ def copy(
             read_backup(source, backup)  # first: once it is at the target, it is `latest` there
         return _copy_backup(source, target, backup, clock, create, has_failed=records.has_failed(backup.id))
 
-    work: _Work = {}
-    for name in _markers_to_copy(here, there, selection):  # first: they decide what `latest` means
-        work[name] = partial(_copy_marker, source, target, name)
+    work = _marker_work(here, there, selection)  # first: the markers decide what `latest` means
     work |= {name: partial(copy_backup, backup) for name, backup in missing.items()}
     corrupt = _corrupt_histories(there.catalog)
-    work |= _log_work(source, target, selection.log, corrupt, lost.segments)
-    expired = set(listed).difference(selection.log)
-    for name in parts:
-        if name not in expired:
-            work[name] = partial(_copy_part, source, target, name, parts)
+    written: list[SegmentScan] = []
+    work |= _log_work(source, target, selection.log, corrupt, lost.segments, written.append)
+    work |= _part_work(source, target, parts, expired=set(listed).difference(selection.log))
     moved, problems = _transfer(source, work, progress)
     for backup in selection.candidates:  # if the newest is bad, fall back to older ones
         if backup.id not in present and backup.id not in missing:
@@ -174,13 +174,14 @@ def copy(
         problems = explain(here.catalog.directory, listed, problems)
     problems += _reconcile_markers(here, there, selection)
     newest = next((backup.id for backup in backups if backup.id in present), "")
-    if (moved or there.catalog.retired) and not problems:
-        there = Site.of(target, target.backups(with_records=False))
+    afterwards = cache(lambda: there.read_again(written) if moved or there.catalog.retired else there)
     if backups_only and not problems:
-        problems += abandoned_latest(here, there)
-    data_ns = 0 if problems else newest_data_ns(there)
+        problems += abandoned_latest(here, afterwards())
+    data_ns = 0 if problems else newest_data_ns(afterwards())
     run = CopyRun(target.location, clock(), newest, data_ns)
     record_copy(source, run, len(problems), was_empty=was_empty)
+    if not backups_only and (text := latest_warning(source, target, afterwards, lost.backups - moved.keys())):
+        warn(text)
     copied = tuple(name for name in missing if name in moved)
     return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))
 
@@ -314,14 +315,17 @@ def _check_owner(
             raise WrongHistory(f"{one.published.path} holds a different backup", remedy=remedy)
 
 
-def _markers_to_copy(here: Site, there: Site, selection: Selection) -> list[str]:
-    """None, if an operator has changed sides only at the source. The target would have both sides retired,
-    and lose the writes that they share. `_reconcile_markers` reports that."""
+def _marker_work(here: Site, there: Site, selection: Selection) -> _Work:
+    """The transfers of the markers of retired timelines.
+
+    There are none if an operator has changed sides only at the source. The target would have both sides
+    retired, and lose the writes that they share. `_reconcile_markers` reports that."""
     only_there = {one for one, is_fenced in _markers_only_there(here, there, selection) if not is_fenced}
     earlier = only_there | (there.catalog.retired & selection.retired)
     if shared_writes(here.catalog, earlier, selection.retired):
-        return []
-    return [names.retired_name(timeline) for timeline in sorted(selection.retired)]
+        return {}
+    markers = map(names.retired_name, sorted(selection.retired))
+    return {name: partial(_copy_marker, here.repository, there.repository, name) for name in markers}
 
 
 def _markers_only_there(here: Site, there: Site, selection: Selection) -> Iterator[tuple[Timeline, bool]]:
@@ -401,14 +405,23 @@ def _log_work(
     wanted: list[str],
     corrupt: Container[str],
     lost: Iterable[str],
+    on_segment: Callable[[SegmentScan], object],
 ) -> _Work:
     """The transfers of history files and sealed segments. `corrupt` and `lost` name those at the target."""
+    push_log = partial(_push_log, source, target, on_segment)
     work: _Work = {
         name: partial(_replace_history, source, target, name) for name in wanted if name in corrupt
     }
     for name in _missing_log(source, target, wanted):
-        work.setdefault(name, partial(_copy_log, source, target, name))
-    return work | {name: partial(_copy_lost_log, source, target, name) for name in lost if name in wanted}
+        work.setdefault(name, partial(_copy_log, push_log, name))
+    return work | {name: partial(_copy_lost_log, push_log, target, name) for name in lost if name in wanted}
+
+
+def _part_work(
+    source: RepositoryFiles, target: RepositoryFiles, parts: PartBytes, expired: Container[str]
+) -> _Work:
+    """The transfers of partial segments, except those that have `expired` at the target."""
+    return {name: partial(_copy_part, source, target, name, parts) for name in parts if name not in expired}
 
 
 def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[str]) -> list[str]:
@@ -432,16 +445,20 @@ def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[
     ]
 
 
-def _copy_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
-    return _push_log(source, target, name).bytes
+def _copy_log(push_log: _PushLog, name: str) -> int | None:
+    return push_log(name).bytes
 
 
-def _push_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> PushResult:
+def _push_log(
+    source: RepositoryFiles, target: RepositoryFiles, on_segment: Callable[[SegmentScan], object], name: str
+) -> PushResult:
     """In a repository, a segment without a seal is corrupt, so it must not stop the copy of other files."""
     path, is_history = f"{source.location}/{names.WAL}/{name}", names.parse_history(name) is not None
     try:
         with _suggesting_backups_only():
-            return push(source.files, path, target.folder(names.WAL), create=is_history)
+            return push(
+                source.files, path, target.folder(names.WAL), create=is_history, on_segment=on_segment
+            )
     except RefusedByState as error:
         if error.detail.get("reason") != "open":
             raise
@@ -458,7 +475,7 @@ def _replace_history(source: RepositoryFiles, target: RepositoryFiles, name: str
     return len(data)
 
 
-def _copy_lost_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
+def _copy_lost_log(push_log: _PushLog, target: RepositoryFiles, name: str) -> int | None:
     """A segment that a check of the target has reported. If it is still corrupt, the other files are copied
     nevertheless."""
     remedy = "move it away, and copy again"
@@ -468,7 +485,7 @@ def _copy_lost_log(source: RepositoryFiles, target: RepositoryFiles, name: str) 
     except Corrupt as error:
         raise Corrupt(error.message, remedy=remedy) from error
     try:
-        pushed = _push_log(source, target, name)
+        pushed = push_log(name)
     except RefusedByState as error:
         raise Corrupt(error.message, remedy=remedy) from error
     return None if pushed.did == "there" else pushed.bytes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from neumann.backup.archive import backups_only, timelines
@@ -18,6 +19,7 @@ from neumann.format import names
 from neumann.format.ids import Timeline
 from neumann.format.system_files import has_content
 from neumann.remedy import admin_command, repository_options
+from neumann.storage.wal.segment_file import SegmentScan
 
 
 class Site(NamedTuple):
@@ -30,6 +32,11 @@ class Site(NamedTuple):
     @classmethod
     def of(cls, repository: RepositoryFiles, backups: list[Backup]) -> Site:
         return cls(repository, backups, with_histories(open_log(repository), backups))
+
+    def read_again(self, written: Sequence[SegmentScan]) -> Site:
+        """The repository as it is now, after the copy has written these segments to it."""
+        backups = self.repository.backups(with_records=False)
+        return Site(self.repository, backups, with_histories(open_log(self.repository, written), backups))
 
     @property
     def is_empty(self) -> bool:

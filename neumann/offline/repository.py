@@ -434,6 +434,9 @@ class Repository:
     ) -> copy.CopyResult:
         """Copy what another repository lacks, and check every byte that is copied. Nothing is deleted there.
 
+        If `latest` cannot be restored from a full copy, as after a gap in this repository's log, the logger
+        `neumann.backup` gets a warning. That does not affect the result.
+
         Args:
             other: The target. A location gets the encryption key of this repository. To change or remove
                 the encryption, pass a `Repository` with another key or without one.

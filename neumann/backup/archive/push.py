@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import posixpath
 from bisect import bisect_left
+from collections.abc import Callable
 from typing import NamedTuple
 
 from neumann.backends.base import Backend
@@ -33,7 +34,7 @@ from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.remedy import admin_command
-from neumann.storage.wal.segment_file import End, intact_frames, scan_segment
+from neumann.storage.wal.segment_file import End, SegmentScan, intact_frames, scan_segment
 
 
 class PushResult(NamedTuple):
@@ -55,16 +56,31 @@ class _File(NamedTuple):
     timeline: Timeline
     history: History | None
     history_path: str = ""
+    scan: SegmentScan | None = None
+    """Only a sealed segment has one."""
 
 
-def push(source: Files, path: str, target: Backend, *, create: bool = False) -> PushResult:
+def push(
+    source: Files,
+    path: str,
+    target: Backend,
+    *,
+    create: bool = False,
+    on_segment: Callable[[SegmentScan], object] | None = None,
+) -> PushResult:
     """Archive the file at `path`, which is absolute. When this returns, `target` has the file, durably.
 
     `create` allows the file to start an archive. BadInput, Corrupt or RefusedByState if the file cannot be
     archived. RefusedByState if the target is not an archive or has other bytes under that name. WrongHistory
     if it belongs to another cluster. Unavailable if the copy failed and may be retried.
+
+    `on_segment` gets the scan of a sealed segment once it is archived, which saves reading it again.
     """
-    return _archive(_read(source, path), target, create)
+    file = _read(source, path)
+    result = _archive(file, target, create)
+    if on_segment is not None and file.scan is not None:
+        on_segment(file.scan)
+    return result
 
 
 def push_to(
@@ -166,7 +182,7 @@ def _examine(name: str, data: bytes, path: str) -> _File:
         raise Corrupt(read.corruption, remedy="neumann-admin verify-checksums on that node")
     if (read.header.timeline, read.header.first_index) != segment:
         raise Corrupt(f"{path}: is a segment of another name", detail={"reason": "name"})
-    return _File(path, name, data, read.header.cluster_id, read.header.timeline, None)
+    return _File(path, name, data, read.header.cluster_id, read.header.timeline, None, scan=read)
 
 
 def _missing_history(directory: str, file: _File) -> RefusedByState:

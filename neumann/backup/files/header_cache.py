@@ -11,7 +11,8 @@ A month of log has 43,200 segments, so the record is packed: msgpack, then base6
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import msgpack
@@ -42,9 +43,17 @@ def known_files(repository: RepositoryFiles) -> dict[str, KnownSegment]:
     return known
 
 
-def open_log(repository: RepositoryFiles) -> Catalog:
-    """The log of the repository, with what the cache knows about it."""
-    return Catalog(repository.files, f"{repository.location}/{names.WAL}", known=known_files(repository))
+def open_log(repository: RepositoryFiles, written: Sequence[SegmentScan] = ()) -> Catalog:
+    """The log of the repository, with what the cache knows about it. `written` has the scans of sealed
+    segments that the caller has just stored there, which are then not read either."""
+    files, directory = repository.files, f"{repository.location}/{names.WAL}"
+    known = known_files(repository)
+    listed = set(files.list(directory)) if written else set()  # It also saves a request for each size.
+    for scan in written:
+        if (name := names.segment_name(scan.header.timeline, scan.header.first_index)) in listed:
+            with contextlib.suppress(FileNotFoundError):  # It has just expired.
+                known[name] = KnownSegment(files.stat(f"{directory}/{name}").size_bytes, scan)
+    return Catalog(files, directory, known=known)
 
 
 def with_histories(catalog: Catalog, backups: Iterable[Backup]) -> Catalog:

@@ -136,7 +136,7 @@ def affected_backups(
 def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str]) -> tuple[Survey, bool]:
     """The survey with windows that start at no `lost` backup, and whether `latest` can still be restored."""
     catalog = log.catalog
-    bases = _bases(catalog, backups, lost)
+    bases = intact_bases(catalog, backups, lost)
     by_timeline = all_windows(catalog, bases)
     recoverable = {
         str(lineage.timeline): by_timeline[lineage.timeline]
@@ -147,7 +147,7 @@ def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str
     return log._replace(recoverable=recoverable), is_restorable
 
 
-def _bases(catalog: Catalog, backups: Sequence[Backup], lost: Collection[str]) -> list[Snapshot]:
+def intact_bases(catalog: Catalog, backups: Sequence[Backup], lost: Collection[str]) -> list[Snapshot]:
     """The states from which a restore can start."""
     complete = [
         Snapshot(backup.manifest, backup.published.path, "snapshot")
@@ -165,7 +165,7 @@ def _lost_spans(
     catalog = with_histories(open_log(repository), backups)
     manifests = [backup.manifest for backup in backups if backup.manifest is not None]
     before = all_windows(catalog, [Snapshot(manifest, "", "snapshot") for manifest in manifests])
-    after = all_windows(catalog, _bases(catalog, backups, lost))
+    after = all_windows(catalog, intact_bases(catalog, backups, lost))
     spans = {}
     next_ns: dict[Timeline, int] = {}
     for manifest in manifests:  # newest first

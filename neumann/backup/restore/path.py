@@ -254,7 +254,7 @@ def find_path(
     own = on_lineage(snapshots, stretches)
     stop = stop or _stop(catalog, stretches, target)
     usable = [snapshot for snapshot in own if _is_usable(snapshot, stop)]
-    snapshot, rejected = _newest_uncontradicted(catalog, usable)
+    snapshot, rejected = newest_uncontradicted(catalog, usable)
     if snapshot is None:
         created = time_text(stretches[0].history.records[0].time_ns)
         what = f"{target.text} is before the first snapshot, and the cluster was created at {created}"
@@ -281,7 +281,7 @@ def find_path(
     )
 
 
-def _newest_uncontradicted(
+def newest_uncontradicted(
     catalog: Catalog, snapshots: Sequence[Snapshot]
 ) -> tuple[Snapshot | None, list[WrongHistory]]:
     """The newest snapshot that the log does not contradict, and an error for each newer one."""
@@ -694,7 +694,7 @@ def windows_from(catalog: Catalog, stretches: list[Stretch], bases: list[Snapsho
 def latest_refusal(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> NeumannError | None:
     """Why a restore to the end of this lineage would be refused, None if it would not. Reads headers only."""
     stretches = timelines.stretches(history)
-    newest, rejected = _newest_uncontradicted(catalog, on_lineage(snapshots, stretches))
+    newest, rejected = newest_uncontradicted(catalog, on_lineage(snapshots, stretches))
     if newest is None:
         return next(iter(rejected), None) or _outside(
             catalog, snapshots, stretches, f"there is no base snapshot for timeline {history.timeline}"

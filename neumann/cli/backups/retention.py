@@ -281,6 +281,8 @@ def backup_copy(
     R2 until you run `expire --repo R2`, and what has expired there is not transferred again. To make an
     encrypted copy of an unencrypted repository, give --target-key-file.
 
+    Warns if `latest` cannot be restored from the copy, as after a gap in the log of the source.
+
     If R2 had a successful copy and is now an empty directory, it is probably not mounted. That exits 9.
 
     R2 records --backups-only, and `latest` then means its newest backup. A copy in the other mode exits 9.
@@ -288,16 +290,27 @@ def backup_copy(
     """
     if target_profile == "":
         raise BadInput("--target-profile is empty", remedy="name a profile, or leave out the option")
+    warnings: list[str] = []
     for_target = call if target_key_file is None else replace(call, key_option=target_key_file)
     with (
         open_repository(call, repo) as source,
         open_repository(for_target, local(target), may_be_new=True, profile=target_profile or "") as other,
         output.progress("copying", quiet=call.quiet) as advance,
     ):
-        done = copy(source, other, time.time_ns, advance, backups_only=backups_only, start_over=start_over)
+        done = copy(
+            source,
+            other,
+            time.time_ns,
+            advance,
+            backups_only=backups_only,
+            start_over=start_over,
+            warn=warnings.append,
+        )
+    for warning in warnings:
+        output.remark(f"warning: {output.one_line(warning)}")
     problems = [str(error) for error in done.problems]
     body = {"log": done.log_files, "backups": done.backups, "moved_bytes": done.moved_bytes}
-    body |= {"newest": done.newest_backup, "wrong": problems, "place": done.location}
+    body |= {"newest": done.newest_backup, "wrong": problems, "place": done.location, "warnings": warnings}
     text = f"{done.location} has {done.newest_backup or 'no backup'}; {output.size(done.moved_bytes)} moved: "
     text += f"{counted(len(done.backups), 'backup')}, {counted(len(done.log_files), 'log file')}"
     call.show(body, lambda: "\n".join([text, *(f"WRONG {output.one_line(one)}" for one in problems)]))

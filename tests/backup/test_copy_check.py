@@ -1,0 +1,136 @@
+"""A copy warns if `latest` cannot be restored from it."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from neumann import Repository
+from neumann.backends.keys import create_key_file
+from neumann.backup.files.access import opened
+from neumann.backup.files.header_cache import remember_log
+from neumann.errors import NeumannError, Unavailable
+from tests.support.aged_repository import add_part, write_aged
+from tests.support.bucket import LOCATION, serving
+from tests.support.cli import run_admin
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def source(tmp_path):
+    """Nine segments, with a backup after the third and after the sixth."""
+    write_aged(tmp_path / "source", 9, 3)
+    return tmp_path / "source"
+
+
+@pytest.fixture
+def target(tmp_path):
+    (tmp_path / "target").mkdir()
+    return tmp_path / "target"
+
+
+def segments(root):
+    return sorted(root.glob("wal/*.wal"))
+
+
+def lose(root, *positions):
+    paths = segments(root)
+    for position in positions:
+        paths[position].unlink()
+
+
+def is_restorable(root):
+    try:
+        Repository(root).restore(root.with_name("restored"), until="latest")
+    except NeumannError:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("lost", "has_backups", "warns"),
+    [
+        pytest.param([], True, False, id="intact"),
+        pytest.param([5], True, False, id="a gap before the newest backup"),
+        pytest.param([6], True, True, id="a gap directly after the newest backup"),
+        pytest.param([7], True, True, id="a later gap"),
+        pytest.param(range(9), True, True, id="no log although the cluster archives"),
+        pytest.param([], False, False, id="the whole log without a backup"),
+        pytest.param([0], False, True, id="nothing to start from"),
+    ],
+)
+def test_each_copy_warns_exactly_if_a_restore_is_refused(source, target, caplog, lost, has_backups, warns):
+    lose(source, *lost)
+    if not has_backups:
+        shutil.rmtree(source / "snapshots")
+    for _ in range(2):  # The second copy transfers nothing.
+        caplog.clear()
+        assert Repository(source).copy_to(target).ok
+        assert len(caplog.records) == warns
+    assert [path.name for path in segments(target)] == [path.name for path in segments(source)]
+    assert is_restorable(target) != warns
+
+
+def test_the_command_warns_despite_quiet_and_in_json(source, target, monkeypatch):
+    lose(source, 7)
+    words = "backup-copy", target, "--repo", source, "--quiet"
+    quiet = run_admin(words, {}, monkeypatch)
+    [warning] = run_admin((*words, "--format", "json"), {}, monkeypatch).json["warnings"]
+    assert (quiet.code, quiet.err) == (0, f"warning: {warning}\n")
+
+
+def test_a_backups_only_copy_needs_no_log(source, target, caplog):
+    lose(source, 7)
+    assert Repository(source).copy_to(target, backups_only=True).ok and not caplog.records
+
+
+def test_a_segment_that_only_the_target_still_has_is_no_gap(source, target, caplog):
+    Repository(source).copy_to(target)
+    lose(source, 7)
+    assert Repository(source).copy_to(target).ok and not caplog.records
+
+
+def test_a_source_that_is_being_written_raises_no_warning(source, target, caplog):
+    """Its log is behind its newest backup at first, and then grows by a file at each step of the copy."""
+    part = add_part(source)
+    pending = [path.rename(source.parent / path.name) for path in (*segments(source)[4:], part)]
+
+    def archive_next(done, total):
+        if pending:
+            shutil.move(pending.pop(0), source / "wal")
+
+    for _ in range(2):
+        assert Repository(source).copy_to(target, progress=archive_next).ok
+    assert (target / "wal" / part.name).exists() and not caplog.records
+
+
+def test_a_check_that_fails_is_a_warning_and_no_error(source, target, caplog, monkeypatch):
+    def fail(*_):
+        raise Unavailable("the object store failed")
+
+    monkeypatch.setattr("neumann.backup.copy_check.latest_refusal", fail)
+    assert Repository(source).copy_to(target).ok and len(caplog.records) == 1
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_it_reads_only_unknown_segments_after_the_newest_backup(source, target, monkeypatch, is_encrypted):
+    key_file = ""
+    if is_encrypted:
+        create_key_file(key_file := str(source.with_name("key")))
+    lose(source, 7)
+    with serving(target) as bucket:
+        for name, value in bucket.environ.items():
+            monkeypatch.setenv(name, value)
+
+        def downloads_of_a_copy():
+            bucket.reset()
+            assert Repository(source).copy_to(Repository(LOCATION, encryption_key_file=key_file or None)).ok
+            return sorted(Path(key).name for key in bucket.downloads.elements() if key.endswith(".wal"))
+
+        names = [path.name for path in segments(source)]
+        assert downloads_of_a_copy() == names  # The transfer itself requests each one once.
+        assert downloads_of_a_copy() == names[6:]
+        with opened(LOCATION, key_file) as (_, repository):
+            remember_log(repository)
+        assert downloads_of_a_copy() == []
