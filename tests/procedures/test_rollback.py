@@ -2,22 +2,24 @@
 
 import contextlib
 import json
+import re
 import shutil
 
 import pytest
 
-import neumann
+import neumann.sync
 from neumann.errors import ArchiveGap
 from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
-from tests.support.site import NODES, Site, dialogue
+from tests.support.site import NODES, Site, Typed, dialogue
 from tests.support.tiers import in_release
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 PAGE = DOCS / "runbook.md"
 COMPARE, RESTORE, KEEP = (block for block in blocks(PAGE) if block.section == "Machines were rolled back")
-DIFF = "diff present.jsonl restored.jsonl"
+END_OF_DIFF = "restored.jsonl)"
+CARRY_OVER = re.findall(r"`([^`\n]* rows\.jsonl[^`\n]*)`", PAGE.read_text())
 
 
 class Rollback(Site):
@@ -27,9 +29,10 @@ class Rollback(Site):
         super().__init__(root, PAGE, {})
         self.archiving, self.outage = archiving, root / "outage"
         self.cluster = Cluster(root, NODES[:nodes])
+        self.differences = []
         self.first = self.cluster["n1"]
         self.archive_to(self.repository)
-        self.replaced[DIFF] = f"{DIFF} || test $? = 1"
+        self.replaced[END_OF_DIFF] = f"{END_OF_DIFF} || test $? = 1"
         if archiving == "cp":
             self.replaced["--until latest"] = f"--until latest --repo {self.repository}"
 
@@ -55,7 +58,7 @@ class Rollback(Site):
         cluster = self.cluster
         cluster.start("--bootstrap")
         cluster.wait_voters(len(cluster.members))
-        self.put("before", 1)
+        self.put_expiring("before")
         self.flush()
         cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
         cluster.stop()
@@ -70,6 +73,7 @@ class Rollback(Site):
         cluster.start()
         for number in range(50):
             self.put("since", number)
+        self.put_expiring("since")
         self.first.must_request("POST", "/admin/snapshot")
 
     def follow(self, block):
@@ -83,8 +87,22 @@ class Rollback(Site):
 
     def compare(self):
         """The key of each row that differs, with its sign."""
-        lines = self.follow(COMPARE).splitlines()
-        return {json.loads(line[1:])["key"]: line[0] for line in lines if line[0] in "<>"}
+        self.differences = [line for line in self.follow(COMPARE).splitlines() if line[0] in "<>"]
+        return {re.search(r'"key": "(.*?)"', line)[1]: line[0] for line in self.differences}
+
+    def carry_over(self, sign):
+        chosen = [line for line in self.differences if line[0] == sign]
+        (self.root / "n1/tmp/chosen.txt").write_text("\n".join(chosen))
+        for command in CARRY_OVER:
+            self.run(command)
+
+    def run(self, command):
+        return self.type(Typed(("n1",), command, "...\n"), KEEP.line)
+
+    def put_expiring(self, key):
+        """Its value has characters that are special to grep, and a field that looks like a lifetime."""
+        with neumann.sync.connect(self.first.address) as db:
+            db.put("cities", key, {"name": "Zoë \\ [*]", "expires_in": 60}, expires_in=3600)
 
     def assert_keys(self, *keys):
         for member in self.cluster.members:
@@ -136,6 +154,10 @@ def test_a_restore_brings_back_what_the_comparison_shows(tmp_path, nodes, archiv
             site.replaced["--until latest"] = f"--until latest --wal-dir {site.repository}/wal"
         site.follow(RESTORE)
         site.assert_keys("before", "later")
+        site.put("since", "is overwritten")
+        site.carry_over("<")
+        row = json.loads(site.run("neumann-admin export cities --prefix since --quiet"))
+        assert 3000 < row["expires_in"] <= 3600
 
 
 @pytest.mark.release("procedures")
