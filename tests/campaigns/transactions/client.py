@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from neumann.client.client import Client
-from neumann.client.rpc.contact import Contact, Hello
+from neumann.client.rpc.contact import Contact, Hello, Reason
 from neumann.client.rpc.urgent import UrgentContact
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format.extensions import ONE_OF
@@ -88,11 +88,11 @@ class _Contact(Contact):
         super().__init__(client.transport.cluster, client.transport.context.timeout_s)
         self._client = client
 
-    async def _hello(self, address: str, reasons: list[str]) -> Any:
+    async def _hello(self, address: str, reasons: list[Reason]) -> Any:
         try:
             hello = await self._client.net.call(address, "hello", [*self._cluster.greeting()], self._dial_s)
         except (Unavailable, OutcomeUnknown) as error:
-            reasons.append(f"{address}: {error.message}")
+            reasons.append(Reason(f"{address}: {error.message}"))
             return None
         return Hello(_Link(self._client, address, hello), hello)
 
