@@ -138,7 +138,7 @@ def scan_bounds(start: str, stop: str, after: str, reverse: bool) -> tuple[str, 
 
 async def wait_ready(transport: Transport, wait_s: float) -> None:
     """Wait until a linearizable read succeeds."""
-    error = Unavailable(f"the store is not ready after {wait_s} s", remedy="is a majority running?")
+    error: Unavailable | None = None
     with transport.lifetime().waiting(), suppress(TimeoutError):
         async with asyncio.timeout(arguments.seconds("wait_s", wait_s)):
             while True:
@@ -148,4 +148,4 @@ async def wait_ready(transport: Transport, wait_s: float) -> None:
                 except Unavailable as caught:
                     error = caught
                 await asyncio.sleep(_READY_POLL_S)
-    raise error
+    raise error or transport.unavailable(f"the store is not ready after {wait_s} s", "is a majority running?")

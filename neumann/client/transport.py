@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 from neumann.client.context import Context
 from neumann.client.lifetime import Lifetime
 from neumann.client.row_cache import MISS, Cached, Version
-from neumann.errors import NeumannError
+from neumann.errors import NeumannError, Unavailable
 from neumann.format.command import Command
 from neumann.format.find import Query
 
@@ -82,6 +82,10 @@ class Transport(Protocol):
 
     async def feature_level(self) -> int:
         """Return the feature level that all nodes support (docs/internals/format.md, Versions)."""
+
+    def unavailable(self, text: str, remedy: str) -> Unavailable:
+        """Return the error for a wait that has timed out. A transport may know a better remedy."""
+        return Unavailable(text, remedy=remedy)
 
     async def close(self) -> None:
         """End the lifetime, and release the connections or the node."""

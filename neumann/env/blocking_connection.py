@@ -39,15 +39,16 @@ def is_from_signal_handler(error: Exception) -> bool:
 class BlockingConnection:
     """It closes with its last reference. Only `interrupt` may be called while another thread is in `call`."""
 
-    def __init__(self, address: str, context: ssl.SSLContext | None, timeout_s: float) -> None:
-        """Connect, or raise OSError. `timeout_s` limits each wait for the server."""
+    def __init__(self, address: str, ip: str, context: ssl.SSLContext | None, timeout_s: float) -> None:
+        """Connect, or raise OSError. `timeout_s` limits each wait for the server. It could not limit a
+        lookup, so an address with a name needs its `ip`."""
         self._flags = _NO_SIGPIPE
         if local.is_address(address):
             self._socket = local.connect(address.removeprefix(local.SCHEME))
             self._socket.settimeout(timeout_s)
         else:
             host, port = split_address(address)
-            self._socket = socket.create_connection((host, port), timeout_s)
+            self._socket = socket.create_connection((ip or host, port), timeout_s)
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if context is not None:
                 self._socket, self._flags = context.wrap_socket(self._socket, server_hostname=host), 0

@@ -2,6 +2,7 @@
 
 transport.py  `RpcTransport`, which limits and retries requests
 contact.py    finds the leader, for one event loop
+host_name.py  the IP addresses of a name, and the order in which they are dialled
 session.py    makes retried writes idempotent
 link.py       one connection
 urgent.py     the connection that renews and releases leases

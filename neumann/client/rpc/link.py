@@ -18,10 +18,12 @@ class Link(asyncio.Protocol):
 
     `leader` is the leader that the server reported, and `leads` whether that is the server itself.
     `capabilities` are the extensions that it has announced. `is_http` is set if it responded in HTTP.
+    `ip` is what the name in `address` has resolved to, and is empty if there is no name.
     """
 
-    def __init__(self, address: str = "") -> None:
+    def __init__(self, address: str = "", ip: str = "") -> None:
         self.address = address
+        self.ip = ip
         self.transport: asyncio.Transport | None = None
         self.leads = False
         self.leader = ""

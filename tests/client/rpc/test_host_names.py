@@ -1,0 +1,141 @@
+"""A client whose lookups end when the test lets them. procedures/test_name_servers.py uses real DNS."""
+
+import asyncio
+import queue
+import socket
+import threading
+
+import pytest
+
+import neumann
+from neumann.client.rpc import contact as contact_module
+from neumann.client.rpc import host_name
+from neumann.client.rpc.contact import Cluster, Contact
+from neumann.errors import Unavailable, WrongHistory
+from tests.support.nodes import config_of, one_node
+from tests.support.polling import until
+from tests.support.ports import free_ports
+
+OLD, NEW = "127.0.0.2", "127.0.0.3"
+
+
+def lookups():
+    return [thread for thread in threading.enumerate() if thread.name == "neumann.lookup"]
+
+
+@pytest.fixture
+def answers(monkeypatch):
+    """Each lookup of db.test waits for one list of addresses from this queue."""
+    pending, real = queue.SimpleQueue(), socket.getaddrinfo
+
+    def getaddrinfo(host, *arguments, **options):
+        ips = pending.get() if host == "db.test" else [host]
+        return [entry for ip in ips for entry in real(ip, *arguments, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(host_name, "_PROMPT_S", 0.0)
+    monkeypatch.setattr(contact_module, "_DIAL_TIMEOUT_S", 60.0)
+    yield pending
+    running = lookups()
+    for _ in running:
+        pending.put([])
+    for thread in running:
+        thread.join()
+
+
+async def finish_lookup(answers, *ips):
+    assert len(lookups()) == 1
+    answers.put(ips)
+    await until(lambda: not lookups(), "the lookup has ended")
+
+
+async def dial(cluster, timeout_s=240):
+    """Search for the leader once, and return its IP address."""
+    contact = Contact(cluster, timeout_s)
+    try:
+        return (await contact.link()).ip
+    finally:
+        contact.close()
+
+
+def node_at(directory, ip, port):
+    return one_node(config_of(directory / ip, "n1", {"n1": f"{ip}:{port}"}))
+
+
+@pytest.mark.parametrize("has_moved", [True, False])
+async def test_another_cluster_is_reported_only_after_a_new_answer(tmp_path, answers, has_moved):
+    [port] = free_ports(1)
+    async with node_at(tmp_path, NEW, port) as own:
+        cluster = Cluster([f"db.test:{port}"], own.replica.identity.cluster_id)
+        answers.put([OLD])
+        for _ in range(2):  # The second dial leaves a lookup running, whose answer will be out of date.
+            with pytest.raises(Unavailable):
+                await dial(cluster)
+        async with node_at(tmp_path, OLD, port):
+            for ip in (OLD, NEW if has_moved else OLD):
+                with pytest.raises(Unavailable):
+                    await dial(cluster)
+                await finish_lookup(answers, ip)
+            if has_moved:
+                assert await dial(cluster) == NEW
+            else:
+                with pytest.raises(WrongHistory):
+                    await dial(cluster)
+
+
+@pytest.mark.parametrize("knows_cluster", [True, False])
+async def test_only_a_client_that_knows_its_cluster_dials_an_old_answer(answers, monkeypatch, knows_cluster):
+    name = host_name.HostName("db.test")
+    await name.resolve(0, knows_cluster=knows_cluster)
+    await finish_lookup(answers, OLD)
+    monkeypatch.setattr(host_name, "_UNCHECKED_AGE_MAX_S", 0.0)
+    assert (await name.resolve(0, knows_cluster=knows_cluster)).ips == ([OLD] if knows_cluster else [])
+
+
+async def test_an_address_that_has_timed_out_is_tried_last(tmp_path, answers, clock_without_stalls):
+    [port] = free_ports(1)
+    cluster = Cluster([f"db.test:{port}"])
+    with socket.create_server((OLD, port)) as mute:
+        async with node_at(tmp_path, NEW, port):
+            with pytest.raises(Unavailable):
+                await dial(cluster, 0.01)
+            await finish_lookup(answers, OLD, NEW)
+            assert [await dial(cluster, 1), await dial(cluster, 1)] == [NEW, NEW]
+        mute.setblocking(False)
+        mute.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            mute.accept()
+
+
+CALLS = {
+    "open": lambda db: db.__aenter__(),
+    "get": lambda db: db.get("t", "k"),
+    "put": lambda db: db.put("t", "k", 1),
+    "status": lambda db: db.status(),
+    "ready": lambda db: db.ready(0.01),
+}
+
+
+@pytest.mark.parametrize("call", CALLS)
+async def test_sixteen_calls_share_one_lookup_and_their_errors_name_it(answers, clock_without_stalls, call):
+    db = neumann.connect("db.test:1", timeout_s=0.1)
+    errors = await asyncio.gather(*(CALLS[call](db) for _ in range(16)), return_exceptions=True)
+    await db.close()
+    assert [(error.code, error.detail) for error in errors] == [
+        ("unavailable", {"lookups": ["db.test"]})
+    ] * 16
+    assert len(lookups()) == 1
+
+
+async def test_an_invalid_name_is_not_reported_as_a_slow_lookup():
+    with pytest.raises(Unavailable) as raised:
+        await dial(Cluster(["empty..label:1"]))
+    assert not raised.value.detail
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
+async def test_an_ip_address_starts_no_thread(monkeypatch, host):
+    [port] = free_ports(1)
+    with monkeypatch.context() as patch, pytest.raises(Unavailable):
+        patch.setattr(threading.Thread, "start", lambda thread: pytest.fail(f"{thread.name} was started"))
+        await dial(Cluster([f"{host}:{port}"]))
