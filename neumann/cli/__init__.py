@@ -12,6 +12,7 @@ row_keys.py     --key-json, and how tuple keys are shown
 settings.py     finds and reads the configuration file
 security.py     checks the files and settings of [security]
 http_client.py  the client of a node's HTTP port
+peer_names.py   warns of peers whose names do not resolve
 offline.py      reads rows without a node
 certificates.py issues node certificates
 output.py       tables, numbers and progress bars

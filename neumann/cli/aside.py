@@ -10,7 +10,8 @@ from neumann.backup.restore.init_cluster import left_by
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import NodeOptions, changing, find_node
-from neumann.cli.recovery import begin, report_lines
+from neumann.cli.peer_names import NameWarnings
+from neumann.cli.recovery import begin, report_lines, warn_before_prompt
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.env.owner import give_to_owner
@@ -44,19 +45,22 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
     disk, root = RealDisk(), call.data_dir(data_dir)
     aside = swap.find_aside(disk, root, aside_id)
     left = left_by(disk, Paths(root), Paths(aside.path))
-    if left is not None:
-        call.note(f"this is the state that the restore of {time_text(left.time_ns, 3)} left")
-    call.confirm(f"Replace raft/ and store/ of {root} with {aside.path}?", yes)
+    question = f"Replace raft/ and store/ of {root} with {aside.path}?"
     text, steps = f"returned {aside_id}", []
     if left is None:
+        call.confirm(question, yes)
         with changing(root):
             replaced = swap.return_aside(disk, root, aside_id, RealClock().wall_ns())
             give_to_owner(root)
     else:
+        call.note(f"this is the state that the restore of {time_text(left.time_ns, 3)} left")
         # After a `rejoin`, only the state in aside/ has the name of a node without a configuration.
         node_id = None if call.config else stored_node_id(disk, root) or stored_node_id(disk, aside.path)
         config = find_node(call, NodeOptions(root, node_id))
-        report = begin(config, aside=aside.path)
+        warnings = NameWarnings(config.node.others)
+        warn_before_prompt(config, warnings, yes)
+        call.confirm(question, yes)
+        report = begin(config, warnings, aside=aside.path)
         replaced = report.adopted.aside_id if report.adopted else ""
         text += f" as timeline {report.base.history.timeline}"
         steps = report_lines(report, config)

@@ -7,23 +7,31 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 import click
 
 from neumann.backup.restore import init_cluster as engine
 from neumann.backup.restore import swap
+from neumann.backup.restore.roster import Roster
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import NodeOptions, changing, find_node, if_log_end_option, node_options
+from neumann.cli.peer_names import NameWarnings
 from neumann.config import Config
+from neumann.env import Env
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
+from neumann.env.lock import lock_holder
+from neumann.env.net import PatientNet
 from neumann.env.owner import give_to_owner
 from neumann.env.tls import tls_of
 from neumann.errors import BadInput, Corrupt, InUse
 from neumann.format.names import Paths
-from neumann.node.discovery.formation import remedy_elsewhere
+from neumann.node.discovery.formation import find_roster, remedy_elsewhere
 from neumann.node.discovery.quorum_loss import steps_after_bootstrap
 from neumann.node.lifecycle.rejoin import request_consent_offline
 from neumann.runtime import real_env
@@ -55,9 +63,13 @@ def init_cluster(
             "init-cluster creates a cluster with this node alone", remedy="confirm with --bootstrap"
         )
     config = find_node(call, node)
+    warnings = NameWarnings(config.node.others)
     if new_timeline and sys.stdin.isatty():
+        warn_before_prompt(config, warnings, yes)
         call.confirm("Writes that only the other members have will be lost. Continue?", yes)
-    report = begin(config, snapshot_id=snapshot_id, new_timeline=new_timeline, if_log_end=if_log_end)
+    report = begin(
+        config, warnings, snapshot_id=snapshot_id, new_timeline=new_timeline, if_log_end=if_log_end
+    )
     body = {
         "did": report.outcome.value,
         "text": report.text,
@@ -72,7 +84,28 @@ def init_cluster(
     call.show(body, lambda: "\n".join(report_lines(report, config)))
 
 
-def begin(config: Config, **more: Any) -> engine.InitReport:
+def warn_before_prompt(config: Config, warnings: NameWarnings, yes: bool) -> None:
+    """Check the names of the other nodes if a prompt follows. Otherwise their query prints the warnings."""
+    if sys.stdin.isatty() and not yes:
+        warnings.check(asyncio.run(_roster(config, warnings)).addresses)
+
+
+async def _roster(config: Config, warnings: NameWarnings) -> Roster:
+    async with _patient_env(config, warnings) as env:
+        return await find_roster(env, config)
+
+
+@asynccontextmanager
+async def _patient_env(config: Config, warnings: NameWarnings) -> AsyncIterator[Env]:
+    env = replace(real_env(), net=PatientNet(tls_of(config.security), warnings.warn))
+    try:
+        yield env
+    finally:
+        await env.net.close()
+        await env.jobs.close()
+
+
+def begin(config: Config, warnings: NameWarnings, **more: Any) -> engine.InitReport:
     """Bootstrap a cluster with this node as its only voter. The keyword arguments are further fields of
     `InitRequest`, such as `new_timeline=True`."""
     request = engine.InitRequest(
@@ -86,21 +119,18 @@ def begin(config: Config, **more: Any) -> engine.InitReport:
         **more,
     )
     with changing(config.node.data_dir):
-        report = asyncio.run(_init(request, config))
+        report = asyncio.run(_init(request, config, warnings))
         give_to_owner(config.node.data_dir)
     return report
 
 
-async def _init(request: engine.InitRequest, config: Config) -> engine.InitReport:
-    env = real_env(tls_of(config.security))
-    try:
-        return await engine.init_cluster(env, request)
-    except Corrupt as error:
-        error.remedy = await remedy_elsewhere(env, config) or error.remedy
-        raise
-    finally:
-        await env.net.close()
-        await env.jobs.close()
+async def _init(request: engine.InitRequest, config: Config, warnings: NameWarnings) -> engine.InitReport:
+    async with _patient_env(config, warnings) as env:
+        try:
+            return await engine.init_cluster(env, request)
+        except Corrupt as error:
+            error.remedy = await remedy_elsewhere(env, config) or error.remedy
+            raise
 
 
 def report_lines(report: engine.InitReport, config: Config) -> list[str]:
@@ -126,6 +156,9 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
     root = config.node.data_dir
     paths = Paths(root)
     size = sum(swap.tree_bytes(RealDisk(), directory) for directory in (paths.raft, paths.store))
+    warnings = NameWarnings(config.node.others)
+    if not lock_holder(paths.lock):  # A running node never concludes that its cluster is stopped.
+        warn_before_prompt(config, warnings, yes)
     call.confirm(f"Set raft/ and store/ of {root} ({output.size(size)}) aside?", yes)
     notes: list[str] = []
     if _is_running(paths):
@@ -138,7 +171,7 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
                 RealDisk(),
                 root,
                 RealClock().wall_ns(),
-                lambda: notes.extend(asyncio.run(_may_rejoin(config))),
+                lambda: notes.extend(asyncio.run(_may_rejoin(config, warnings))),
             )
             give_to_owner(root)
         body = {"aside": aside_id, "path": f"{paths.aside}/{aside_id}"}
@@ -156,10 +189,6 @@ def _is_running(paths: Paths) -> bool:
     return False
 
 
-async def _may_rejoin(config: Config) -> tuple[str, ...]:
-    env = real_env(tls_of(config.security))
-    try:
+async def _may_rejoin(config: Config, warnings: NameWarnings) -> tuple[str, ...]:
+    async with _patient_env(config, warnings) as env:
         return await request_consent_offline(env, config)
-    finally:
-        await env.net.close()
-        await env.jobs.close()

@@ -37,6 +37,7 @@ from neumann.cli.options import (
     resolve_location,
     target_options,
 )
+from neumann.cli.peer_names import NameWarnings
 from neumann.env import Env
 from neumann.env.owner import give_to_owner
 from neumann.errors import ConfigError, NeumannError
@@ -200,9 +201,11 @@ def _run(call: Call, env: Env, plan: RestorePlan, yes: bool) -> tuple[dict[str, 
     if call.quiet:
         for warning in warnings_in(summary["notes"]):
             output.remark(warning)
-    if plan.set_aside_bytes and sys.stdin.isatty():
+    warnings = NameWarnings(roster.addresses)
+    if plan.set_aside_bytes and sys.stdin.isatty() and not yes:
+        warnings.check(roster.addresses)
         call.confirm("Continue?", yes)
-    report = _execute(env, plan, roster, call)
+    report = _execute(env, plan, roster, call, warnings)
     if report.plan.path.snapshot != plan.path.snapshot:  # the printed snapshot could not be copied
         summary = plan_json(report.plan, roster.notes)
         for line in plan_lines(summary):
@@ -238,27 +241,29 @@ def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) ->
         call.note(f"the running cluster has the same {row_count(restored.rows)}")
 
 
-def _execute(env: Env, plan: RestorePlan, roster: Roster, call: Call) -> RestoreReport:
+def _execute(
+    env: Env, plan: RestorePlan, roster: Roster, call: Call, warnings: NameWarnings
+) -> RestoreReport:
     """asyncio takes as long to import as a small restore, so it is left out if there are no peers to
     query."""
     gc.disable()  # a replay creates no cycles, and the search for them takes a quarter of its time
     try:
         with output.progress("replaying", quiet=call.quiet) as progress:
-            if not roster.peers and not roster.unlisted:
+            if not roster.addresses:
                 return execute_plan(env, plan, progress)
             import asyncio
 
-            return execute_plan(env, plan, progress, asyncio.run(_query_peers(plan, roster, call)))
+            return execute_plan(env, plan, progress, asyncio.run(_query_peers(plan, roster, call, warnings)))
     finally:
         gc.enable()
 
 
-async def _query_peers(plan: RestorePlan, roster: Roster, call: Call) -> PeerReplies:
-    from neumann.env.net import RealNet
+async def _query_peers(plan: RestorePlan, roster: Roster, call: Call, warnings: NameWarnings) -> PeerReplies:
+    from neumann.env.net import PatientNet
     from neumann.env.tls import tls_of
 
     # Peers accept only a node's certificate, not a token.
-    net = RealNet(tls_of(call.config.security) if call.config is not None else None)
+    net = PatientNet(tls_of(call.config.security) if call.config is not None else None, warnings.warn)
     try:
         return await query_peers(net, roster, plan.path.cut.history.cluster_id)
     finally:

@@ -10,7 +10,8 @@ import asyncio
 import math
 import socket
 import ssl
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing, suppress
 from typing import Any, cast
 
 import msgpack
@@ -19,6 +20,7 @@ import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.config import split_address
 from neumann.env.coalescing import CoalescingWriter
 from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, PeerHandler
+from neumann.env.lookup import NO_RESPONSE, Lookup, is_ip_address
 from neumann.env.tls import Tls, describe, is_encrypted, name_of_peer
 from neumann.error_flags import REACHED
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
@@ -27,6 +29,8 @@ from neumann.format import rpc
 _OUTBOX_BYTES_MAX = 64 * 1024 * 1024
 _REDIAL_S = 0.1
 _DIAL_TIMEOUT_S = 2.0
+_LOOKUP_TIMEOUT_S = 30.0
+"""The limit of a PatientNet. By default, the resolver tries up to three name servers twice, for 5 s each."""
 _UNACKNOWLEDGED_S = 5
 _SENT_DATA = "it sent data"
 _REJECTIONS = ssl.SSLError | ConnectionResetError | BrokenPipeError
@@ -57,11 +61,19 @@ class _Link(asyncio.Protocol):
     A call does not time out while a large response is arriving: that is its own, or its own waits behind it.
     """
 
-    def __init__(self, address: str, handler: PeerHandler | None, tls: Tls, token: str) -> None:
+    def __init__(
+        self,
+        address: str,
+        handler: PeerHandler | None,
+        tls: Tls,
+        token: str,
+        look_up: Callable[[str], Awaitable[list[str]]],
+    ) -> None:
         self.address = address
         self.handler = handler
         self._tls = tls
         self._token = token
+        self._look_up = look_up
         self._peer = ""
         self._transport: asyncio.Transport | None = None
         self._together: CoalescingWriter
@@ -102,17 +114,22 @@ class _Link(asyncio.Protocol):
         if now_s >= self._redial_s:
             self._dial()
 
-    async def call(self, method: str, params: list[object], timeout_s: float) -> Any:
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
-        while self._transport is None:
+    async def open(self, timeout_s: float | None) -> None:
+        """Connect, or raise Unavailable. Without `timeout_s`, wait until each address has been tried."""
+        if self._transport is None:
             self._dial()
             assert self._dialling is not None
-            await asyncio.wait([self._dialling], timeout=max(0.0, deadline - loop.time()))
+            await asyncio.wait([self._dialling], timeout=timeout_s)
             if self._transport is None:
                 text = self._reaction or f"{self.address} can't be reached"
                 text = self._failure[1] if self._failure else text
                 raise Unavailable(text, remedy="is that node running?", detail=self._detail())
+
+    async def call(self, method: str, params: list[object], timeout_s: float) -> Any:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        if self._transport is None:
+            await self.open(timeout_s)
         call_id, self._next_id = self._next_id, self._next_id + 1
         future: asyncio.Future[Any] = loop.create_future()
         self._calls[call_id] = future
@@ -163,13 +180,11 @@ class _Link(asyncio.Protocol):
             self._dialling = asyncio.get_running_loop().create_task(self._connect())
 
     async def _connect(self) -> None:
-        """Try each address of the name once, because the peer may listen at only one of them. The lookup has
-        no time limit: it can't be cancelled, and a second one beside it would only occupy another of the few
-        lookup threads."""
+        """Try each address of the name once, because the peer may listen at only one of them."""
         host, port = split_address(self.address)
         self._reaction = ""
         try:
-            for ip in await self._resolve(host, port):
+            for ip in await self._resolve(host):
                 for context in self._tls.now.dials:
                     if await self._reaches(ip, port, context, host):
                         return
@@ -179,21 +194,21 @@ class _Link(asyncio.Protocol):
         finally:
             self._dialling = None
 
-    async def _resolve(self, host: str, port: int) -> list[str]:
+    async def _resolve(self, host: str) -> list[str]:
         def failed(why: object) -> None:
             self._failure = "lookup", f"the name {host} does not resolve ({why})"
 
         loop = asyncio.get_running_loop()
-        overdue = loop.call_later(_DIAL_TIMEOUT_S, failed, "no response from DNS")
+        overdue = loop.call_later(_DIAL_TIMEOUT_S, failed, NO_RESPONSE)
         try:
-            resolved = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            ips = await self._look_up(self.address)
         except (OSError, UnicodeError) as error:  # the second for a name with an empty or overlong label
             failed(error)
             return []
         finally:
             overdue.cancel()
         self._failure = None
-        return [*dict.fromkeys(str(target[0]) for *_, target in resolved)]
+        return ips
 
     async def _reaches(self, ip: str, port: int, context: ssl.SSLContext | None, host: str) -> bool:
         loop, name = asyncio.get_running_loop(), host if context is not None else None
@@ -308,7 +323,7 @@ class RealNet:
             raise
 
     async def call_separately(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
-        with closing(_Link(address, None, self._tls, self._token)) as link:
+        with closing(_Link(address, None, self._tls, self._token, self._look_up)) as link:
             return await link.call(method, params, timeout_s)
 
     def connection(self, address: str) -> object | None:
@@ -327,5 +342,53 @@ class RealNet:
     def _link(self, address: str) -> _Link:
         link = self._links.get(address)
         if link is None:
-            link = self._links[address] = _Link(address, self._handler, self._tls, self._token)
+            link = self._links[address] = _Link(address, self._handler, self._tls, self._token, self._look_up)
         return link
+
+    async def _look_up(self, address: str) -> list[str]:
+        """The lookup has no time limit: it can't be cancelled, and a second one beside it would only occupy
+        another of the few lookup threads."""
+        host, port = split_address(address)
+        resolved = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        return [*dict.fromkeys(str(target[0]) for *_, target in resolved)]
+
+
+class PatientNet(RealNet):
+    """For a command that queries its peers only once, and takes a silent one for stopped.
+
+    The timeout of a call starts after the lookup and the dials, which have limits of their own. Each name is
+    looked up once. If it does not resolve, `on_unresolved` gets the address and the reason."""
+
+    def __init__(
+        self, tls: Tls | None = None, on_unresolved: Callable[[str, str], None] | None = None
+    ) -> None:
+        super().__init__(tls)
+        self._on_unresolved = on_unresolved
+        self._lookups: dict[str, Lookup] = {}
+
+    async def call(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
+        await self._link(address).open(None)
+        return await super().call(address, method, params, timeout_s)
+
+    async def check_names(self, addresses: Iterable[str]) -> None:
+        """Report the names that do not resolve, without dialling any."""
+
+        async def check(address: str) -> None:
+            with suppress(socket.gaierror):  # `on_unresolved` has got it.
+                await self._look_up(address)
+
+        await asyncio.gather(*map(check, addresses))
+
+    async def _look_up(self, address: str) -> list[str]:
+        host, _ = split_address(address)
+        if is_ip_address(host):
+            return [host]
+        if host not in self._lookups:
+            self._lookups[host] = Lookup(host)
+        lookup = self._lookups[host]
+        await lookup.wait(_LOOKUP_TIMEOUT_S)
+        if lookup.ips:
+            return lookup.ips
+        if self._on_unresolved is not None:
+            self._on_unresolved(address, lookup.failure)
+        raise socket.gaierror(lookup.failure)

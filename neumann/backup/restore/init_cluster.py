@@ -17,6 +17,7 @@ unknown files                    refused
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -220,15 +221,19 @@ async def _roster(env: Env, request: InitRequest, manifest: Manifest) -> Roster:
 
 
 async def _query_peers(env: Env, request: InitRequest) -> dict[str, Mapping[str, Any]]:
-    """The reports of the configured peers that respond."""
+    """The reports of the configured peers that respond. All are queried concurrently."""
+    peers = sorted(request.peers.items())
+    results = await asyncio.gather(
+        *(query_peer(env.net, address) for _, address in peers), return_exceptions=True
+    )
     reports: dict[str, Mapping[str, Any]] = {}
-    for node_id, address in sorted(request.peers.items()):
-        try:
-            report = await query_peer(env.net, address)
-        except NeumannError as error:
-            raise access_denied(f"{node_id} at {address} ({error.message})") from error
-        if report is not None:
-            reports[node_id] = report
+    for (node_id, address), result in zip(peers, results, strict=True):
+        if isinstance(result, NeumannError):
+            raise access_denied(f"{node_id} at {address} ({result.message})") from result
+        if isinstance(result, BaseException):
+            raise result
+        if result is not None:
+            reports[node_id] = result
     return reports
 
 

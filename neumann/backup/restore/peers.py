@@ -83,7 +83,7 @@ async def query_peer(net: Net, address: str) -> Mapping[str, Any] | None:
 
 async def query_peers(net: Net, roster: Roster, cluster_id: bytes) -> PeerReplies:
     """Query all nodes about this cluster, in parallel."""
-    peers = {**roster.unlisted, **roster.peers}
+    peers = roster.addresses
     if not peers:
         return NO_PEERS
     import asyncio  # loading it takes as long as a small restore

@@ -27,6 +27,11 @@ class Roster:
     refusal: InUse | None = None
     """Set if no new timeline may begin until `peers` is updated."""
 
+    @property
+    def addresses(self) -> dict[str, str]:
+        """The addresses of all nodes to query."""
+        return {**self.unlisted, **self.peers}
+
 
 def roster_of(node_id: str, address: str, peers: Mapping[str, str], recorded: Recorded) -> Roster:
     """Compare the `peers` of the node at this address with the recorded membership."""

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from neumann.config import Config
+from neumann.env.net import PatientNet
 from neumann.env.tls import tls_of
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import DiskState, PeerReport, decide, look
@@ -13,7 +16,8 @@ from neumann.runtime import real_env
 
 async def explain_start(config: Config, *, bootstrap: bool) -> str:
     """Describe the data directory, the state of the peers, and what a start would do. Changes nothing."""
-    env, paths = real_env(tls_of(config.security)), Paths(config.node.data_dir)
+    env = replace(real_env(), net=PatientNet(tls_of(config.security)))
+    paths = Paths(config.node.data_dir)
     formation = Formation(env, config, paths, 0)
     on_disk = look(env.disk, paths, config.node.id, config.node.advertise)._replace(flags=config.node_flags)
     reports = await formation.probe()

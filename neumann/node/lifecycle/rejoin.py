@@ -45,9 +45,8 @@ from typing import Any, NamedTuple
 
 from neumann.backup.restore import swap
 from neumann.backup.restore.adopt import read_identity
-from neumann.backup.restore.archived_members import find_membership
 from neumann.backup.restore.peers import query_peers
-from neumann.backup.restore.roster import Roster, roster_of
+from neumann.backup.restore.roster import Roster
 from neumann.config import Config
 from neumann.env import Disk, Env, Net
 from neumann.env.files import is_full, read_file
@@ -72,7 +71,7 @@ from neumann.node.discovery.decision import (
     remedy_for_two_clusters,
     was_removed,
 )
-from neumann.node.discovery.formation import Formation
+from neumann.node.discovery.formation import Formation, find_roster
 from neumann.node.leader_operations import check_leads
 from neumann.node.lifecycle.host import Host, failure_of
 from neumann.node.lifecycle.starter import Starter
@@ -295,12 +294,13 @@ async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
         if not on_disk.has_member_state:
             return ()
         cluster_id = on_disk.history.cluster_id if on_disk.history is not None else b""
-        recorded = await find_membership(env, config.backup, paths, cluster_id)
-        roster = roster_of(own.id, own.advertise, own.others, recorded)
-        reports, peers = await formation.probe_after_wait(), dict(formation.peers)
+        roster = await find_roster(env, config)
+        responding = await formation.probe_after_wait(roster.addresses)
+        peers = dict(formation.peers)
+        reports = {node_id: report for node_id, report in responding.items() if node_id in peers}
         for stray in strays(on_disk, reports):
             del reports[stray], peers[stray]
-        for node_id, report in (await formation.probe(roster.unlisted)).items():
+        for node_id, report in responding.items():  # A member outside `peers` counts only if it serves.
             if report.serves and report.history is not None and report.history.cluster_id == cluster_id:
                 reports[node_id] = report
         refused = refusal(on_disk, own.id, reports, is_stopped=True)
