@@ -433,7 +433,10 @@ class Replica(Context):
 
     def _on_tick(self, has_stalled: bool) -> None:
         if has_stalled and self.raft.role == "leader":
-            log.warning("this process stalled for an election timeout: starting a new term")
+            log.warning(
+                "this process stalled for an election timeout: starting a new term; "
+                "if this repeats, give it more CPU time, or raise [raft] election_timeout_ms on all nodes"
+            )
             self.raft.step_down("its process stalled")
         if self.peers.leader_traffic.take_heartbeat(self._ticked_ns):
             self.raft.leader_is_sending()
@@ -483,7 +486,7 @@ class Replica(Context):
             self.expiry.became_leader()
             self._noop_index = self.proposer.propose_now(Noop())
         if self._was_leader and not leads:
-            log.info("no longer leader: term is %d now", self.raft.term)
+            log.info("no longer leader: term is %d now (%s)", self.raft.term, self.raft.step_down_reason)
             self.proposer.lost_leadership(
                 NotLeader("this node is not the leader any more", remedy="try again"),
                 f"this node stopped leading: {self.raft.step_down_reason}",

@@ -157,7 +157,7 @@ async def test_in_other_tests_a_leader_outlasts_a_stall(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("real_stall_limit")
-async def test_a_suspended_leader_begins_another_term_before_it_writes(tmp_path: Path) -> None:
+async def test_a_suspended_leader_begins_another_term_before_it_writes(tmp_path, caplog) -> None:
     """Others may have restored the cluster meanwhile. Then its log must not look as if it had run on."""
     running = await formed(configs_of(tmp_path, 3))
     try:
@@ -165,11 +165,13 @@ async def test_a_suspended_leader_begins_another_term_before_it_writes(tmp_path:
         replica = leading.replica
         assert replica is not None
         term, last = replica.raft.term, replica.raft.last.index
+        caplog.set_level("INFO", "neumann")
         replica._ticked_ns -= 2 * 10**9  # as after SIGSTOP, before the first tick
         assert not replica.leads
         await leading.write(put("late"))
         await until(lambda: replica.raft.commit_index > last, "it is written")
         end = replica.raft.log.end_at(last + 1)
         assert end is not None and end.term > term
+        assert "election_timeout_ms" in caplog.text and replica.raft.step_down_reason in caplog.text
     finally:
         await asyncio.gather(*(one.stop() for one in running))
