@@ -41,7 +41,7 @@ _VARIABLES = {
 
 # From the headers of Linux. Direct calls work for an ordinary user, whose capabilities would end at an exec.
 _CLONE_NEWNS, _CLONE_NEWUSER, _CLONE_NEWNET = 0x20000, 0x10000000, 0x40000000
-_MS_NOEXEC, _MS_REC, _MS_PRIVATE, _MNT_DETACH = 0x8, 0x4000, 0x40000, 0x2
+_MS_NOEXEC, _MS_BIND, _MS_REC, _MS_PRIVATE, _MNT_DETACH = 0x8, 0x1000, 0x4000, 0x40000, 0x2
 _SIOCSIFFLAGS, _IFF_UP = 0x8914, 0x1
 
 
@@ -63,7 +63,7 @@ def _namespaces() -> set[str]:
     return {os.readlink(f"/proc/self/ns/{kind}") for kind in ("net", "mnt")}
 
 
-def _enter_namespaces() -> None:
+def enter_namespaces() -> None:
     """Give this process its own network and mounts. It remains the same user."""
     outer, user, group = _namespaces(), os.geteuid(), os.getegid()
     _libc("unshare", _CLONE_NEWNET | _CLONE_NEWNS | (_CLONE_NEWUSER if user else 0))
@@ -76,12 +76,20 @@ def _enter_namespaces() -> None:
     _libc("mount", None, b"/", None, _MS_REC | _MS_PRIVATE, None)  # New mounts must not reach the machine.
 
 
-def _start_loopback_without_ipv6() -> None:
+def bind_mount(source: Path, target: Path) -> None:
+    """Only for a process that has called `enter_namespaces`."""
+    _libc("mount", bytes(source), bytes(target), None, _MS_BIND, None)
+
+
+def _disable_ipv6() -> None:
     switch = Path("/proc/sys/net/ipv6/conf/lo/disable_ipv6")
     if os.access(switch, os.W_OK, effective_ids=True):
         switch.write_text("1")
     elif switch.exists():
         print(f"SKIPPED a loopback without IPv6: {switch} is read-only", flush=True)
+
+
+def start_loopback() -> None:
     with socket.socket() as control:
         fcntl.ioctl(control, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
 
@@ -105,8 +113,9 @@ def _occupy(port: int, problems: list[str]) -> None:
 
 @contextmanager
 def _private_machine(temporary: Path, problems: list[str]) -> Iterator[None]:
-    _enter_namespaces()
-    _start_loopback_without_ipv6()
+    enter_namespaces()
+    _disable_ipv6()
+    start_loopback()
     for port in DEFAULT_PORTS:
         _occupy(port, problems)
     _libc("mount", b"awkward", bytes(temporary), b"tmpfs", _MS_NOEXEC, None)

@@ -1,0 +1,134 @@
+"""Recovery commands and clients beside a serving cluster, while its real name servers have faults."""
+
+import pytest
+
+from neumann.errors import InUse, RefusedByState
+from tests.procedures.named_site import DROPS, NODES, PEERS, Dns, Program, named_site
+from tests.support import awkward
+from tests.support.name_server import DEAD, LIVE
+
+pytestmark = pytest.mark.integration
+
+COMMANDS = {
+    "rejoin": Program(("neumann-admin", "rejoin")),
+    "restore": Program(("neumann-admin", "restore", "latest", "--repo", "backups")),
+    "new timeline": Program(("neumann-admin", "init-cluster", "--bootstrap", "--new-timeline")),
+    "new cluster": Program(("neumann-admin", "init-cluster", "--bootstrap"), has_data=False),
+}
+REFUSALS = {"rejoin": RefusedByState, "restore": InUse, "new timeline": InUse, "new cluster": InUse}
+CLIENTS = {
+    "sync": """
+def read():
+    with neumann.sync.connect(ADDRESSES, timeout_s=TIMEOUT_S) as db:
+        return db.get("t", "k").value
+""",
+    "async": """
+async def main():
+    async with neumann.connect(ADDRESSES, timeout_s=TIMEOUT_S) as db:
+        return (await db.get("t", "k")).value
+
+def read():
+    return asyncio.run(main())
+""",
+}
+PROMPT = "[y/N]"
+
+
+def row(name, dns, unresolved=(), *, has_terminal=False, in_gate=False):
+    return pytest.param(dns, unresolved, has_terminal, id=name, marks=() if in_gate else pytest.mark.release)
+
+
+CONDITIONS = [
+    row("lookups are slow, and the first address drops packets", Dns((DROPS, NODES), 2.1), in_gate=True),
+    row("the names are unknown, at a prompt", Dns(ips=()), ["n1", "n3"], has_terminal=True, in_gate=True),
+    row("the names are unknown", Dns(ips=()), ["n1", "n3"]),
+    row("the first name server is down", Dns(servers=(DEAD, LIVE))),
+    row("the first name server is down, at a prompt", Dns(servers=(DEAD, LIVE)), has_terminal=True),
+    row("the first address drops packets", Dns((DROPS, NODES))),
+    row("two lookups hang", Dns(hung=("n2", "n3")), ["n3"]),
+    row("all lookups hang", Dns(hung=tuple(PEERS)), ["n1", "n3"]),
+]
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    if not awkward.allows_namespaces():
+        pytest.skip("this machine does not allow new namespaces")
+    with named_site(tmp_path_factory.mktemp("site")) as run:
+        yield run
+
+
+def client(definition, timeout_s=60, before=""):
+    """A program that prints the result of the function `read`. n1 is the last node in its list."""
+    script = f"""{before}
+import asyncio, os, neumann.sync
+ADDRESSES, TIMEOUT_S = {",".join(reversed(PEERS.values()))!r}, {timeout_s}
+{definition}
+try:
+    print(read())
+except neumann.NeumannError as error:
+    print(error.code, *error.detail.get("lookups", ()))
+"""
+    return Program(("python", "-c", script), has_data=False)
+
+
+@pytest.mark.parametrize(("dns", "unresolved", "has_terminal"), CONDITIONS)
+def test_a_live_node_is_found_if_its_name_resolves(site, dns, unresolved, has_terminal):
+    is_found = "n1" not in unresolved
+    flags = () if has_terminal else ("--yes", "--quiet")
+    programs = {
+        name: command._replace(words=(*command.words, *flags), has_terminal=has_terminal)
+        for name, command in COMMANDS.items()
+    }
+    failure_s = 10 if dns.hung else 0.5
+    programs |= {name: client(text, 60 if is_found else failure_s) for name, text in CLIENTS.items()}
+    programs["explain"] = Program(("neumann", "--explain-start"), has_data=False)
+    results = site(dns, programs)
+
+    for name, command in COMMANDS.items():
+        code, _, errors = results[name]
+        assert code == (REFUSALS[name].exit_code if is_found else 0), (name, errors)
+        before, prompt, after = errors.partition(PROMPT)
+        assert bool(prompt) == (has_terminal and command.has_data), name
+        warnings = [line for line in before.splitlines() if line.startswith("warning:")]
+        named = [node_id for node_id, address in PEERS.items() for line in warnings if address in line]
+        assert named == list(unresolved) and "warning:" not in after, (name, errors)
+    for name in CLIENTS:
+        code, output, errors = results[name]
+        assert (code, errors) == (0, ""), name
+        outcome, *lookups = output.split()
+        assert outcome == ("value" if is_found else "unavailable"), name
+        assert is_found or {f"{node_id}.test" for node_id in dns.hung} <= set(lookups), name
+    assert ("start: join" in results["explain"].out) == is_found, results["explain"]
+
+
+@pytest.mark.release
+def test_a_forked_child_does_not_wait_for_the_lookup_of_its_parent(site):
+    definition = """
+def read():
+    db = neumann.connect(ADDRESSES.split(",")[-1], timeout_s=TIMEOUT_S)
+    try:
+        asyncio.run(db.ready(0.1))
+    except neumann.Unavailable:
+        if child := os.fork():
+            os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+        return asyncio.run(db.get("t", "k")).value
+"""
+    assert site(Dns(delay_s=4), {"client": client(definition)})["client"][:2] == (0, "value\n")
+
+
+@pytest.mark.release
+def test_lookups_under_gevent_leave_no_threads_or_descriptors(site):
+    patch = """
+import gevent.monkey
+gevent.monkey.patch_all(thread=False, queue=False, subprocess=False, os=False, signal=False)
+"""
+    definition = """
+def read():
+    counts = []
+    for _ in range(21):
+        with neumann.sync.connect(ADDRESSES, timeout_s=TIMEOUT_S):
+            counts.append(len(os.listdir("/proc/self/fd") + os.listdir("/proc/self/task")))
+    return counts[-1] - counts[0]
+"""
+    assert int(site(Dns(), {"client": client(definition, before=patch)})["client"].out) < 10

@@ -1,0 +1,58 @@
+"""Real name servers on loopback. Creating them moves the process into network and mount namespaces."""
+
+import socket
+import struct
+import threading
+from pathlib import Path
+
+from tests.support import awkward
+
+LIVE, DEAD = "127.0.0.1", "127.0.0.2"
+_HEADER_BYTES = 12
+_TYPE_A, _CLASS_IN = 1, 1
+_FOUND, _UNKNOWN = 0x8180, 0x8183
+_NAME_OF_THE_QUESTION = 0xC000 | _HEADER_BYTES
+
+
+class NameServers:
+    """LIVE responds with the IPv4 addresses in `records`, after `delay_s`. It ignores the names in `hung`,
+    and DEAD ignores all. The keys are the first labels of the names."""
+
+    def __init__(self, directory: Path) -> None:
+        awkward.enter_namespaces()
+        awkward.start_loopback()
+        self.records: dict[str, list[str]] = {}
+        self.hung: set[str] = set()
+        self.delay_s = 0.0
+        self._sockets = {ip: socket.socket(type=socket.SOCK_DGRAM) for ip in (LIVE, DEAD)}
+        for ip, server in self._sockets.items():
+            server.bind((ip, 53))
+        self._resolv_conf = directory / "resolv.conf"
+        self._resolv_conf.touch()
+        switch = directory / "nsswitch.conf"
+        switch.write_text("hosts: files dns\n")  # Other sources could reach a resolver of the machine.
+        for file in (self._resolv_conf, switch):
+            if (target := Path("/etc", file.name)).exists():
+                awkward.bind_mount(file, target)
+        threading.Thread(target=self._serve, daemon=True).start()
+
+    def use(self, ips: list[str], options: str) -> None:
+        """Make all processes in the namespace query these servers, in this order."""
+        self._resolv_conf.write_text("".join(f"nameserver {ip}\n" for ip in ips) + f"options {options}\n")
+
+    def _serve(self) -> None:
+        server = self._sockets[LIVE]
+        while True:
+            query, caller = server.recvfrom(512)
+            question = query[_HEADER_BYTES:]
+            label = question[1 : 1 + question[0]].decode()
+            if label in self.hung:
+                continue
+            kind, _ = struct.unpack(">2H", question[-4:])
+            ips = self.records.get(label, []) if kind == _TYPE_A else []
+            flags = _FOUND if label in self.records else _UNKNOWN
+            response = query[:2] + struct.pack(">5H", flags, 1, len(ips), 0, 0) + question
+            for ip in ips:
+                fields = _NAME_OF_THE_QUESTION, _TYPE_A, _CLASS_IN, 0, 4, socket.inet_aton(ip)
+                response += struct.pack(">3HIH4s", *fields)
+            threading.Timer(self.delay_s, server.sendto, (response, caller)).start()
