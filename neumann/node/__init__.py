@@ -9,6 +9,7 @@ status.py             what a node reports about itself; change_log.py logs when 
 missing_nodes.py      the remedies for silent members, and for too few voters
 archive_gap.py        what the status reports about a gap in the archive
 peers_note.py         the note in the status about an outdated `peers`
+backup_setup_note.py  the note about voters that would not continue the backups
 
 protection/  the leader's automatic backups
 admin/       the admin operations

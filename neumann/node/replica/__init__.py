@@ -6,6 +6,7 @@ log_time.py    the timestamp of the next frame
 peers.py       sends and receives the messages of other members
 leader_traffic.py  counts the bytes from the leader as heartbeats
 reported_members.py  the members that only other nodes have reported so far
+reported_setups.py  the backup settings that the other members have reported
 durability.py  writes and syncs the vote and the log; sync_mark.py records how far the log is durable
 applier.py     applies committed frames and replies to clients
 flush_limits.py  when writes and applying wait for a slow flush

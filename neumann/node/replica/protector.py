@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from neumann.format.backup_setup import BackupSetup
 from neumann.format.status import Problem, ProtectionStatus
 from neumann.node.replica.context import Context
 
@@ -31,6 +32,10 @@ class Protector(TailUploader, Protocol):
 
     def status(self) -> ProtectionStatus | None:
         """The current status, on a leader with `protect`."""
+        ...
+
+    def backup_setup(self) -> BackupSetup:
+        """How this node would archive as the leader, with or without `protect`."""
         ...
 
     async def refresh(self, index: int = 0) -> None:

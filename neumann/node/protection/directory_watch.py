@@ -1,0 +1,104 @@
+"""Checks whether this member sees the newest archived file in its archive directory, and may write there.
+
+It writes nothing, and sends no request to S3 or over ssh. The history file alone would show less: an outdated
+copy has it too, and a cleanup by age deletes it. A shell does the check, because it expands a path as it does
+for archive_command, and can be killed if the mount hangs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shlex
+
+from neumann.backup.archive import copy_command
+from neumann.backup.archive.command import substitute
+from neumann.config import Config
+from neumann.format import names
+from neumann.format.backup_setup import MISSING, UNCHECKED, UNRESPONSIVE, UNWRITABLE
+from neumann.node.node import Node
+from neumann.node.replica.replica import Replica
+
+_log = logging.getLogger("neumann.protection")
+_TICK_S = 1.0
+_INTERVAL_S_MIN, _INTERVAL_S_MAX = 10.0, 30.0
+_KILL_S, _EXIT_S = 60.0, 0.5
+
+# A command may name several files, such as a temporary one that it renames. Any of them counts.
+_SCRIPT = """
+result=11
+for file in {files}; do
+    if test -f "$file"; then result=10; break; fi
+done
+test -w "${{file%/*}}/" || result=$((result + 2))
+exit $result
+"""
+_RESULTS = {10: (), 11: (MISSING,), 12: (UNWRITABLE,), 13: (MISSING, UNWRITABLE)}
+
+
+class DirectoryWatch:
+    """Checks after a new segment or a reload, within the limits of the interval. A single node never does.
+
+    obstacles   the last result; None if there is nothing to check
+    """
+
+    def __init__(self, node: Node) -> None:
+        self.obstacles: tuple[str, ...] | None = None
+        self._node = node
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        node, loop = self._node, asyncio.get_running_loop()
+        while True:
+            config, name = node.config, _newest_archived(node.replica)
+            started_s, before = loop.time(), self.obstacles
+            if name and (files := expected_files(config, name)):
+                await self.check(files)
+                await asyncio.sleep(started_s + _INTERVAL_S_MIN - loop.time())
+            else:
+                self.obstacles = None
+            if self.obstacles != before:
+                continue  # Confirm a new result soon: the file may have been about to arrive, or to leave.
+            due_s = started_s + _INTERVAL_S_MAX
+            while node.config is config and _newest_archived(node.replica) == name and loop.time() < due_s:
+                await asyncio.sleep(_TICK_S)
+
+    async def check(self, files: list[str]) -> None:
+        """Update `obstacles`. This lasts as long as its shell, so shells cannot pile up on a hung mount."""
+        script = _SCRIPT.format(files=" ".join(files))
+        shell = asyncio.ensure_future(self._node.env.run_command(script, self._node.paths.root, _KILL_S))
+        try:
+            await asyncio.wait([shell], timeout=_INTERVAL_S_MIN)
+            if not shell.done():
+                self.obstacles = (UNRESPONSIVE,)
+            end = await asyncio.shield(shell)
+        finally:
+            if shell.cancel():
+                await asyncio.wait([shell], timeout=_EXIT_S)
+                shell.cancel()  # on a hung mount, even a killed process may not end
+        if end.status in _RESULTS:
+            self.obstacles = _RESULTS[end.status]
+        elif end.reason != "timeout" and self.obstacles != (UNCHECKED,):
+            self.obstacles = (UNCHECKED,)
+            _log.warning("this node could not check its archive directory: %s", end.stderr_tail or end.reason)
+
+
+def _newest_archived(replica: Replica | None) -> str:
+    """The name of the file to look for. Empty for a single node, and if the log no longer has that file."""
+    if replica is None or replica.has_ended or replica.raft.is_alone or not replica.state.archiving.on:
+        return ""
+    history, through = replica.manifest.history, replica.state.archiving.through
+    if through <= history.base.index:
+        return names.history_name(history.timeline)
+    first_index = replica.wal.segment_at(through).first_index
+    return names.segment_name(history.timeline, first_index) if first_index <= through else ""
+
+
+def expected_files(config: Config, name: str) -> list[str]:
+    """The local paths at which this node would archive that file, as words for a shell."""
+    if config.backup.protect.startswith("/"):
+        wal = f"{names.ENCRYPTED}/{names.WAL}" if config.backup.encryption_key_file else names.WAL
+        return [shlex.quote(f"{config.backup.protect}/{wal}/{name}")]
+    files = copy_command.local_files(config.wal.archive_command)
+    # A command substitution runs a program, which might write or use the network.
+    return [substitute(file, name, name) for file in files if "$(" not in file and "`" not in file]

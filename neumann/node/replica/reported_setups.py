@@ -1,0 +1,42 @@
+"""The backup setups that the other members have reported in the polls (lifecycle/member_poll.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from neumann.format.backup_setup import BackupSetup
+from neumann.raft import Raft
+
+
+class ReportedSetups:
+    """A member's last retention limits outlast the term, so that its failure does not release the backups
+    that it wanted to keep."""
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._polls: dict[str, tuple[int, BackupSetup | None]] = {}
+        """Node id -> the term and the result of its last poll."""
+        self._retention: dict[str, Mapping[str, float]] = {}
+
+    def record(self, node_id: str, setup: BackupSetup | None) -> None:
+        """This member has responded. Releases up to 0.13.0 report no setup."""
+        self._polls[node_id] = self._raft.term, setup
+        self._retention[node_id] = setup.retention if setup is not None else {}
+
+    def record_down(self, node_id: str) -> None:
+        """This member was polled, and is down."""
+        self._polls[node_id] = self._raft.term, None
+
+    def of_voters(self) -> dict[str, BackupSetup | None]:
+        """The other voters that were polled in this term, with their reports."""
+        raft = self._raft
+        return {
+            n: setup for n, (term, setup) in self._polls.items() if term == raft.term and n in raft.voters
+        }
+
+    def retention_of_voters(self) -> dict[str, Mapping[str, float]] | None:
+        """The last limits of the other voters, by node id. None until all were polled in this term."""
+        others = [node_id for node_id in self._raft.voters if node_id != self._raft.node_id]
+        if not self.of_voters().keys() >= {*others}:
+            return None
+        return {node_id: self._retention.get(node_id, {}) for node_id in others}
