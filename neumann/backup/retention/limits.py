@@ -3,7 +3,8 @@
 `expire` often runs on a machine without the store's configuration. So a limit that the caller does not set is
 the longer of the default and the one in the record `cluster/config`. Only the leader lowers a recorded limit:
 any other writer may have another configuration, or an outdated copy of the record. It does so only for a key
-that the user has set, because the configuration of a replacement machine may lack the others.
+that the user has set, because the configuration of a replacement machine may lack the others. And it
+waits while another voter reports a longer limit, because the mistake may be in its own configuration.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ CONFIG = "config"
 _KEEP_KEYS = ("keep_full_days", "keep_snapshot_days", "keep_weekly_days", "keep_min")
 KEYS = (*_KEEP_KEYS, "backup_every")
 """The keys of [backup] that retention reads. `backup_every` sets how long a gap between backups counts."""
+VoterLimits = Mapping[str, Mapping[str, float]]
+"""The limits that the other voters last reported, by node id and key."""
 
 
 class Limit(NamedTuple):
@@ -110,29 +113,81 @@ def config_record(cluster_id: str, config: Config) -> dict[str, Any]:
     return {"cluster_id": cluster_id, **sections}
 
 
-def record_as_leader(repository: RepositoryFiles, cluster_id: str, config: Config) -> None:
-    """Record the limits that the user has set, and for the others the longer of default and record.
+def record_as_leader(
+    repository: RepositoryFiles, cluster_id: str, config: Config, voters: VoterLimits | None
+) -> bool:
+    """Record the limits that the user has set, and for the others the longer of default and record. Returns
+    whether the result may change with `voters`, which is None until the other voters have been polled.
+
     Replaces a corrupt record. Raises Corrupt if a default would replace one that is only unreadable."""
     record, explicit = config_record(cluster_id, config), configured(config)
     defaults = {key: record["backup"][key] for key in _KEEP_KEYS if key not in explicit}
+    stored: Mapping[str, Any] = {}
+    corruption = ""
     try:
         stored = repository.read_record(CLUSTER, CONFIG)
     except Corrupt as error:
         if defaults and is_unreadable(error):  # It may be intact, and have longer limits.
             raise
-        repository.write_record(CLUSTER, CONFIG, record)
-        if defaults:
-            _log.warning(
-                "the recorded retention limits are lost, and these defaults replace them: %s; if the "
-                "repository kept more, set those keys in [backup] before its backups expire (%s)",
-                ", ".join(f"{key} = {value}" for key, value in defaults.items()),
-                error.message,
-            )
-        return
+        corruption = error.message
+    wanted = {key: limit.value for key, limit in _complete(explicit, stored).items()}
     before = _limits_in(stored)
-    record["backup"] |= {key: limit.value for key, limit in _complete(explicit, stored).items()}
-    if _limits_in(record) != before:
+    if stored:
+        after = wanted | _held_back(_longer_in(stored, wanted), wanted, voters)
+    elif voters is None:
+        return True
+    else:  # A lost record may have had the limits of any voter.
+        after = {key: max(limits.get(key, 0) for limits in (wanted, *voters.values())) for key in KEYS}
+    if after != before or corruption:
+        record["backup"] |= after
         repository.write_record(CLUSTER, CONFIG, record)
+    if stored:
+        _warn_of_changes(repository, before, after, defaults)
+    elif corruption and defaults:
+        _log.warning(
+            "the recorded retention limits are lost, and these replace them: %s; if the "
+            "repository kept more, set those keys in [backup] before its backups expire (%s)",
+            ", ".join(f"{key} = {after[key]}" for key in defaults),
+            corruption,
+        )
+    return after != wanted
+
+
+def _held_back(
+    longer: dict[str, float], wanted: Mapping[str, float], voters: VoterLimits | None
+) -> dict[str, float]:
+    """Those of the `longer` recorded limits that must not be lowered yet."""
+    if voters is None:
+        return longer
+    held = {}
+    for key, recorded in longer.items():
+        if holders := [node_id for node_id, limits in voters.items() if limits.get(key, 0) > wanted[key]]:
+            held[key] = recorded
+            _log.info(
+                "the recorded %s stays %s, because %s last reported more than this node's %s",
+                key,
+                recorded,
+                " and ".join(holders),
+                wanted[key],
+            )
+    return held
+
+
+def _warn_of_changes(
+    repository: RepositoryFiles,
+    before: Mapping[str, float],
+    after: Mapping[str, float],
+    defaults: Mapping[str, float],
+) -> None:
+    for key in _KEEP_KEYS:
+        if after[key] < before[key]:
+            _log.warning(
+                "[backup] %s lowers the limit of %s from %s to %s, so the backups beyond it will expire",
+                key,
+                repository.location,
+                before[key],
+                after[key],
+            )
     for key, default in defaults.items():
         if default > before[key]:
             _log.warning(

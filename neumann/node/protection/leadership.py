@@ -51,7 +51,7 @@ class Leadership:
         self.stream = Stream(replica, self._backend, calls, self._failures)
         monitor = Monitor(replica, self.location, self._repository, self.stream, calls, self._failures)
         self._monitor = monitor
-        limits = RecordedLimits(node, self._history.cluster_id, self._repository, monitor, calls)
+        limits = RecordedLimits(node, replica, self._repository, monitor, calls)
         self.schedule = Schedule(node, replica, self.location, self.stream, monitor, self._failures, limits)
         self.report = Report(
             node, replica, self.location, self.stream, monitor, self.schedule, self._failures

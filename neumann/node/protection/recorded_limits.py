@@ -11,6 +11,7 @@ from neumann.errors import NeumannError
 from neumann.node.node import Node
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.monitor import Monitor
+from neumann.node.replica.replica import Replica
 
 _log = logging.getLogger("neumann.protection")
 _PATIENCE_S = 10.0
@@ -18,23 +19,27 @@ _RETRY_S = 60.0
 
 
 class RecordedLimits:
-    """Compares the record at the start of a term, after a reload, and after each backup, which writes it."""
+    """Compares the record at the start of a term, after a reload, and after each backup, which writes it.
+    While the other voters hold a limit back, it also compares whenever their reports change."""
 
     def __init__(
         self,
         node: Node,
-        cluster_id: bytes,
+        replica: Replica,
         repository: Callable[[], RepositoryFiles],
         monitor: Monitor,
         calls: Calls,
     ) -> None:
         self._node = node
-        self._cluster_id = cluster_id
+        self._cluster_id = replica.identity.cluster_id
+        self._setups = replica.peers.setups
         self._repository = repository
         self._monitor = monitor
         self._calls = calls
         self._compared: tuple[dict[str, limits.Limit], str] | None = None
         """The configured limits and the newest backup at the last comparison."""
+        self._compared_voters: limits.VoterLimits | None = None
+        self._is_held_back = False
         self._retry_at_s = 0.0
 
     async def update(self) -> None:
@@ -45,15 +50,17 @@ class RecordedLimits:
             return  # the repository may belong to another instance
         base = view.findings.base
         current = limits.configured(config), base.backup if base is not None else ""
-        if current == self._compared or monitor.now_s < self._retry_at_s:
+        voters = self._setups.retention_of_voters()
+        is_due = current != self._compared or (self._is_held_back and voters != self._compared_voters)
+        if not is_due or monitor.now_s < self._retry_at_s:
             return
         try:
-            await self._calls.run(
-                lambda: limits.record_as_leader(self._repository(), self._cluster_id.hex(), config),
+            self._is_held_back = await self._calls.run(
+                lambda: limits.record_as_leader(self._repository(), self._cluster_id.hex(), config, voters),
                 _PATIENCE_S,
             )
         except NeumannError as error:
             self._retry_at_s = monitor.now_s + _RETRY_S
             _log.warning("the retention limits in the repository may be outdated until a retry: %s", error)
         else:
-            self._compared = current
+            self._compared, self._compared_voters = current, voters

@@ -111,7 +111,7 @@ def test_expiry_does_not_rely_on_a_backup_whose_loss_is_in_an_unreadable_record(
 def test_defaults_do_not_replace_unreadable_retention_limits(months, unreadable):
     def lead(**keys):
         cluster_id = months.cluster.manifest.history.cluster_id.hex()
-        limits.record_as_leader(months.repository(), cluster_id, Config(backup=BackupConfig(**keys)))
+        limits.record_as_leader(months.repository(), cluster_id, Config(backup=BackupConfig(**keys)), {})
 
     record = months.path / "records/cluster/config"
     lead(keep_full_days=180)

@@ -16,16 +16,18 @@ from neumann.errors import Corrupt
 from tests.support.cli import run_admin
 from tests.support.months import Months
 
+NO_OTHERS = {}
+
 
 def record(months, **settings):
     cluster_id = months.cluster.manifest.history.cluster_id.hex()
     return limits.config_record(cluster_id, Config(backup=BackupConfig(**settings)))
 
 
-def lead(months, **settings):
+def lead(months, voters=NO_OTHERS, **settings):
     """Record the limits as a leader with these keys does."""
     config = from_dict({"node": {"id": "n1"}, "backup": settings})
-    limits.record_as_leader(months.repository(), record(months)["cluster_id"], config)
+    return limits.record_as_leader(months.repository(), record(months)["cluster_id"], config, voters)
 
 
 def expire_as_leader(months, **settings):
@@ -88,6 +90,42 @@ def test_only_the_leader_lowers_a_limit(months):
     lead(months, keep_full_days=60)
     assert copy(source, target, lambda: 0).ok
     assert (full_days(source), full_days(target)) == (60, 180)
+
+
+def reports(*days):
+    return {f"n{n}": {"keep_full_days": one} if one else {} for n, one in enumerate(days, 2)}
+
+
+@pytest.mark.parametrize(
+    ("own", "voters", "expected"),
+    [
+        (2, None, 180),
+        (2, reports(2, 180), 180),
+        (2, reports(3, 3), 180),
+        (2, reports(999, 999), 180),
+        (2, reports(2, 1), 2),
+        (2, reports(2, None), 2),
+        (2, NO_OTHERS, 2),
+        (200, None, 200),
+        (200, reports(2, 999), 200),
+    ],
+)
+def test_a_limit_is_lowered_only_if_no_voter_reports_a_longer_one(months, caplog, own, voters, expected):
+    is_held_back = lead(months, voters, keep_full_days=own, keep_weekly_days=5)
+    keep = limits.for_leader_expiry(months.repository(), BackupConfig(keep_full_days=1, keep_weekly_days=1))
+    assert (keep.full_days, keep.weekly_days) == (expected, 10 if voters is None else 5)
+    assert is_held_back == (voters is None or expected != own)
+    warnings = [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
+    assert any("keep_full_days" in warning for warning in warnings) == (expected < 180)
+
+
+@pytest.mark.parametrize("is_corrupt", [True, False], ids=["corrupt", "missing"])
+def test_a_lost_record_gets_the_longest_limit_of_the_voters(months, is_corrupt):
+    path = months.path / "records/cluster/config.json"
+    path.write_text("{") if is_corrupt else path.unlink()
+    assert lead(months, None, keep_full_days=2)
+    assert lead(months, reports(90, 60), keep_full_days=2)
+    assert full_days(months.repository()) == 90
 
 
 def test_a_default_lowers_no_limit_and_warns_if_it_raises_one(months, caplog):

@@ -1,4 +1,4 @@
-"""The leader records the retention limits that the user has set."""
+"""The leader records the retention limits that the user has set, unless another voter keeps more."""
 
 import asyncio
 from dataclasses import replace
@@ -7,8 +7,11 @@ import pytest
 
 from neumann.backup.files.repository import CLUSTER
 from neumann.backup.retention import limits
+from neumann.backup.retention.policy import DAY_NS
 from neumann.config import changes
+from neumann.errors import Unavailable
 from tests.node.protection.simulated import simulated
+from tests.support.polling import until
 
 
 @simulated
@@ -35,3 +38,94 @@ async def test_a_reload_lowers_a_limit_only_if_it_names_the_key(it):
         node.take_config(changes(node.config, config).config)
         await asyncio.sleep(20)
         assert limits.for_listing(it.world.direct()[1], {}).full_days == days
+
+
+def recorded_days(it):
+    return it.world.direct()[1].read_record(CLUSTER, limits.CONFIG)["backup"]["keep_full_days"]
+
+
+def keep(days, *hosts):
+    for host in hosts:
+        backup = replace(host.config.backup, keep_full_days=days, keep_weekly_days=days)
+        host.config = replace(host.config, backup=backup)
+        host.process.run(host.node.take_config, host.config)
+
+
+async def three_voters(it):
+    """The leader and its followers, which keep 90 days."""
+    await it.start(nodes=3, keep_full_days=90, keep_weekly_days=90)
+    leader = it.world.leader()
+    return leader, *(host for host in it.world.hosts if host is not leader)
+
+
+async def transfer(it, host):
+    await it.call("leader_transfer", host.config.node.id)
+    await until(lambda: it.world.leader() is host)
+
+
+@pytest.mark.integration
+@simulated
+async def test_one_node_with_a_shorter_retention_deletes_no_backup(it):
+    """Bug: it lowered the record as soon as it became the leader."""
+
+    async def backups_after(days):
+        for _ in range(days):
+            it.world.clock.skew_ns += DAY_NS
+            await asyncio.sleep(1)
+            await it.world.write()
+            it.world.leader().node.host.protector.request_backup()
+            await asyncio.sleep(8)
+        return {backup.id for backup in it.world.direct()[1].backups()}
+
+    first, second, odd = await three_voters(it)
+    backups = await backups_after(2)
+    keep(1, odd)
+    await transfer(it, odd)
+    assert backups < await backups_after(2)
+    status = await it.ask()
+    [note] = status.notes
+    assert status.verdict == "SAFE" and odd.node.gauges()["backup_setup_ok"] == 0
+    assert [host for host in it.world.hosts if host.config.node.id in note.cause] == [odd]
+
+    for host, days in ((first, 90), (second, 1)):
+        keep(1, host)
+        await asyncio.sleep(5)
+        assert recorded_days(it) == days
+    assert not (await it.ask()).notes and odd.node.gauges()["backup_setup_ok"] == 1
+    assert not backups & await backups_after(2)
+
+
+@pytest.mark.integration
+@simulated
+async def test_the_last_report_of_a_failed_leader_counts_until_its_removal(it):
+    leader, *followers = await three_voters(it)
+    keep(2, *followers)
+    leader.crash(loses_power=True)
+    await asyncio.sleep(25)
+    assert recorded_days(it) == 90
+    await it.call("member_remove", leader.config.node.id)
+    await asyncio.sleep(5)
+    assert recorded_days(it) == 2
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("third", "days"), [("down", 2), ("old release", 2), ("polls fail", 90)])
+@simulated
+async def test_a_voter_without_a_report(it, third, days):
+    """It holds nothing back, unless it runs and has yet to respond."""
+    first, second, other = await three_voters(it)
+    watch = other.node.life_cycle.peer_watch
+    report = watch.who
+
+    def who():
+        if third == "polls fail":
+            raise Unavailable("too many requests")
+        return {name: value for name, value in report().items() if name != "backup_setup"}
+
+    watch.who = who
+    if third == "down":
+        other.crash(loses_power=True)
+    await transfer(it, second)
+    keep(2, first, second)
+    await asyncio.sleep(20)
+    assert recorded_days(it) == days and not (await it.ask()).notes
