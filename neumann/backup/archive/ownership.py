@@ -78,6 +78,11 @@ def may_add(history: History, owners: Collection[bytes]) -> bool:
     return bool(owners) or len(history.records) == 1
 
 
+def may_be_unmounted(repository: Backend) -> bool:
+    """Whether this is a directory without any log, as a mount point without its volume is."""
+    return repository.capabilities.directories and not repository.list(names.WAL, limit=1)
+
+
 def not_mounted(location: str, timeline: Timeline, command: str = "") -> RefusedByState:
     """The error for a location that lacks a timeline's history file. `command` starts an archive there; the
     default is that for a repository."""

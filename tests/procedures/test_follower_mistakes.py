@@ -1,0 +1,173 @@
+"""A mistake in the backup setup of n3 is named before a failover. After its correction, no row is lost."""
+
+import os
+import re
+import shutil
+import uuid
+from typing import NamedTuple
+
+import pytest
+
+from neumann.backends.keys import create_key_file
+from tests.support import remotes
+from tests.support.cli import run_admin
+from tests.support.cluster import BIN, ONE_LEADER, Cluster, run
+from tests.support.polling import wait_until
+
+pytestmark = pytest.mark.integration
+
+
+class Mistake(NamedTuple):
+    right: dict
+    """The keys of every node after the correction. {mount} is a node's path to the shared directory."""
+    wrong: dict | None = None
+    """The keys of n3 before it."""
+    unmounted: tuple = ()
+    """The nodes whose {mount} is a local directory."""
+    wrapper: tuple = ()
+    """The command under which n3 and its archive-check run."""
+    named: str = "n3"
+    """The node in the note; empty if only archive-check can tell."""
+
+
+PROTECT = {"protect": "{mount}"}
+ENCRYPTED = {**PROTECT, "encryption_key_file": "{root}/key"}
+CP = {"archive_command": "cp %p {mount}/wal/%f", "repo": "{mount}"}
+PUSH = {"archive_command": "'{bin}/neumann-admin' wal-push %p {s3}/wal", "repo": "{s3}"}
+READ_ONLY = "unshare", "-m", "sh", "-c", 'mount --bind -o ro "$0" "$0" && exec "$@"', "{root}/share"
+NO_CREDENTIALS = "env", "-u", "AWS_ACCESS_KEY_ID", "-u", "AWS_SECRET_ACCESS_KEY"
+NO_SSH_KEY = "sh", "-c", 'NEUMANN_SSH="$NEUMANN_SSH -o PubkeyAuthentication=no" exec "$@"', "sh"
+MISTAKES = {
+    "no protect": Mistake(PROTECT, {}),
+    "forgotten cp": Mistake(ENCRYPTED, CP),
+    "another key": Mistake(ENCRYPTED, {**PROTECT, "encryption_key_file": "{root}/other-key"}),
+    "no key": Mistake(ENCRYPTED, PROTECT),
+    "shorter retention": Mistake(PROTECT, {**PROTECT, "keep_full_days": 2}),
+    "another bucket": Mistake({"protect": "{s3}"}, {"protect": "s3://staging/neumann"}),
+    "another bucket in the command": Mistake(
+        PUSH, {"archive_command": "'{bin}/neumann-admin' wal-push %p s3://staging/wal"}
+    ),
+    "protect without the mount": Mistake(ENCRYPTED, unmounted=("n3",)),
+    "cp without the mount": Mistake(CP, unmounted=("n3",)),
+    "cp to local disks": Mistake(CP, unmounted=("n1", "n2", "n3"), named="n1"),
+    "read-only mount": Mistake(PROTECT, wrapper=READ_ONLY),
+    "no S3 credentials": Mistake({"protect": "{s3}"}, wrapper=NO_CREDENTIALS, named=""),
+    "no ssh key": Mistake({"protect": "{ssh}"}, wrapper=NO_SSH_KEY, named=""),
+}
+QUICK = ("shorter retention",)
+
+
+class Site(Cluster):
+    """Three nodes, each with a path to one shared directory."""
+
+    def __init__(self, root):
+        super().__init__(root)
+        self.share, self.rows = root / "share", 0
+        (self.share / "wal").mkdir(parents=True)
+        self.s3 = f"s3://{remotes.BUCKET}/{uuid.uuid4()}"
+        for name in ("key", "other-key"):
+            create_key_file(str(root / name))
+
+    def expand(self, value, member):
+        words = {"mount": member.directory / "mount", "s3": self.s3, "ssh": f"{remotes.ALIAS}:{self.share}"}
+        return value.format(root=self.root, bin=BIN, **words) if isinstance(value, str) else value
+
+    def configure(self, member, keys):
+        backup = {key: self.expand(value, member) for key, value in keys.items()}
+        wal = {"archive_command": backup.pop("archive_command", "")}
+        peers = {one.id: one.address for one in self.members}
+        member.write_config(peers, {**ONE_LEADER, "wal": wal, "backup": backup})
+
+    def mount(self, member):
+        """As the runbook says, the files of a local directory go into the archive first."""
+        path = member.directory / "mount"
+        if path.exists():
+            shutil.copytree(path, self.share, dirs_exist_ok=True)
+            shutil.rmtree(path)
+        path.symlink_to(self.share)
+
+    def archive_a_row(self, member):
+        self.rows += 1
+        wait_until(lambda: member.request("PUT", f"/kv/t/{self.rows}", 1).status == 200, "a write")
+        member.must_request("POST", "/admin/archive/flush")
+
+    def wait_for_note(self, node_id):
+        """Wait until the status is SAFE, and its notes name exactly this node, or none."""
+
+        def holds(status):
+            named = re.findall(r"\bn\d\b", " ".join(note["cause"] for note in status.get("notes", ())))
+            return status["verdict"] == "SAFE" and " ".join(set(named)) == node_id
+
+        self.wait_for(holds, f"SAFE, and a note about {node_id or 'no node'}")
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.release) for name in MISTAKES]
+)
+def test_a_mistake_is_named_before_a_failover(name, tmp_path, request, monkeypatch):
+    mistake = MISTAKES[name]
+    if mistake.wrapper == READ_ONLY and os.geteuid():
+        pytest.skip("needs root, to mount a directory read-only")
+    for word, fixture in (("{s3}", "bucket"), ("{ssh}", "host")):
+        if word in mistake.right.values():
+            for variable, value in request.getfixturevalue(fixture).environ.items():
+                monkeypatch.setenv(variable, value)
+    with Site(tmp_path) as site:
+        n1, _, n3 = site.members
+        for member in site.members:
+            is_wrong = member is n3 and mistake.wrong is not None
+            site.configure(member, mistake.wrong if is_wrong else mistake.right)
+            if member.id in mistake.unmounted:
+                (member.directory / "mount/wal").mkdir(parents=True)
+            else:
+                site.mount(member)
+        wrapper = [site.expand(word, n3) for word in mistake.wrapper]
+        n3.start(launcher=[*wrapper, BIN / "neumann"])
+        site.start("--bootstrap")
+        site.archive_a_row(n1)
+
+        site.wait_for_note(mistake.named)
+        checked = run([*wrapper, BIN / "neumann-admin", "archive-check"], n3.environ)
+        assert n1.status()["notes"][0]["remedy"] in checked.err if mistake.named else checked.code
+        if mistake.unmounted:
+            assert checked.code and [path.name for path in (n3.directory / "mount").rglob("*")] == ["wal"]
+
+        for node_id in mistake.unmounted:
+            site.mount(site[node_id])
+        site.configure(n3, mistake.right)
+        n3.must_request("POST", "/admin/reload")
+        if wrapper:
+            n3.stop()
+            site.start()
+        site.archive_a_row(n1)
+        site.wait_for_note("")
+        checked = n3.admin("archive-check", "--format", "json")
+        has_command = "archive_command" in mistake.right
+        assert [note["step"] for note in checked.json["notes"]] == (["leader-only"] if has_command else [])
+
+        n1.must_request("POST", "/admin/leader/transfer", {"to": "n3"})
+        site.archive_a_row(n3)
+        n3.kill()
+        site.archive_a_row(n1)
+        for member in site.running():
+            member.kill()
+        shutil.rmtree(n1.data)
+        restored = n1.admin("restore", "--until", "latest", "--yes", "--format", "json")
+        assert restored.json["restored"]["rows"] == site.rows
+
+
+def test_archive_check_writes_nothing_into_an_empty_mount_point(tmp_path, monkeypatch):
+    """Bug: it created a data key there."""
+    empty, key = tmp_path / "empty", str(tmp_path / "key")
+    create_key_file(key)
+    for directory in (empty, tmp_path / "repo"):
+        directory.mkdir()
+    backup = {"protect": str(tmp_path / "repo"), "encryption_key_file": key}
+    with Cluster(tmp_path, ("n1",), {"backup": backup}) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
+        for flags in ([], ["--begin"], ["--encryption-key-file", ""]):
+            checked = run_admin(
+                ["archive-check", "--repo", empty, *flags], cluster["n1"].environ, monkeypatch
+            )
+            assert checked.code == 10 and not list(empty.iterdir())
