@@ -163,3 +163,12 @@ async def test_a_store_without_a_port_adds_no_member(tmp_path):
         assert len(node.replica.raft.configuration.members) == 1
     finally:
         await node.stop()
+
+
+async def test_it_records_a_new_address_without_peers(tmp_path):
+    """Bug: it kept its first address, at which no new member reached it."""
+    async with one_node(config_of(tmp_path)):
+        pass
+    moved = config_of(tmp_path)
+    async with one_node(moved) as node:
+        await until(lambda: node.replica.raft.configuration.member("n1").address == moved.node.advertise)

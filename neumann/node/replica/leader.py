@@ -326,7 +326,7 @@ class Membership:
         is_alone = len(configuration.members) == 1
         if not is_alone or member is None or member.address == own.advertise:
             return False
-        if member.address and not own.peers:  # a store that was created without a port has no address yet
+        if not own.advertise:  # A store that is opened without a port keeps its address.
             return False
         log.info("this node has moved from %s to %s", member.address, own.advertise)
         self._proposer.propose_now(configuration.with_member(member._replace(address=own.advertise)))
