@@ -18,6 +18,7 @@ import uvloop
 
 from neumann import __version__
 from neumann.cli import extras, output, security, settings
+from neumann.cli.addresses import address_warnings
 from neumann.cli.server_log import begin_log
 from neumann.config import Config, unknown_names
 from neumann.env import daemon, systemd
@@ -51,6 +52,8 @@ def main() -> None:
             _complain(f"environment: {name} has no effect; keys are like NEUMANN_NODE__ID", logging.WARNING)
         if arguments.check_config:
             security.check_files(config)
+            for warning in address_warnings(config):
+                _complain(warning, logging.WARNING)
             sys.stdout.write(f"the configuration of node {config.node.id} is correct\n")
             return
         begin_log(config.log)

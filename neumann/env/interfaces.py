@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 DoneCallback = Callable[[Any, BaseException | None], None]
@@ -297,6 +298,16 @@ MUTE_PEER_S = 10.0
 wrong peer. A stale name may have led to a process that accepts connections and does not respond."""
 
 
+class Locality(Enum):
+    """Where an address leads from this machine."""
+
+    LOOPBACK = auto()
+    THIS_MACHINE = auto()
+    OTHER_MACHINE = auto()
+    UNKNOWN = auto()
+    """For example, its name does not resolve."""
+
+
 class Net(Protocol):
     """Messages between peers."""
 
@@ -323,6 +334,10 @@ class Net(Protocol):
 
         For WRONG_PEER_PAUSE_S only `call` opens one. A node replies where it last heard the sender, so
         messages that reach it under a second name would divert its replies."""
+        ...
+
+    async def locate(self, address: str) -> Locality:
+        """Where `host:port` leads. It resolves the name, but sends nothing to the address."""
         ...
 
     def bind(self, handler: PeerHandler) -> None:

@@ -19,7 +19,8 @@ import msgpack
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.config import split_address
 from neumann.env.coalescing import CoalescingWriter
-from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, PeerHandler
+from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, Locality, PeerHandler
+from neumann.env.locality import locate
 from neumann.env.lookup import NO_RESPONSE, Lookup, is_ip_address
 from neumann.env.tls import Tls, describe, is_encrypted, name_of_peer
 from neumann.error_flags import REACHED
@@ -328,6 +329,9 @@ class RealNet:
 
     def connection(self, address: str) -> object | None:
         return self._link(address).connection
+
+    async def locate(self, address: str) -> Locality:
+        return await locate(address)
 
     def drop_wrong_peer(self, address: str) -> None:
         if self.connection(address) is not None:

@@ -18,7 +18,7 @@ from neumann.node.replica.replica import Replica
 
 log = logging.getLogger(__name__)
 
-_SAMPLE_S, _PROBE_S = 1.0, 1.0
+_SAMPLE_S, _PROBE_S, _ADDRESSES_S = 1.0, 1.0, 5.0
 _STABLE_SAMPLES, _FAILED_PROBES = 2, 2
 """A state is logged when it has lasted this long, so that an ordinary election is not called an outage."""
 _ROUNDS_IF_HEARD, _ROUNDS_IF_RESPONDING = 15, 3
@@ -39,7 +39,11 @@ class ChangeLog:
 
     async def run(self) -> None:
         """Sample the node and probe its peers until cancelled."""
-        await asyncio.gather(self._repeat(self._sample, _SAMPLE_S), self._repeat(self._probe, _PROBE_S))
+        await asyncio.gather(
+            self._repeat(self._sample, _SAMPLE_S),
+            self._repeat(self._probe, _PROBE_S),
+            self._repeat(self._check_addresses, _ADDRESSES_S),
+        )
 
     async def _repeat(self, step: Callable[[], Awaitable[None]], interval_s: float) -> None:
         while True:
@@ -54,6 +58,11 @@ class ChangeLog:
         if (replica := self._host.replica) is not None:
             self._log_leader(replica)
         self._log_verdict(replica)
+
+    async def _check_addresses(self) -> None:
+        """It runs here, so that a slow name server delays neither a start nor a reload."""
+        host = self._host
+        await host.formation.addresses.update(host.config.node, host.env.net.locate)
 
     async def _probe(self) -> None:
         """Raft does not tell a follower about the other followers, nor anybody why a peer is silent."""

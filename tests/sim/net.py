@@ -30,7 +30,7 @@ from typing import Any
 
 import msgpack
 
-from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, PeerHandler
+from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, Locality, PeerHandler
 from neumann.errors import NeumannError, OutcomeUnknown, Unauthorized, Unavailable
 from neumann.format import rpc
 from tests.sim.loop import Process, SimLoop
@@ -415,6 +415,9 @@ class SimNet:
     def connection(self, address: str) -> object | None:
         known = self.resolved.get(address)
         return known if known is not None and self._network.listener(known.address) is known else None
+
+    async def locate(self, address: str) -> Locality:
+        return Locality.THIS_MACHINE if host_of(address) == self.host else Locality.OTHER_MACHINE
 
     def drop_wrong_peer(self, address: str) -> None:
         self.resolved.pop(address, None)

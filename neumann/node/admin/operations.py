@@ -229,10 +229,10 @@ async def get_status(admin: Admin, inputs: Inputs) -> Result:
             raise host.not_serving()  # the request would only time out
         report = await admin.on_leader("status", inputs, leader_wait_s=0.5)
     except (Unavailable, OutcomeUnknown) as error:
+        serves, reason, remedy = host.serving()
         if host.replica is None:
-            report = down(host.decision.reason, host.decision.remedy or "wait")
+            report = down(reason, remedy or "wait")
         else:
-            serves, reason, remedy = host.serving()
             if serves:
                 reason, remedy = f"the leader has not reported: {error.message}", "try again in a few seconds"
             report = status.cluster_status(host.replica) | down(reason, remedy)

@@ -150,6 +150,7 @@ class Host:
         self.formation.expect_members_of(replica)
         replica.peers.responding = self.formation.responding.keys()
         replica.peers.unreachable = self.formation.unreachable
+        replica.peers.address_problems = self.formation.addresses.problems
         self.env.net.bind(replica.peers)
         try:
             self.directory.watch_state(replica.wal)
@@ -255,7 +256,7 @@ class Host:
         if replica is None:
             if is_anonymous and self.decision.public_reason:
                 return False, self.decision.public_reason, "see the node's log, or run neumann-admin status"
-            return False, self.decision.reason, self.decision.remedy
+            return False, *self.formation.addresses.revise(self.decision.reason, self.decision.remedy)
         if replica.failure is not None:
             return False, str(replica.failure), "see the node's log"
         if (ended := replica.timeline_error()) is not None:
@@ -266,7 +267,8 @@ class Host:
                 return False, f"no leader: {problem.cause}", problem.remedy
             advice = remedy or self._remedy_without_leader(replica)
             history = replica.manifest.history
-            return False, *self.formation.revise(reason or "no leader", advice, history)
+            reason, remedy = self.formation.revise(reason or "no leader", advice, history)
+            return False, *self.formation.addresses.revise(reason, remedy)
         if not self.guard.serves:
             return False, reason or "checking the peers for other timelines", remedy or "try again"
         if (problem := self.follower_problem) is not None:

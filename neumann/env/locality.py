@@ -1,0 +1,43 @@
+"""Finds out whether an address belongs to this machine, without sending anything to it."""
+
+from __future__ import annotations
+
+import errno
+import socket
+
+from neumann.config import is_loopback, split_address
+from neumann.env.interfaces import Locality
+from neumann.env.lookup import Lookup, is_ip_address
+
+_LOOKUP_S = 7.0
+"""Enough for the second name server if the first one is down."""
+
+
+async def locate(address: str) -> Locality:
+    """Where `host:port` leads. A name with several IP addresses is on this machine if one of them is."""
+    host, _ = split_address(address)
+    ips = [host]
+    if not (is_loopback(host) or is_ip_address(host)):
+        lookup = Lookup(host)
+        await lookup.wait(_LOOKUP_S)
+        ips = lookup.ips
+    if not ips:
+        return Locality.UNKNOWN
+    if all(map(is_loopback, ips)):
+        return Locality.LOOPBACK
+    try:
+        return Locality.THIS_MACHINE if any(map(_is_own, ips)) else Locality.OTHER_MACHINE
+    except OSError:
+        return Locality.UNKNOWN
+
+
+def _is_own(ip: str) -> bool:
+    """The kernel binds a socket only to an address of this machine."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET) as trial:
+            trial.bind((ip, 0))
+    except OSError as error:
+        if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+            return False
+        raise
+    return True
