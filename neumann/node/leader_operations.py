@@ -14,9 +14,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import asdict
 from typing import Any
 
 from neumann.config import NODE_ID, split_address
+from neumann.env.interfaces import Locality
 from neumann.errors import (
     ArchiveGap,
     BadInput,
@@ -32,8 +34,10 @@ from neumann.format.counts import entry_count
 from neumann.format.ids import LEARNER, VOTER, Configuration, Member
 from neumann.format.manifest import layout_digest
 from neumann.format.special import Break, Pause, Publish, Resume
+from neumann.format.status import Problem
 from neumann.format.times import time_text
 from neumann.node import missing_nodes, status
+from neumann.node.discovery.address_check import LISTEN, advertises_loopback
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.waiters import Condition
 from neumann.raft.quorum import majority
@@ -425,6 +429,10 @@ async def member_add(replica: Replica, node_id: str, address: str, stays_learner
     if not NODE_ID.fullmatch(node_id):
         raise BadInput(f"invalid node id {node_id!r:.80}", remedy='1 to 64 letters, digits, ".", "_", "-"')
     split_address(address)
+    locality = None
+    if advertises_loopback(replica.config.node):
+        locality = await replica.env.net.locate(address)
+        check_leads(replica)
     configuration = replica.raft.configuration
     known = configuration.member(node_id)
     if known is not None:
@@ -440,9 +448,32 @@ async def member_add(replica: Replica, node_id: str, address: str, stays_learner
             raise _refusal(
                 "address_in_use", f"{address} is the address of {other.node_id}", "each node has its own"
             )
+    notes = _check_loopback_leader(replica, node_id, locality) if locality is not None else []
     wanted = configuration.with_member(Member(node_id, b"", address, LEARNER))
     await _change_members(replica, wanted.holding(node_id) if stays_learner else wanted)
-    return member_list(replica)
+    for note in notes:
+        _log.warning("%s; %s", note.cause, note.remedy)
+    return member_list(replica) | {"notes": [asdict(note) for note in notes]}
+
+
+def _check_loopback_leader(replica: Replica, node_id: str, locality: Locality) -> list[Problem]:
+    """The warnings of a leader that advertises a loopback address about a new member. A sole member refuses
+    one on another machine, because with a second member it could no longer change its address."""
+    if locality in (Locality.LOOPBACK, Locality.THIS_MACHINE):
+        return []
+    own = replica.config.node
+    cause = f"{own.id} advertises the loopback address {own.advertise}, which other machines cannot reach"
+    move = (
+        f"restart {own.id} with an address that {node_id} can reach in [node] listen, and in `advertise` "
+        f'and `peers` if they are set; then add {node_id} again (docs/guides/deploy.md, "Grow a single node")'
+    )
+    if locality is Locality.OTHER_MACHINE and len(replica.raft.configuration.members) == 1:
+        raise _refusal("no_address", f"{node_id} is on another machine, and {cause}", f"first {move}")
+    remedy = (
+        f"if {node_id} is on another machine, first run member-remove for every member but {own.id}, "
+        f"because only a sole member can change its address; {move}"
+    )
+    return [Problem(LISTEN, cause, remedy)]
 
 
 async def member_promote(replica: Replica, node_id: str) -> dict[str, Any]:
