@@ -5,7 +5,6 @@ from __future__ import annotations
 import click
 
 from neumann.backup.restore import swap
-from neumann.backup.restore.adopt import stored_node_id
 from neumann.backup.restore.init_cluster import left_by
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
@@ -54,9 +53,7 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
             give_to_owner(root)
     else:
         call.note(f"this is the state that the restore of {time_text(left.time_ns, 3)} left")
-        # After a `rejoin`, only the state in aside/ has the name of a node without a configuration.
-        node_id = None if call.config else stored_node_id(disk, root) or stored_node_id(disk, aside.path)
-        config = find_node(call, NodeOptions(root, node_id))
+        config = find_node(call, NodeOptions(root))
         warnings = NameWarnings(config.node.others)
         warn_before_prompt(config, warnings, yes)
         call.confirm(question, yes)
