@@ -109,12 +109,13 @@ def read():
     db = neumann.connect(ADDRESSES.split(",")[-1], timeout_s=TIMEOUT_S)
     try:
         asyncio.run(db.ready(0.1))
-    except neumann.Unavailable:
+    except neumann.errors.Unavailable:
         if child := os.fork():
             os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
         return asyncio.run(db.get("t", "k")).value
 """
-    assert site(Dns(delay_s=4), {"client": client(definition)})["client"][:2] == (0, "value\n")
+    code, output, errors = site(Dns(delay_s=4), {"client": client(definition)})["client"]
+    assert (code, output) == (0, "value\n"), errors
 
 
 @pytest.mark.release
