@@ -7,11 +7,12 @@ import threading
 
 import pytest
 
-import neumann
+import neumann.sync
 from neumann.client.rpc import contact as contact_module
 from neumann.client.rpc import host_name
 from neumann.client.rpc.contact import Cluster, Contact
 from neumann.errors import Unavailable, WrongHistory
+from tests.support import cluster as processes
 from tests.support.nodes import config_of, one_node
 from tests.support.polling import until
 from tests.support.ports import free_ports
@@ -139,3 +140,19 @@ async def test_an_ip_address_starts_no_thread(monkeypatch, host):
     with monkeypatch.context() as patch, pytest.raises(Unavailable):
         patch.setattr(threading.Thread, "start", lambda thread: pytest.fail(f"{thread.name} was started"))
         await dial(Cluster([f"{host}:{port}"]))
+
+
+@pytest.mark.release
+def test_a_certificate_is_checked_against_the_name(tmp_path, monkeypatch):
+    """The client dials an IP address, but must not accept another name for it."""
+    real = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *rest, **how: real("127.0.0.1", *rest, **how))
+    with processes.Cluster(tmp_path, ["n1"], hosts={"n1": "localhost"}, is_closed=True) as cluster:
+        cluster.start("--bootstrap")
+        with neumann.sync.connect(cluster.contact, timeout_s=60, **cluster.access) as db:
+            db.put("t", "k", 1)
+            credentials = db.transport.runner.store.transport.cluster.credentials
+        with pytest.raises(Unavailable):
+            asyncio.run(
+                dial(Cluster([cluster.contact.replace("localhost", "db.test")], credentials=credentials))
+            )
