@@ -98,6 +98,7 @@ def test_the_runbook_restores_both_rows_and_leaves_the_shell_as_it_was(tmp_path:
     assert ended.code == 0, ended.out + ended.err
     rows = [line.split() for line in ended.out.splitlines()]
     assert ["berlin", "DE"] in rows and ["rome", "IT"] in rows, ended.out
+    assert "`peers`" not in ended.out + ended.err, "the restore did not see the nodes' configuration"
 
 
 @pytest.mark.integration
