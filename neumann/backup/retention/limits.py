@@ -138,7 +138,8 @@ def record_as_leader(
         return True
     else:  # A lost record may have had the limits of any voter.
         after = {key: max(limits.get(key, 0) for limits in (wanted, *voters.values())) for key in KEYS}
-    if after != before or corruption:
+    # Without a record the leader applies its own limits, so even defaults are recorded if they are longer.
+    if after != before or corruption or (not stored and after != wanted):
         record["backup"] |= after
         repository.write_record(CLUSTER, CONFIG, record)
     if stored:

@@ -42,6 +42,12 @@ class RecordedLimits:
         self._is_held_back = False
         self._retry_at_s = 0.0
 
+    async def before_backup(self) -> None:
+        """Replace a deleted record that held a limit back. The backup would write this node's shorter one."""
+        if self._is_held_back:
+            self._compared = None
+            await self.update()
+
     async def update(self) -> None:
         """Compare and rewrite the record if that is due. No restore needs it, so a failure is a warning."""
         monitor, config = self._monitor, self._node.config

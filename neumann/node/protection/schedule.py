@@ -267,6 +267,7 @@ class Schedule:
 
     async def _back_up(self) -> None:
         """The snapshot is a periodic one, because a requested one would hold its disk space for a day."""
+        await self._limits.before_backup()
         replica, self._backup_started_s = self._replica, self._monitor.now_s
         leader_operations.check_leads(replica)
         term = replica.raft.term

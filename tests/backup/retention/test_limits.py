@@ -128,6 +128,14 @@ def test_a_lost_record_gets_the_longest_limit_of_the_voters(months, is_corrupt):
     assert full_days(months.repository()) == 90
 
 
+def test_a_missing_record_is_written_if_the_other_voters_have_the_default(months):
+    """Bug: the defaults seemed to need no record, so the leader applied its own limit."""
+    (months.path / "records/cluster/config.json").unlink()
+    default = BackupConfig().keep_full_days
+    lead(months, reports(default, default), keep_full_days=2)
+    assert limits.for_leader_expiry(months.repository(), BackupConfig(keep_full_days=2)).full_days == default
+
+
 def test_a_default_lowers_no_limit_and_warns_if_it_raises_one(months, caplog):
     lead(months)
     keep = limits.for_leader_expiry(months.repository(), BackupConfig(keep_weekly_days=1))

@@ -97,6 +97,19 @@ async def test_one_node_with_a_shorter_retention_deletes_no_backup(it):
 
 @pytest.mark.integration
 @simulated
+async def test_a_backup_does_not_replace_a_deleted_record_with_a_shorter_limit(it):
+    leader, *_ = await three_voters(it)
+    keep(2, leader)
+    await asyncio.sleep(5)
+    [record] = it.keys("cluster/config.json")
+    del it.world.storage.objects[record]
+    leader.node.host.protector.request_backup()
+    await asyncio.sleep(8)
+    assert recorded_days(it) == 90
+
+
+@pytest.mark.integration
+@simulated
 async def test_the_last_report_of_a_failed_leader_counts_until_its_removal(it):
     leader, *followers = await three_voters(it)
     keep(2, *followers)
