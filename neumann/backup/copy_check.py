@@ -41,8 +41,11 @@ def _refusal(target: Site, corrupt_backups: Collection[str]) -> NeumannError | N
         return refusal
     bases = on_lineage(intact_bases(catalog, target.backups, corrupt_backups), timelines.stretches(history))
     newest, _ = newest_uncontradicted(catalog, bases)
-    if newest is not None and newest.manifest.archiving.on and catalog.is_empty:
-        return NotFound(describe_lost_log(catalog.directory, newest.manifest.snapshot_id))
+    if newest is not None and catalog.is_empty:
+        if not newest.directory:  # This base is the cluster's empty initial state, and not a backup.
+            return BeyondArchive("it has neither a log nor a usable backup")
+        if newest.manifest.archiving.on:
+            return NotFound(describe_lost_log(catalog.directory, newest.manifest.snapshot_id))
     # With older backups, a refusal would read all of their log, to list what they can restore.
     return latest_refusal(catalog, bases if newest is None else [newest], history)
 

@@ -58,6 +58,7 @@ def is_restorable(root):
         pytest.param(range(9), True, True, id="no log although the cluster archives"),
         pytest.param([], False, False, id="the whole log without a backup"),
         pytest.param([0], False, True, id="nothing to start from"),
+        pytest.param(range(9), False, True, id="only the history file"),
     ],
 )
 def test_each_copy_warns_exactly_if_a_restore_is_refused(source, target, caplog, lost, has_backups, warns):
