@@ -33,7 +33,7 @@ from neumann.errors import BadInput, Corrupt, InUse
 from neumann.format.names import Paths
 from neumann.node.discovery.formation import find_roster, remedy_elsewhere
 from neumann.node.discovery.quorum_loss import steps_after_bootstrap
-from neumann.node.lifecycle.rejoin import request_consent_offline
+from neumann.node.lifecycle.rejoin import request_consent_offline, with_recorded_peers
 from neumann.runtime import real_env
 
 
@@ -171,7 +171,7 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
                 RealDisk(),
                 root,
                 RealClock().wall_ns(),
-                lambda: notes.extend(asyncio.run(_may_rejoin(config, warnings))),
+                lambda: notes.extend(asyncio.run(_may_rejoin(call, config, warnings))),
             )
             give_to_owner(root)
         body = {"aside": aside_id, "path": f"{paths.aside}/{aside_id}"}
@@ -189,6 +189,8 @@ def _is_running(paths: Paths) -> bool:
     return False
 
 
-async def _may_rejoin(config: Config, warnings: NameWarnings) -> tuple[str, ...]:
+async def _may_rejoin(call: Call, config: Config, warnings: NameWarnings) -> tuple[str, ...]:
     async with _patient_env(config, warnings) as env:
+        if call.config is None:
+            config = await with_recorded_peers(env, config)
         return await request_consent_offline(env, config)

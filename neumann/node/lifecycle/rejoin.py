@@ -41,10 +41,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from neumann.backup.restore import swap
 from neumann.backup.restore.adopt import read_identity
+from neumann.backup.restore.membership import newest_membership
 from neumann.backup.restore.peers import query_peers
 from neumann.backup.restore.roster import Roster
 from neumann.config import Config
@@ -283,6 +285,33 @@ def departure_of_disk(disk: Disk, paths: Paths, node_id: str) -> Departure:
     return Departure(node_id, storage_id, vote.start_number, vote.term)
 
 
+async def with_recorded_peers(env: Env, config: Config) -> Config:
+    """For a stopped node whose configuration is unknown: take the members that its directory records as
+    `peers`. Without any peer to ask, a running cluster would count as stopped."""
+    own, paths = config.node, Paths(config.node.data_dir)
+    on_disk = look(env.disk, paths, own.id)
+    if not on_disk.has_member_state or on_disk.sole_voter:
+        return config
+    cluster_id = on_disk.history.cluster_id if on_disk.history is not None else b""
+    recorded = newest_membership(env.disk, paths, cluster_id)
+    peers = {member.node_id: member.address for member in recorded.configuration.members}
+    address = peers.pop(own.id, "")
+    if not peers:
+        raise RefusedByState(
+            f"the cluster may need this node's state, and its members cannot be read from {paths.root}; "
+            "nothing was changed",
+            remedy="give --config FILE with this node's `id` and `peers`",
+        )
+    # After its consent, the leader would ignore the running original.
+    if address and (await query_peers(env.net, Roster({own.id: address}), cluster_id)).serving:
+        raise RefusedByState(
+            f"{own.id} serves at {address} from another directory than {paths.root}; nothing was changed",
+            remedy="check --data-dir; to add a node, start it with an empty directory instead of a copy",
+        )
+    # The default address would tell the leader that this node has moved there.
+    return replace(config, node=replace(own, peers=peers, listen="", advertise=""))
+
+
 async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
     """Ask whether the state of this stopped node may go, and return notes for the operator. RefusedByState or
     Unavailable if it has to stay."""
@@ -326,7 +355,8 @@ async def _refuse_unless_all_down(net: Net, peers: Mapping[str, str]) -> None:
         raise RefusedByState(
             f"the cluster may need this node's state: no report from {', '.join(running)}, which is running; "
             "nothing was changed",
-            remedy="correct `peers` and the TLS settings of this node, or stop the whole cluster",
+            remedy="correct `peers` and the TLS settings in this node's configuration (--config FILE), "
+            "or stop the whole cluster",
         )
 
 

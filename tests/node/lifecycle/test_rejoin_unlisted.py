@@ -3,13 +3,17 @@ stopped one, and gave up a state without the leader's consent."""
 
 from __future__ import annotations
 
+import asyncio
+import shutil
 from dataclasses import replace
 
 import pytest
 
+from neumann.errors import RefusedByState
 from neumann.format.peer_list import peers_line
 from neumann.node.lifecycle.rejoin import request_consent_offline
 from neumann.runtime import real_env
+from tests.support.cluster import BIN, run
 from tests.support.nodes import cluster, leads, suspend_election_timeouts
 from tests.support.polling import until
 
@@ -38,3 +42,34 @@ async def test_the_leader_is_asked_although_peers_lacks_it(tmp_path):
             await env.net.close()
         assert peers_line(config.node.peers) in note
         assert leader.raft.progress[config.node.id].incarnation is None, "the leader no longer counts on it"
+
+
+async def rejoin_exit_code(data_dir):
+    command = [BIN / "neumann-admin", "rejoin", "--data-dir", data_dir, "--yes"]
+    return (await asyncio.to_thread(run, command)).code
+
+
+async def test_without_a_configuration_only_a_spare_voter_leaves(tmp_path):
+    """Bug: the command knew no peers, and set two of three voters aside."""
+    async with cluster(tmp_path) as running:
+        suspend_election_timeouts(running)
+        leader = next(one.node.replica for one in running if leads(one.node))
+        members = leader.raft.configuration.members
+        spare, needed = (one for one in running if not leads(one.node))
+        spare_dir, needed_dir = (one.node.config.node.data_dir for one in (spare, needed))
+        await until(
+            lambda: all(one.node.replica.raft.durable_index == leader.raft.last.index for one in running)
+        )
+        copy = shutil.copytree(spare_dir, tmp_path / "copy")
+        assert await rejoin_exit_code(copy) == RefusedByState.exit_code
+
+        running.remove(spare)
+        await spare.stop()
+        assert await rejoin_exit_code(spare_dir) == 0
+        assert leader.raft.configuration.members == members
+
+        running.remove(needed)
+        await needed.stop()
+        assert await rejoin_exit_code(needed_dir) == RefusedByState.exit_code
+        shutil.rmtree(f"{needed_dir}/store")
+        assert await rejoin_exit_code(needed_dir) == RefusedByState.exit_code
