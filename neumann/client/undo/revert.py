@@ -39,6 +39,7 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.format import command, limits
+from neumann.format.counts import row_count
 from neumann.format.status import StatusView
 from neumann.format.times import NS_PER_S
 from neumann.progress import UNKNOWN, Progress, no_progress
@@ -210,7 +211,7 @@ class Revert:
         if not reverted and not is_in_doubt:
             return "nothing was written"
         doubt = ", and perhaps one more batch" if is_in_doubt else ""
-        return f"{reverted:,} of {planned:,} rows were reverted{doubt}; run it again for the rest"
+        return f"it reverted {reverted:,} of {row_count(planned)}{doubt}; run it again for the rest"
 
     def _call(self, function: Callable[..., Coroutine[Any, Any, T]], *args: object) -> T:
         async def call() -> T:
