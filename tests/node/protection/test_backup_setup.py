@@ -13,6 +13,7 @@ from neumann.format import backup_setup
 from neumann.format.backup_setup import MISSING, UNCHECKED, UNRESPONSIVE, UNWRITABLE, BackupSetup
 from neumann.node.protection.directory_watch import DirectoryWatch, expected_files
 from neumann.node.protection.own_setup import configured_setup, digest_of_keys
+from neumann.node.protection.service import Protection
 from tests.node.protection.simulated import simulated
 from tests.support.nodes import config_of, one_node
 
@@ -124,6 +125,17 @@ async def test_a_check_of_a_real_directory(tmp_path):
         ):
             await watch.check([f"'{tmp_path}'/{file}" for file in files])
             assert watch.obstacles == obstacles
+
+
+async def test_a_bug_in_a_check_is_logged(tmp_path, monkeypatch, caplog):
+    async def fail(_):
+        raise ZeroDivisionError
+
+    monkeypatch.setattr(DirectoryWatch, "run", fail)
+    async with one_node(config_of(tmp_path)) as node:
+        Protection(node).start()
+        await asyncio.sleep(0)
+    assert ZeroDivisionError in [record.exc_info[0] for record in caplog.records if record.exc_info]
 
 
 @pytest.mark.integration
