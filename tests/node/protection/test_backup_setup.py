@@ -42,7 +42,7 @@ def named(differences, *setups):
         (protect(), protect("not a location")),
         (protect(), protect(keep_full_days=2)),
         (protect(), protect(backup_every=0)),
-        (command("aws s3 cp %p s3://backups/%f"), command("aws s3 cp %p s3://staging/%f")),
+        (command("aws s3 cp %p s3://backups/%f"), command("'/my bin/aws' s3 cp %p s3://staging/%f")),
         (command("rsync -a %p host:/wal/"), command("cp %p /wal/")),
         (command("neumann-admin wal-push --encryption-key-file /key %p /r/wal"), command("cp %p /r/wal")),
     ],
