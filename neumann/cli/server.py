@@ -61,6 +61,7 @@ def main() -> None:
             sys.stdout.write(uvloop.run(explain_start(config, bootstrap=arguments.bootstrap)))
         else:
             daemon.tune_allocator()
+            daemon.collect_rarely()
             uvloop.run(_serve(config, source, arguments.bootstrap))
     except NeumannError as error:
         error.remedy = config.node_flags.add_to(error.remedy)
@@ -184,6 +185,7 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
     notifier = systemd.take_notifier()
     with extras.needed("neumann", "server"):
         importlib.import_module("neumann.server.admin")
+    daemon.freeze_imports()
     for warning in security.insecure_settings(config):
         log.warning("%s", warning)
     async with running(config, bootstrap=bootstrap, settings=source, is_embedded=False) as server:
