@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import random
 import sys
@@ -59,11 +58,15 @@ def sleep(seconds: float) -> None:
 
 def are_timers_frozen() -> bool:
     """Return whether freezegun has stopped the clock of the running event loop, so that no timer fires."""
+    import asyncio  # a restore needs this module, but no event loop
+
     return _is_frozen(time.monotonic) and asyncio.get_running_loop().time() == time.monotonic()
 
 
 async def pause(seconds: float) -> None:
     """Wait briefly between two polls. If no timer would end the wait, block the event loop instead."""
+    import asyncio
+
     if are_timers_frozen():
         sleep(seconds)
         seconds = 0
