@@ -148,13 +148,14 @@ class Monitor:
         started = self.now_s, replica.env.clock.wall_ns()
         commit_index, archived = replica.raft.commit_index, replica.state.archiving.through
         mark, opened = stream.mark(), self._take_opened()
+        archive_timeout_s = replica.config.wal.archive_timeout
 
         def read() -> tuple[RepositoryFiles, Findings, bool]:
             repository, root = opened or self._repository(), replica.paths.root
             is_inside = self._location.startswith("/") and _is_inside(self._location, root)
             return (
                 repository,
-                probe(repository, self._history, commit_index, before, mark.uploaded),
+                probe(repository, self._history, commit_index, before, mark.uploaded, archive_timeout_s),
                 is_inside,
             )
 

@@ -3,8 +3,8 @@
 That is the newest complete backup of the timeline, its checks, and the log after it. A listing gives only the
 first index of each segment, so the end of each unknown segment is read once. What was read is cached in the
 record `log/seals-<timeline>`, for the next leader. A file that differs from its cached listing entry is read
-completely. Losing the cache only costs requests. It is not part of `log/headers`, which is too large to
-rewrite every few segments.
+completely. A restore works without the cache, but uses it to notice a lost end of the log. It is not part
+of `log/headers`, which is too large to rewrite every few segments.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.files.repository import RepositoryFiles, deleted_backups
 from neumann.backup.files.verdict import Verdict, verdict_of
 from neumann.backup.restore.losses import Losses, read_losses
+from neumann.config import WalConfig
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import manifest as manifest_format
 from neumann.format import names
@@ -38,6 +39,7 @@ _CANDIDATES_MAX = 4
 _NEW_CHECKS_MAX = 3
 _NEW_SEGMENTS_MAX = 1000
 _UNSAVED_MAX = 4
+_SAVE_INTERVAL_S = 300.0
 _RESTORE_JUMP = 100_000_000
 """A restore advances the index by at least ten times as much."""
 
@@ -119,6 +121,7 @@ def probe(
     commit_index: int,
     before: Findings | None,
     uploaded: Mapping[str, log_files.Sealed],
+    archive_timeout_s: float = WalConfig().archive_timeout,
 ) -> Findings:
     """Probe the repository. `before` is the previous result, which stays unchanged. `uploaded` are the
     segments that the caller has written since then."""
@@ -149,10 +152,17 @@ def probe(
         and not (run.findings.checks or run.findings.cold_backup)
     ):
         run.findings.uses_parent = _ancestors_reach(repository, history, backups)
-    if run.findings.unsaved > _UNSAVED_MAX:
+    if _is_save_due(run.findings.unsaved, archive_timeout_s):
         run.findings.cache.write(repository, history.timeline)
         run.findings.unsaved = 0
     return run.findings
+
+
+def _is_save_due(unsaved: int, archive_timeout_s: float) -> bool:
+    """A restore overlooks the loss of segments that the stored cache does not name. So the cache waits for
+    one more segment only if that is sealed within the interval. Without a timeout, it may take any time."""
+    may_wait = unsaved <= _UNSAVED_MAX and 0 < (unsaved + 1) * archive_timeout_s <= _SAVE_INTERVAL_S
+    return unsaved > 0 and not may_wait
 
 
 def _ancestors_reach(repository: RepositoryFiles, history: History, backups: list[tuple[int, int]]) -> bool:
