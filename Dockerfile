@@ -20,8 +20,9 @@ RUN /opt/neumann/bin/pip install --no-cache-dir ".[all]" \
  && /opt/neumann/bin/pip uninstall --yes setuptools pip
 # The kernel discards a SIGTERM for process 1 until it has a handler, and a node sets its own only after its imports.
 # Python runs this line before those. 143 is the exit code of any other process that SIGTERM ends.
+# It applies only to our two commands: an application's node process would die with it, before its last upload.
 RUN cd /opt/neumann/lib/python3*/site-packages \
- && echo 'import os, _signal; os.getpid() == 1 and _signal.signal(_signal.SIGTERM, lambda *_: os._exit(143))' >sigterm.pth
+ && echo 'import os, sys, _signal; os.getpid() == 1 and sys.argv[0].endswith(("/neumann", "/neumann-admin")) and _signal.signal(_signal.SIGTERM, lambda *_: os._exit(143))' >sigterm.pth
 
 FROM ${BASE}
 # Repositories at host:path need ssh. A build without a Debian mirror can pass --build-arg PACKAGES=
@@ -32,6 +33,10 @@ RUN useradd --system --uid 999 --home-dir /var/lib/neumann neumann \
  && if [ -n "$PACKAGES" ]; then \
       apt-get update && apt-get install --yes --no-install-recommends $PACKAGES && rm -rf /var/lib/apt/lists/*; \
     fi
+# The official images have no bytecode for the standard library, and our user cannot write any. Without this step, every
+# process would compile the modules that it imports.
+RUN python3 -m compileall -q -x '/(tests?|idlelib|lib2to3|site-packages)/' \
+      "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 COPY --from=build /opt/neumann /opt/neumann
 ENV PATH=/opt/neumann/bin:$PATH PYTHONDONTWRITEBYTECODE=1
 USER neumann

@@ -15,7 +15,7 @@ source "$root/scripts/_packages.sh"
 
 cache="$root/.cache"
 base="$(sed -n 's/^ARG BASE=//p' "$root/Dockerfile")"
-base_tar="$cache/$(tr -c 'A-Za-z0-9.\n' - <<<"$base").tar"
+base_tar="$cache/$(tr -c 'A-Za-z0-9.\n' - <<<"$base")-no-bytecode.tar"
 wheels="$cache/wheels-$(sha256sum <"$root/pyproject.toml" | cut -c-16)"
 world=/run/neumann-engine
 
@@ -75,6 +75,7 @@ make_base() {
         rm -rf --one-file-system "$tree"
         refuse 1 "debootstrap failed; see .cache/debootstrap.log"
     fi
+    find "$tree" -xdev -name '*.pyc' -delete # as the Dockerfile of the official image does
     tar -C "$tree" -cf "$base_tar.part" --exclude=./var/cache/apt --exclude=./var/lib/apt/lists \
         --exclude=./usr/share/doc --exclude=./usr/share/man --exclude=./usr/share/locale .
     rm -rf --one-file-system "$tree"
