@@ -47,6 +47,7 @@ def arguments(known: dict[str, Benchmark]) -> argparse.Namespace:
     parser.add_argument(
         "--quick", action="store_true", help="two rounds of 2 s, not three of 5 s, and small stores"
     )
+    parser.add_argument("--rounds", type=int, metavar="N", help="this many rounds, without changing any size")
     parser.add_argument("--large", action="store_true", help="the largest stores too: minutes more, and disk")
     parser.add_argument(
         "--megabytes",
@@ -69,6 +70,8 @@ def arguments(known: dict[str, Benchmark]) -> argparse.Namespace:
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in known]:
         parser.error(f"no benchmark is called {unknown[0]!r}; --help lists them")
+    if options.rounds is not None and options.rounds < 1:
+        parser.error("--rounds must be at least 1")
     if options.prepare and not (options.keep and options.names == ["busy_store"]):
         parser.error("--prepare needs busy_store and --keep DIR")
     if options.against and not (options.names and set(options.names) <= set(WITH_AGAINST)):
@@ -100,7 +103,7 @@ def main() -> int:
     profile = options.profile and options.profile.resolve()
     stage = Stage(
         root,
-        rounds,
+        options.rounds or rounds,
         seconds,
         warmup_s,
         sides,

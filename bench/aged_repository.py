@@ -29,19 +29,18 @@ from tests.support.releases import ROOT
 from tests.support.remotes import Store
 
 _DAY, _LATENCY_S = 1440, 0.03
+_ROWS_A_MINUTE, _LONG_SEGMENT_MINUTES = 20, 5
 
 
 def measure(stage: Stage) -> Measured:
     """A second repository is two days old. Both have a day of log after their last backup: 1,440 segments
-    and a part. An earlier release does only the run without a volume."""
+    and a part. A third has the writes of the old one in the longer segments of `archive_timeout = 300`.
+    An earlier release does only the short run without a volume."""
     root, days = stage.root / "aged_repository", 4 if stage.quick else 30
     progress(f"aged_repository: writing {days * _DAY:,} segments")
-    write_aged(root / "old", days * _DAY, _DAY)
-    write_aged(root / "new", 2 * _DAY, _DAY)
-    for directory in (root / "old", root / "new"):
-        add_part(directory)
-        add_records(directory, Keep.of(BackupConfig(keep_full_days=KEEP_DAYS)))
-        _record_probe(directory)
+    _write_repository(root / "old", days)
+    _write_repository(root / "new", 2)
+    _write_repository(root / "long_segments", days, _LONG_SEGMENT_MINUTES)
     restore = ("wal-replay", "--node-id", "n1", "--to", str(root / "restored"))
     recently = time_text(time_of(days * _DAY - 100))
     commands = {
@@ -59,15 +58,25 @@ def measure(stage: Stage) -> Measured:
                 figures |= _run(old, name, words, root)
             if number == stage.rounds and (stage.quick or stage.large):  # it reads every segment
                 figures |= _run(old, "drill", ("drill",), root) | {"drill_in_parallel": old.peak}
-            sides = {OURS: figures | _run_without_a_volume(ROOT, root)}
+            sides = {OURS: figures | _runs_of_this_release(root)}
             if stage.against and THEIRS in stage.sides:
-                sides[THEIRS] = _run_without_a_volume(install(stage.root, stage.against).directory, root)
+                release = install(stage.root, stage.against).directory
+                sides[THEIRS] = _run_without_a_volume("run", release, root / "old")
             rounds.append(sides)
             tell("aged_repository", number, stage.rounds, rounds[-1])
     shutil.rmtree(root)
     meaning = f"as long to restore after {days} days as after two"
     ratio = growth("restore_s", "restore_two_days_old_s")
-    return Measured("aged_repository", meaning, tuple(rounds), ratio, stage.against or "")
+    more = (("long_segments_open_ratio", "as long to open with archive_timeout = 300 as with the default"),)
+    return Measured("aged_repository", meaning, tuple(rounds), ratio, stage.against or "", more)
+
+
+def _write_repository(directory: Path, days: int, segment_minutes: int = 1) -> None:
+    segments_a_day = _DAY // segment_minutes
+    write_aged(directory, days * segments_a_day, segments_a_day, _ROWS_A_MINUTE * segment_minutes)
+    add_part(directory)
+    add_records(directory, Keep.of(BackupConfig(keep_full_days=KEEP_DAYS)))
+    _record_probe(directory)
 
 
 def _record_probe(directory: Path) -> None:
@@ -80,17 +89,33 @@ def _record_probe(directory: Path) -> None:
             findings = probe(repository, history, NO_END, findings, {})
 
 
-def _run_without_a_volume(release: Path, root: Path) -> dict[str, float]:
-    """The run writes to its repository, so it gets a copy of the old one."""
-    copy = shutil.copytree(root / "old", root / "run/repository", copy_function=_link_or_copy)
+def _runs_of_this_release(root: Path) -> dict[str, float]:
+    long_segments = f"--archive-timeout={60 * _LONG_SEGMENT_MINUTES}"
+    figures = _run_without_a_volume("run", ROOT, root / "old")
+    figures |= _run_without_a_volume("long_segments", ROOT, root / "long_segments", long_segments)
+    figures |= _run_without_a_volume("backed_up", ROOT, root / "old", "--wait-for-backup")
+    return figures | {"long_segments_open_ratio": figures["long_segments_open_s"] / figures["run_open_s"]}
+
+
+def _run_without_a_volume(name: str, release: Path, repository: Path, *flags: str) -> dict[str, float]:
+    """The run writes to its repository, so it gets a copy. The names of its figures begin with `name`."""
+    scratch = repository.with_name("run")
+    copy = shutil.copytree(repository, scratch / "repository", copy_function=_link_or_copy)
     with (
         serving(copy) as bucket,
         Relay(bucket.server_port, up=Direction(_LATENCY_S / 2), down=Direction(_LATENCY_S / 2)) as relay,
         environment(Store(relay.port).environ),
     ):
-        figures = run_module(release, "bench.harness.short_run", root / "run/data", LOCATION)
-    shutil.rmtree(root / "run")
-    return figures | {"run_requests": bucket.requests, "run_listing_requests": bucket.pages}
+        figures = run_module(release, "bench.harness.short_run", scratch / "data", LOCATION, *flags)
+    shutil.rmtree(scratch)
+    opened_s, closing_s = figures.pop("opened_at_s"), figures.pop("closing_at_s")
+    figures |= {
+        "requests": bucket.requests,
+        "listing_requests": bucket.pages,
+        "open_requests": sum(arrival_s < opened_s for arrival_s in bucket.arrivals_s),
+        "close_requests": sum(arrival_s >= closing_s for arrival_s in bucket.arrivals_s),
+    }
+    return {f"{name}_{figure}": value for figure, value in figures.items()}
 
 
 def _link_or_copy(source: str, target: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import sys
 import time
@@ -11,15 +12,26 @@ from neumann.errors import Unavailable
 
 KEEP_DAYS = 36_500
 """The dates of an aged repository are years ago, so the default retention would expire nearly all of it."""
+_BACKUP_TIMEOUT_S, _POLL_S = 900.0, 10.0
 
 
-def run(directory: str, repository: str) -> dict[str, float]:
-    """Time an open, one write and a close. A `close` that runs out of time is a result too."""
-    started_s = time.perf_counter()
-    db = neumann.sync.open(directory, protect=repository, restore_if_missing=True, keep_full_days=KEEP_DAYS)
-    opened_s = time.perf_counter()
+def run(directory: str, repository: str, archive_timeout: float, wait_for_backup: bool) -> dict[str, float]:
+    """Time an open, one write and a close. A `close` that runs out of time is a result too. The figures that
+    end in `_at_s` are readings of `time.monotonic`, which all processes share."""
+    started_s = time.monotonic()
+    db = neumann.sync.open(
+        directory,
+        protect=repository,
+        restore_if_missing=True,
+        keep_full_days=KEEP_DAYS,
+        archive_timeout=archive_timeout,
+    )
+    opened_s = time.monotonic()
+    if wait_for_backup:
+        _wait_for_first_backup(db)
+    writing_s = time.monotonic()
     db.put("runs", "last", 1)
-    written_s = time.perf_counter()
+    closing_s = time.monotonic()
     failed_closes = 0
     try:
         db.close()
@@ -27,12 +39,30 @@ def run(directory: str, repository: str) -> dict[str, float]:
         print(error, file=sys.stderr)
         failed_closes = 1
     return {
-        "run_open_s": opened_s - started_s,
-        "run_write_s": written_s - opened_s,
-        "run_close_s": time.perf_counter() - written_s,
-        "run_failed_closes": failed_closes,
+        "open_s": opened_s - started_s,
+        "write_s": closing_s - writing_s,
+        "close_s": time.monotonic() - closing_s,
+        "failed_closes": failed_closes,
+        "opened_at_s": opened_s,
+        "closing_at_s": closing_s,
     }
 
 
+def _wait_for_first_backup(db: neumann.sync.Store) -> None:
+    """It ends with a pause, so that the expiry is over, and `close` cannot reuse the probe of `status`."""
+    deadline_s = time.monotonic() + _BACKUP_TIMEOUT_S
+    while time.monotonic() < deadline_s:
+        protection = db.status().protection
+        time.sleep(_POLL_S)
+        if protection is not None and protection.ok and protection.last_verification is not None:
+            return
+    raise TimeoutError(f"the store has no verified backup after {_BACKUP_TIMEOUT_S:g} s")
+
+
 if __name__ == "__main__":
-    print(json.dumps(run(*sys.argv[1:])))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("directory")
+    parser.add_argument("repository")
+    parser.add_argument("--archive-timeout", type=float, default=60.0)
+    parser.add_argument("--wait-for-backup", action="store_true", help="write only after the first backup")
+    print(json.dumps(run(**vars(parser.parse_args()))))

@@ -46,6 +46,8 @@ class Bucket(ThreadingHTTPServer):
         """How many listings have shown each key."""
         self.methods: Counter[str] = Counter()
         """The requests by their HTTP method. A listing is a GET."""
+        self.arrivals_s: list[float] = []
+        """When each request arrived, by `time.monotonic`."""
         self.requests = self.pages = self.open = self.peak = self.sent_bytes = self.table_bytes = 0
         self.bytes_per_s = self._link_free_s = 0.0
         self._listed: dict[str, tuple[int, list[str]]] = {}
@@ -54,6 +56,7 @@ class Bucket(ThreadingHTTPServer):
         self.downloads.clear()
         self.listed.clear()
         self.methods.clear()
+        self.arrivals_s.clear()
         self.requests = self.pages = self.peak = self.sent_bytes = self.table_bytes = 0
 
     def handle_error(self, request: Any, client_address: Any) -> None:
@@ -130,6 +133,7 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         with bucket.lock:
             bucket.requests, bucket.open = bucket.requests + 1, bucket.open + 1
+            bucket.arrivals_s.append(time.monotonic())
             bucket.peak = max(bucket.peak, bucket.open)
         time.sleep(bucket.latency_s)
         with bucket.lock:
