@@ -325,7 +325,7 @@ def test_the_header_names_version_cluster_and_serving_node(browser, cluster):
 
 
 def test_a_note_is_shown_below_the_verdict(browser, tmp_path):
-    with Cluster(tmp_path, ("n1", "n2")) as differing:
+    with Cluster(tmp_path) as differing:
         with differing["n2"].config.open("a") as config:
             config.write('[wal]\narchive_command = "true %p"\n')
         differing.start("--bootstrap")
