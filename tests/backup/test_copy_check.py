@@ -55,7 +55,7 @@ def is_restorable(root):
         pytest.param([5], True, False, id="a gap before the newest backup"),
         pytest.param([6], True, True, id="a gap directly after the newest backup"),
         pytest.param([7], True, True, id="a later gap"),
-        pytest.param(range(9), True, True, id="no log although the cluster archives"),
+        pytest.param(range(9), True, True, id="every segment is lost"),
         pytest.param([], False, False, id="the whole log without a backup"),
         pytest.param([0], False, True, id="nothing to start from"),
         pytest.param(range(9), False, True, id="only the history file"),
@@ -86,6 +86,11 @@ def test_a_backups_only_copy_needs_no_log(source, target, caplog):
     assert Repository(source).copy_to(target, backups_only=True).ok and not caplog.records
 
 
+def test_a_source_whose_log_is_kept_elsewhere_raises_no_warning(source, target, caplog):
+    shutil.rmtree(source / "wal")
+    assert Repository(source).copy_to(target).ok and not caplog.records
+
+
 def test_a_segment_that_only_the_target_still_has_is_no_gap(source, target, caplog):
     Repository(source).copy_to(target)
     lose(source, 7)
@@ -114,7 +119,7 @@ def test_a_check_that_fails_is_a_warning_and_no_error(source, target, caplog, mo
     assert Repository(source).copy_to(target).ok and len(caplog.records) == 1
 
 
-@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize("is_encrypted", [pytest.param(False, marks=pytest.mark.release), True])
 def test_it_reads_only_unknown_segments_after_the_newest_backup(source, target, monkeypatch, is_encrypted):
     key_file = ""
     if is_encrypted:
