@@ -262,6 +262,11 @@ def archive_gap(site: Site) -> Iterator[State]:
 def failed_backup(site: Site) -> Iterator[State]:
     """The backup after a gap gets its snapshot from the leader, but cannot store it."""
     yield from archive_gap(site)
+    site.write_mark("n1", "mark-of-a-later-segment")
+    # These nodes still had their log when archiving resumed. Busier ones would have dropped it.
+    for segment in site.repo.glob("wal/*.wal"):
+        if b"unarchived" in segment.read_bytes():
+            segment.unlink()
     snapshots = site.repo / "snapshots"
     moved = snapshots.rename(site.root / "snapshots")
     snapshots.touch()
