@@ -173,6 +173,7 @@ async def test_a_refused_request_changes_nothing(tmp_path: Path) -> None:
 
 async def test_one_change_at_a_time(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
+        suspend_election_timeouts(running)  # The leader must outlast its quorum.
         leader = _leader(running)
         assert leader.node.replica is not None
         for one in _followers(running):
