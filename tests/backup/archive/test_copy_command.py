@@ -11,6 +11,7 @@ from neumann.backup.archive.copy_command import destinations
         ("cp %p /wal/%f", ["/wal/%f"]),
         ("cp %p /wal", ["/wal/%f"]),
         ("rsync -a --chmod F600 %p /wal/ --fsync", ["/wal/%f"]),
+        ("'/bin/cp' %p /wal/%f", ["/wal/%f"]),
         ("""/bin/cp -p "%p" "$HOME/a; b"/'%f'""", ["""\"$HOME/a; b"/'%f'"""]),
         (r"cp %p /my\ wal/$(hostname -s)/%f", [r"/my\ wal/$(hostname -s)/%f"]),
         ("cp %p \\\n /wal/%f >> /log/%f 2>&1 # cp %p /old/%f", ["/wal/%f"]),
