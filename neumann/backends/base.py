@@ -245,6 +245,10 @@ class Backend(ABC):
         """Find out, once, whether the storage ignores conditional writes; if so, warn and check before each
         write. It may rewrite this object, which must never change, with the same bytes."""
 
+    def may_be_writable(self) -> bool:
+        """False if this user is known to be unable to create anything here. Writes nothing."""
+        return True
+
     def check_access(self) -> None:
         """Exercise every operation that backups need, on a temporary object. AccessDenied names a missing
         permission."""

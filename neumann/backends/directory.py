@@ -176,6 +176,9 @@ class DirectoryBackend(Backend):
             self._unlink(temporary)  # a rename between two links to one file leaves both
         self._files.sync_dir(posixpath.dirname(path))
 
+    def may_be_writable(self) -> bool:
+        return os.access(self.location, os.W_OK, effective_ids=True)
+
     def check_links(self) -> None:
         # The test may be denied, or disturbed by another. The caller's first real link then has the error.
         with contextlib.suppress(PermissionError):

@@ -158,6 +158,9 @@ class EncryptedBackend(Backend):
     def check_conditions(self, key: str) -> None:
         self._storage.check_conditions(self._stored(key))
 
+    def may_be_writable(self) -> bool:
+        return self._storage.may_be_writable()
+
     def check_access(self) -> None:
         self.keyring.for_writing()
         self.probe()

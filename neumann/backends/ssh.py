@@ -125,6 +125,9 @@ class SshBackend(DirectoryBackend):
     def open(self, key: str, entry: Entry | None = None) -> ReadableFile:
         return Backend.open(self, key, entry)
 
+    def may_be_writable(self) -> bool:
+        return self._host.is_writable(self.location)
+
 
 class _Lost(Exception):
     """The connection ended. The text is what ssh printed."""
@@ -252,6 +255,9 @@ class SshFiles:
         if stat.kind != "file":
             raise no_file(path, stat.kind)
         return SshFile(self, path, stat.size_bytes)
+
+    def is_writable(self, path: str) -> bool:
+        return bool(self._query(f"if [ -w {self._quoted(path)} ]; then echo yes; fi", path))
 
     def exists(self, path: str) -> bool:
         try:

@@ -1,14 +1,17 @@
 """A mistake in the backup setup of n3 is named before a failover. After its correction, no row is lost."""
 
+import errno
 import os
 import re
 import shutil
 import uuid
+from contextlib import closing
 from typing import NamedTuple
 
 import pytest
 
 from neumann.backends.keys import create_key_file
+from neumann.backends.ssh import SshBackend
 from tests.support import remotes
 from tests.support.cli import run_admin
 from tests.support.cluster import BIN, ONE_LEADER, Cluster, run
@@ -171,3 +174,18 @@ def test_archive_check_writes_nothing_into_an_empty_mount_point(tmp_path, monkey
                 ["archive-check", "--repo", empty, *flags], cluster["n1"].environ, monkeypatch
             )
             assert checked.code == 10 and not list(empty.iterdir())
+
+        # Bug: the missing log hid the missing permission.
+        empty.chmod(0o555)
+        unprivileged = () if os.geteuid() else ("setpriv", "--bounding-set=-dac_override")
+        command = [*unprivileged, BIN / "neumann-admin", "archive-check", "--repo", empty]
+        checked = run(command, cluster["n1"].environ)
+        assert checked.code == 1 and os.strerror(errno.EACCES) in checked.err
+
+
+@pytest.mark.release
+def test_a_directory_over_ssh_is_tested_without_a_write(host, tmp_path, monkeypatch):
+    for variable, value in host.environ.items():
+        monkeypatch.setenv(variable, value)
+    with closing(SshBackend(f"{remotes.ALIAS}:{tmp_path}")) as backend:
+        assert backend.may_be_writable() and not backend.at("missing").may_be_writable()
