@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from neumann.backup.archive import timelines
-from neumann.backup.archive.backups_only import has_archive
 from neumann.backup.archive.catalog import describe_lost_log
 from neumann.backup.copy_selection import Site
 from neumann.backup.files.repository import RepositoryFiles
@@ -45,8 +44,7 @@ def _refusal(target: Site, corrupt_backups: Collection[str]) -> NeumannError | N
     if newest is not None and catalog.is_empty:
         if not newest.directory:  # This base is the cluster's empty initial state, and not a backup.
             return BeyondArchive("it has neither a log nor a usable backup")
-        # Without even a history file, the repository is one for backups only, and the log is kept elsewhere.
-        if newest.manifest.archiving.on and has_archive(catalog.names):
+        if newest.manifest.archiving.on:
             return NotFound(describe_lost_log(catalog.directory, newest.manifest.snapshot_id))
     # With older backups, a refusal would read all of their log, to list what they can restore.
     return latest_refusal(catalog, bases if newest is None else [newest], history)
@@ -56,6 +54,11 @@ def _remedy(source: RepositoryFiles, refusal: NeumannError) -> str:
     options = repository_options(source.location, source.key_file)
     if isinstance(refusal, ArchiveGap | BeyondArchive):
         return f"take a backup with {admin_command('backup', *options)}; then copy again"
+    if isinstance(refusal, NotFound):
+        return (
+            "check that the source's wal/ is mounted, and that the log arrives there; "
+            "if the log is kept elsewhere, copy to an empty location with --backups-only"
+        )
     if isinstance(refusal, ColdObject):
         return refusal.remedy
     return f"run {admin_command('verify', *options)}; if that finds no problem, verify the copy too"

@@ -86,9 +86,12 @@ def test_a_backups_only_copy_needs_no_log(source, target, caplog):
     assert Repository(source).copy_to(target, backups_only=True).ok and not caplog.records
 
 
-def test_a_source_whose_log_is_kept_elsewhere_raises_no_warning(source, target, caplog):
+@pytest.mark.parametrize("backups_only", [False, True])
+def test_only_a_full_copy_warns_about_a_source_without_its_log(source, target, caplog, backups_only):
     shutil.rmtree(source / "wal")
-    assert Repository(source).copy_to(target).ok and not caplog.records
+    assert Repository(source).copy_to(target, backups_only=backups_only).ok
+    assert bool(caplog.records) != backups_only
+    assert is_restorable(target) == backups_only
 
 
 def test_a_segment_that_only_the_target_still_has_is_no_gap(source, target, caplog):

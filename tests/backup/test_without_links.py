@@ -68,7 +68,9 @@ def test_a_copy_of_several_backups_warns_once(months, mount, tmp_path, caplog):
         back_up(months, source)
     assert not caplog.records
     result = copy(months.repository(source), months.repository(mount), lambda: 0)
-    assert result.ok and files_in(mount) == files_in(source) and len(caplog.records) == 1
+    assert result.ok and files_in(mount) == files_in(source)
+    # One warning is about the links, and the other about the log that the source lacks.
+    assert [record.module for record in caplog.records] == ["upload", "copy"]
 
 
 @ERRORS
