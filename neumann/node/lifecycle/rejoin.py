@@ -296,10 +296,11 @@ async def with_recorded_peers(env: Env, config: Config) -> Config:
     recorded = newest_membership(env.disk, paths, cluster_id)
     peers = {member.node_id: member.address for member in recorded.configuration.members}
     address = peers.pop(own.id, "")
-    if not peers:
+    # Without the identity, `own.id` is only a default, and the leader would retire another member.
+    if not peers or not env.disk.exists(paths.identity):
         raise RefusedByState(
-            f"the cluster may need this node's state, and its members cannot be read from {paths.root}; "
-            "nothing was changed",
+            "the cluster may need this node's state, and its name or its peers cannot be read from "
+            f"{paths.root}; nothing was changed",
             remedy="give --config FILE with this node's `id` and `peers`",
         )
     # After its consent, the leader would ignore the running original.

@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.errors import RefusedByState
+from neumann.format.names import TEMPORARY
 from neumann.format.peer_list import peers_line
 from neumann.node.lifecycle.rejoin import request_consent_offline
 from neumann.runtime import real_env
@@ -60,7 +61,9 @@ async def test_without_a_configuration_only_a_spare_voter_leaves(tmp_path):
         await until(
             lambda: all(one.node.replica.raft.durable_index == leader.raft.last.index for one in running)
         )
-        copy = shutil.copytree(spare_dir, tmp_path / "copy")
+        # The node's threads may rename or delete these files during the copy.
+        transient = shutil.ignore_patterns(f"*{TEMPORARY}", "scratch", "snapshots")
+        copy = shutil.copytree(spare_dir, tmp_path / "copy", ignore=transient)
         assert await rejoin_exit_code(copy) == RefusedByState.exit_code
 
         running.remove(spare)
@@ -73,3 +76,11 @@ async def test_without_a_configuration_only_a_spare_voter_leaves(tmp_path):
         assert await rejoin_exit_code(needed_dir) == RefusedByState.exit_code
         shutil.rmtree(f"{needed_dir}/store")
         assert await rejoin_exit_code(needed_dir) == RefusedByState.exit_code
+
+
+async def test_a_directory_without_its_identity_needs_a_configuration(tmp_path):
+    """Bug: the command acted as n1, the default name, and so never asked that member."""
+    async with cluster(tmp_path) as running:
+        await until(lambda: all(len(one.node.replica.raft.configuration.voters) == 3 for one in running))
+    (tmp_path / "n3/raft/identity").unlink()
+    assert await rejoin_exit_code(tmp_path / "n3") == RefusedByState.exit_code
