@@ -9,6 +9,9 @@ from neumann.format.status import Problem
 from neumann.node.replica.replica import Replica
 from neumann.remedy import admin_command
 
+_RECHECK_S = 15.0
+"""This long after a new segment, every voter has checked its directory again, and has been polled."""
+
 
 def backup_setup_notes(replica: Replica, heard: Collection[str]) -> list[Problem]:
     """The leader's note, if one is due. `heard` are the members that respond to it."""
@@ -22,7 +25,10 @@ def backup_setup_notes(replica: Replica, heard: Collection[str]) -> list[Problem
     if settings := setting_differences(setups):
         reload = admin_command("reload")
         remedies.append(f"give every node the same backup settings and keys, and run {reload} there")
-    if directories := list(directory_differences(setups)):
+    # After an outage of the whole share, some checks date from during it, and would blame those voters.
+    are_checks_outdated = replica.archiving.archiver.has_resumed_within(_RECHECK_S)
+    directories = [] if are_checks_outdated else list(directory_differences(setups))
+    if directories:
         remedies.append("mount one archive directory on every node, and let the service's user write to it")
         if replica.config.wal.archive_command:
             remedies.append("if nodes have archived to their own disks, first copy those files into it")

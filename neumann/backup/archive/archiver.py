@@ -178,7 +178,14 @@ class Archiver:
         """Whether an operator has allowed this cloned cluster to archive; see `begin`."""
         self._is_retry_due = False
         """Whether the next attempt skips the delay after a failure."""
+        self._resumed_ns: int | None = None
         self._hide_noted_command()
+
+    def has_resumed_within(self, seconds: float) -> bool:
+        """Whether archiving works, but came out of failures or skipped a gap this recently."""
+        if self._resumed_ns is None or self.status.failures_in_a_row:
+            return False
+        return (self._env.clock.monotonic_ns() - self._resumed_ns) / 1e9 < seconds
 
     @property
     def is_held(self) -> bool:
@@ -359,6 +366,7 @@ class Archiver:
         """Declare that no archive has these entries. Recovery then begins from a snapshot after them."""
         before, self.given_up_through = self.given_up_through, last  # a waiting caller sees this first
         if await self._say(Break(first, last, reason)):
+            self._resumed_ns = self._env.clock.monotonic_ns()
             self._log.force_snapshot()
         else:
             self.given_up_through = before
@@ -383,6 +391,7 @@ class Archiver:
         status = self.status
         if status.failures_in_a_row:
             _log.warning("archiving works again: %s, after %d failures", name, status.failures_in_a_row)
+            self._resumed_ns = self._env.clock.monotonic_ns()
         status.failures_in_a_row = 0
         status.files_total += 1
         status.last_success_ns = self._env.clock.wall_ns()

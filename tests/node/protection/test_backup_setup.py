@@ -7,8 +7,10 @@ from itertools import pairwise
 
 import pytest
 
+from neumann.backup.archive.sender import Failure, Upload
 from neumann.config import BackupConfig, Config, WalConfig
 from neumann.env.interfaces import CommandEnd
+from neumann.errors import NeumannError
 from neumann.format import backup_setup
 from neumann.format.backup_setup import MISSING, UNCHECKED, UNRESPONSIVE, UNWRITABLE, BackupSetup
 from neumann.node.protection.directory_watch import DirectoryWatch, expected_files
@@ -160,3 +162,26 @@ async def test_checks_are_rare_and_do_not_pile_up_on_a_hung_mount(it):
         await it.segments(1)
     assert node.host.protector.backup_setup().obstacles == ()
     assert {round(later - earlier) for earlier, later in pairwise(starts[1:])} == {10}
+
+
+@pytest.mark.integration
+@simulated
+async def test_a_check_from_during_an_outage_blames_no_voter(it, monkeypatch):
+    async def notes():
+        return [note["step"] for note in (await it.ask())["notes"]]
+
+    async def fail(*_):
+        return Failure("disk", "the share is away")
+
+    monkeypatch.setattr(DirectoryWatch, "run", lambda _: asyncio.sleep(0))
+    await it.start(nodes=3)
+    for host, obstacles in zip(it.world.hosts, [(), (), (MISSING,)], strict=True):
+        host.node.host.protector._setup.directory.obstacles = obstacles
+    with monkeypatch.context() as outage:
+        outage.setattr(Upload, "send", fail)
+        with pytest.raises(NeumannError):
+            await it.segments(1)
+    await it.segments(1)
+    assert await notes() == []
+    await asyncio.sleep(15)
+    assert await notes() == [backup_setup.STEP], "a result that lasts counts again"
