@@ -68,6 +68,8 @@ def test_results_with_problems_can_be_stored(repo):
     def problems_of(result):
         return [(type(error), error.message, error.remedy, error.detail) for error in result.problems]
 
+    # If the store ran long enough for an expiry, a listing would take the segment's header from this cache.
+    Path("repo/records/log/headers.json").unlink(missing_ok=True)
     with max(Path("repo/wal").glob("*.wal")).open("r+b") as segment:
         segment.seek(20)
         segment.write(b"damage")
