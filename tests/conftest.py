@@ -15,7 +15,6 @@ import pytest
 from botocore.loaders import JSONFileLoader
 from hypothesis import HealthCheck, settings
 
-from tests.backends import scripted_s3
 from tests.support import ports, programs, remotes, tiers
 from tests.support.environment import hide_system_certificates, isolate
 from tests.support.stalls import clock_without_stalls, leaders_outlast_stalls, real_stall_limit
@@ -143,13 +142,6 @@ def host(integration: None, tmp_path_factory: pytest.TempPathFactory) -> Iterato
     """`backup:`, which is this machine through an sshd."""
     with remotes.ssh_host(tmp_path_factory.mktemp("sshd")) as found:
         yield found
-
-
-@pytest.fixture
-def front(bucket: remotes.Store) -> Iterator[scripted_s3.Store]:
-    """A proxy in front of `bucket`, which records requests and injects faults."""
-    with scripted_s3.serving(bucket) as server:
-        yield server
 
 
 @pytest.fixture(scope="session")

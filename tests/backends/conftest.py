@@ -13,12 +13,12 @@ import pytest
 from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
-from tests.backends.quirks import store
+from tests.backends.quirks import front, store
 from tests.support import programs, remotes
 from tests.support.environment import environment
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
 
-__all__ = ["store"]
+__all__ = ["front", "store"]
 
 SSH_HOSTS = {"ssh": "host", "ssh with uutils": "uutils_host", "ssh with BusyBox": "busybox_host"}
 KINDS = ["directory", *SSH_HOSTS, "s3", "minio", "memory", "memory with links"]
