@@ -334,3 +334,11 @@ def test_a_restore_of_one_row_and_one_entry_uses_the_singular(admin, log, tmp_pa
     options = "--repo", log.repo().location, "--to", tmp_path / "restored", "--until-index"
     assert "batch of 1 row," in admin("restore", *options, index, "--dry-run").out
     assert "for 1 entry\n" in admin("restore", *options, 1).out
+
+
+def test_an_unpacked_tarball_leads_to_the_directory_of_its_snapshots(newcomer, tmp_path):
+    inner = "var/lib/neumann/raft"
+    shutil.copytree("data/raft/snapshots", tmp_path / inner / "snapshots")
+    ended = newcomer(f"restore --repo {tmp_path} --until latest --dry-run")
+    assert ended.code == NotFound.exit_code and inner in ended.err
+    assert newcomer(f"restore --repo {tmp_path / inner} --until latest --dry-run").code == 0

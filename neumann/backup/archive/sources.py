@@ -62,7 +62,11 @@ def source(files: Files, *, repo: str = "", wal_dir: str = "", snapshot_dir: str
         root = directory(files, repo, "--repo")
         wal, snapshots = (path if files.exists(path) else "" for path in (f"{root}/wal", f"{root}/snapshots"))
         if not wal and not snapshots:
-            raise NotFound(f"--repo {root} has neither wal/ nor snapshots/")
+            raise NotFound(
+                f"--repo {root} has neither wal/ nor snapshots/",
+                remedy="check the path and its mount; in an unpacked tarball, name the directory that "
+                "contains snapshots/, such as var/lib/neumann/raft",
+            )
         return Source(wal, snapshots)
     return Source(
         directory(files, wal_dir, "--wal-dir"),
