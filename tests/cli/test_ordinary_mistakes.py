@@ -303,6 +303,7 @@ def newcomer(integration, admin, first_backups, monkeypatch):
         ("status --admin http://127.0.0.1:1,http://127.0.0.1:2", BadInput, "one address"),
         ("status --admin [::1", BadInput, "one address"),
         ("restore before-upgrade --repo repo --dry-run", NotFound, "--until-name before-upgrade"),
+        ("diff --repo repo --from monday --to now", BeyondArchive, "latest"),
         ("history --repo repo", BeyondArchive, "no log is archived"),
         ("history t --repo repo", BeyondArchive, "no log is archived"),
         ("history t k --repo repo", BeyondArchive, "no log is archived"),

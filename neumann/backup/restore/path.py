@@ -346,7 +346,10 @@ def _named(catalog: Catalog, stretches: list[Stretch], name: str) -> Position:
         what = f"the archive has no restore point {name!r}"
         if gaps := [str(error) for error in check_log(catalog, bodies=False).problems]:
             what += f", and not all of the log: {'; '.join(gaps)}"
-        raise BeyondArchive(what, remedy=f"it has: {known}")
+        remedy = f"it has: {known}"
+        if name.lower() == "now":
+            remedy += "; the newest archived state is called latest"
+        raise BeyondArchive(what, remedy=remedy)
     if len(positions) > 1:
         indexes = " and ".join(str(index) for _, index in positions)
         raise BadInput(
