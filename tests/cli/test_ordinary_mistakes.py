@@ -17,7 +17,15 @@ from neumann.cli.commands import group
 from neumann.cli.server import parser
 from neumann.client.typed.models import FoundRow, TypedRow
 from neumann.config import from_names, load
-from neumann.errors import BadInput, BeyondArchive, ConfigError, NotFound, StorageFailed, Unavailable
+from neumann.errors import (
+    ArchiveGap,
+    BadInput,
+    BeyondArchive,
+    ConfigError,
+    NotFound,
+    StorageFailed,
+    Unavailable,
+)
 from tests.support.cli import run_admin
 from tests.support.cluster import BIN, Cluster
 
@@ -307,6 +315,8 @@ def newcomer(integration, admin, first_backups, monkeypatch):
         ("history --repo repo", BeyondArchive, "no log is archived"),
         ("history t --repo repo", BeyondArchive, "no log is archived"),
         ("history t k --repo repo", BeyondArchive, "no log is archived"),
+        ("history t --repo repo --from monday", ArchiveGap, "no log is archived"),
+        ("diff --repo repo --from monday --to tuesday", ArchiveGap, "no log is archived"),
         ("backup-list --repo repo.tar", StorageFailed, "unpack"),
         ("wal-list --repo repo.tar", StorageFailed, "unpack"),
         ("restore --repo repo.tar --until latest --dry-run", StorageFailed, "unpack"),

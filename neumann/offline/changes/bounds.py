@@ -26,6 +26,10 @@ from neumann.format.times import NS_PER_S, time_text
 
 SHORT_HISTORY = "the history starts at the oldest restorable state"
 """The note for a store that is younger than the window. That is normal, so it is no cause for a warning."""
+NO_LOG_REMEDY = (
+    "name the repository that has the log, or set [backup] protect to archive it from now on; "
+    "`export --until-name BACKUP` reads a backup without a log"
+)
 
 _DAY_NS = 86_400 * NS_PER_S
 _INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3}){1,6}")
@@ -155,8 +159,7 @@ class Planner(ExitStack):
     def _no_log(self) -> BeyondArchive:
         return BeyondArchive(
             f"no log is archived in {self._files.location}, and a history is read from the log",
-            remedy="name the repository that has the log, or set [backup] protect to archive it from now on; "
-            "`export --until-name BACKUP` reads a backup without a log",
+            remedy=NO_LOG_REMEDY,
         )
 
     def _plan_start(self, since: BoundLike, last: Plan) -> Plan:

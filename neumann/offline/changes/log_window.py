@@ -86,7 +86,8 @@ def find_window(planner: Planner, query: Query, progress: Progress | None) -> Lo
         if resumed is None:
             raise
         if query.since is not None or restore is not None:
-            gap.remedy = f"restore the missing files, or start after them, at index {resumed}"
+            if not last.catalog.is_empty:
+                gap.remedy = f"restore the missing files, or start after them, at index {resumed}"
             raise
         reached = index_before_gaps(first, last)
         first = planner.at(end.history, resumed)
