@@ -2,6 +2,9 @@
 
 Each dial looks the name up again, because the node may have moved. But a lookup can take longer than a dial
 may. It then continues, and serves the later dials. Until it is done, they use the previous answer.
+
+Before its first response, a client would accept any cluster that has taken over an address. So it uses a
+previous answer only if lookups are too slow for it to connect otherwise.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from neumann.env.identity import process_id
 from neumann.env.lookup import Lookup
 
 _PROMPT_S = 0.25
-"""A working name server responds within this time. A dial that has a previous answer waits no longer."""
+"""A working name server responds within this time. After it, a dial may use the previous answer."""
 _UNCHECKED_AGE_MAX_S = 60.0
 """How long an answer serves a client that could not tell its cluster from another one at that address."""
 
@@ -37,14 +40,16 @@ class HostName:
         """Return a new lookup. If that takes longer than `wait_s`, return the previous one, if any."""
         lookup = self._newest
         if lookup is not None and lookup.is_done:
-            self._previous = lookup
+            self._previous = lookup if knows_cluster or self._has_missed_dial else None
             lookup = None
         if lookup is None or lookup.process != process_id():  # A forked child does not inherit the thread.
             lookup = self._newest = Lookup(self.host)
         previous = self._previous
         if previous is not None and previous.age_s > _UNCHECKED_AGE_MAX_S and not knows_cluster:
             previous = None
-        await lookup.wait(min(wait_s, _PROMPT_S) if previous is not None and previous.ips else wait_s)
+        if knows_cluster and previous is not None and previous.ips:
+            wait_s = min(wait_s, _PROMPT_S)
+        await lookup.wait(wait_s)
         self._has_missed_dial = not lookup.is_done
         return lookup if lookup.is_done or previous is None else previous
 
@@ -61,8 +66,11 @@ class HostName:
 
     def note_success(self, ip: str) -> None:
         self._timed_out = [other for other in self._timed_out if other != ip]
+        self.forget_refusals()
+
+    def forget_refusals(self) -> None:
         self._refused_ns.clear()
 
     def note_refusal(self, ip: str, dial_ns: int) -> int:
-        """Return the start of the first dial that this address has refused since the last success."""
+        """Return the start of the first dial that this address has refused since `forget_refusals`."""
         return self._refused_ns.setdefault(ip, dial_ns)

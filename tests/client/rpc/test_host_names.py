@@ -82,6 +82,10 @@ async def test_another_cluster_is_reported_only_after_a_new_answer(tmp_path, ans
             else:
                 with pytest.raises(WrongHistory):
                     await dial(cluster)
+                with pytest.raises(Unavailable):  # The operator may have corrected the name since then.
+                    await dial(cluster)
+                await finish_lookup(answers, NEW)
+                assert await dial(cluster) == NEW
 
 
 @pytest.mark.parametrize("knows_cluster", [True, False])
@@ -91,6 +95,26 @@ async def test_only_a_client_that_knows_its_cluster_dials_an_old_answer(answers,
     await finish_lookup(answers, OLD)
     monkeypatch.setattr(host_name, "_UNCHECKED_AGE_MAX_S", 0.0)
     assert (await name.resolve(0, knows_cluster=knows_cluster)).ips == ([OLD] if knows_cluster else [])
+
+
+async def test_a_new_client_does_not_join_the_cluster_that_took_over_an_address(tmp_path, answers):
+    [port] = free_ports(1)
+    cluster = Cluster([f"db.test:{port}"])
+    answers.put([OLD])
+    with pytest.raises(Unavailable):
+        await dial(cluster)
+    async with node_at(tmp_path, OLD, port):
+        with pytest.raises(Unavailable):
+            await dial(cluster, 1)
+    assert cluster.cluster_id is None
+
+
+async def test_a_new_client_prefers_a_slow_answer_to_an_earlier_one(answers):
+    name = host_name.HostName("db.test")
+    await name.resolve(0, knows_cluster=False)
+    await finish_lookup(answers, OLD)
+    asyncio.get_running_loop().call_later(0.05, answers.put, [NEW])
+    assert (await name.resolve(60, knows_cluster=False)).ips == [NEW]
 
 
 async def test_an_address_that_has_timed_out_is_tried_last(tmp_path, answers, clock_without_stalls):
