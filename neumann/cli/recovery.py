@@ -31,7 +31,7 @@ from neumann.env.owner import give_to_owner
 from neumann.env.tls import tls_of
 from neumann.errors import BadInput, Corrupt, InUse
 from neumann.format.names import Paths
-from neumann.node.discovery.formation import find_roster, remedy_elsewhere
+from neumann.node.discovery.formation import find_roster, recorded_members, remedy_elsewhere
 from neumann.node.discovery.quorum_loss import steps_after_bootstrap
 from neumann.node.lifecycle.rejoin import request_consent_offline, with_recorded_peers
 from neumann.runtime import real_env
@@ -86,8 +86,12 @@ def init_cluster(
 
 def warn_before_prompt(config: Config, warnings: NameWarnings, yes: bool) -> None:
     """Check the names of the other nodes if a prompt follows. Otherwise their query prints the warnings."""
-    if sys.stdin.isatty() and not yes:
+    if _will_prompt(yes):
         warnings.check(asyncio.run(_roster(config, warnings)).addresses)
+
+
+def _will_prompt(yes: bool) -> bool:
+    return sys.stdin.isatty() and not yes
 
 
 async def _roster(config: Config, warnings: NameWarnings) -> Roster:
@@ -158,7 +162,12 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
     size = sum(swap.tree_bytes(RealDisk(), directory) for directory in (paths.raft, paths.store))
     warnings = NameWarnings(config.node.others)
     if not lock_holder(paths.lock):  # A running node never concludes that its cluster is stopped.
-        warn_before_prompt(config, warnings, yes)
+        if call.config is not None:
+            warn_before_prompt(config, warnings, yes)
+        elif _will_prompt(yes):
+            members = recorded_members(real_env(), paths)
+            if len(members) > 1:  # A sole member queries no node, and may have no address.
+                warnings.check(members)
     call.confirm(f"Set raft/ and store/ of {root} ({output.size(size)}) aside?", yes)
     notes: list[str] = []
     if _is_running(paths):

@@ -39,11 +39,13 @@ class Dns(NamedTuple):
 
 
 class Program(NamedTuple):
-    """A command on n2. With `has_terminal`, the operator confirms its prompt."""
+    """A command on n2. With `has_terminal`, the operator confirms its prompt. Without `has_config`, it
+    gets only `--data-dir`."""
 
     words: tuple[str, ...]
     has_data: bool = True
     has_terminal: bool = False
+    has_config: bool = True
 
 
 @contextmanager
@@ -113,13 +115,18 @@ def _run(cluster, program):
     if program.has_data:
         shutil.copytree(cluster.root / "image", data, symlinks=True, dirs_exist_ok=True)
     name, *arguments = program.words
+    settings = {}
+    if program.has_config:
+        settings = {"NEUMANN_CONFIG": str(cluster["n2"].config), "NEUMANN_NODE__DATA_DIR": data}
+    else:
+        arguments += ["--data-dir", data]
     keyboard, terminal = pty.openpty()
     try:
         os.write(keyboard, b"y\n")
         done = subprocess.run(
             [BIN / name, *arguments],
             cwd=cluster.root,
-            env=os.environ | {"NEUMANN_CONFIG": str(cluster["n2"].config), "NEUMANN_NODE__DATA_DIR": data},
+            env=os.environ | settings,
             stdin=terminal if program.has_terminal else subprocess.DEVNULL,
             capture_output=True,
             text=True,

@@ -102,6 +102,13 @@ def test_a_live_node_is_found_if_its_name_resolves(site, dns, unresolved, has_te
     assert ("start: join" in results["explain"].out) == is_found, results["explain"]
 
 
+def test_a_rejoin_without_a_configuration_warns_before_its_prompt(site):
+    rejoin = COMMANDS["rejoin"]._replace(has_terminal=True, has_config=False)
+    code, _, errors = site(Dns(ips=()), {"rejoin": rejoin})["rejoin"]
+    before, after = errors.split(PROMPT)
+    assert code == 0 and PEERS["n1"] in before and PEERS["n3"] in before and "warning:" not in after, errors
+
+
 @pytest.mark.release
 def test_a_forked_child_does_not_wait_for_the_lookup_of_its_parent(site):
     definition = """

@@ -46,7 +46,6 @@ from typing import Any, NamedTuple
 
 from neumann.backup.restore import swap
 from neumann.backup.restore.adopt import read_identity
-from neumann.backup.restore.membership import newest_membership
 from neumann.backup.restore.peers import query_peers
 from neumann.backup.restore.roster import Roster
 from neumann.config import Config
@@ -73,7 +72,7 @@ from neumann.node.discovery.decision import (
     remedy_for_two_clusters,
     was_removed,
 )
-from neumann.node.discovery.formation import Formation, find_roster
+from neumann.node.discovery.formation import Formation, find_roster, recorded_members
 from neumann.node.leader_operations import check_leads
 from neumann.node.lifecycle.host import Host, failure_of
 from neumann.node.lifecycle.starter import Starter
@@ -293,8 +292,7 @@ async def with_recorded_peers(env: Env, config: Config) -> Config:
     if not on_disk.has_member_state or on_disk.sole_voter:
         return config
     cluster_id = on_disk.history.cluster_id if on_disk.history is not None else b""
-    recorded = newest_membership(env.disk, paths, cluster_id)
-    peers = {member.node_id: member.address for member in recorded.configuration.members}
+    peers = recorded_members(env, paths)
     address = peers.pop(own.id, "")
     # Without the identity, `own.id` is only a default, and the leader would retire another member.
     if not peers or not env.disk.exists(paths.identity):
