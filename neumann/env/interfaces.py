@@ -320,7 +320,7 @@ class Net(Protocol):
         ...
 
     async def call_separately(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
-        """As `call`, but on a new connection that carries nothing else.
+        """As `call`, but on a new connection that carries nothing else. `timeout_s` starts once it is open.
 
         A peer that refuses this node closes the shared connection at each Raft message."""
         ...

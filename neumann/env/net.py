@@ -31,7 +31,8 @@ _OUTBOX_BYTES_MAX = 64 * 1024 * 1024
 _REDIAL_S = 0.1
 _DIAL_TIMEOUT_S = 2.0
 _LOOKUP_TIMEOUT_S = 30.0
-"""The limit of a PatientNet. By default, the resolver tries up to three name servers twice, for 5 s each."""
+"""The limit for a lookup that no later call could use. By default, the resolver tries up to three name
+servers twice, for 5 s each."""
 _UNACKNOWLEDGED_S = 5
 _SENT_DATA = "it sent data"
 _REJECTIONS = ssl.SSLError | ConnectionResetError | BrokenPipeError
@@ -325,6 +326,7 @@ class RealNet:
 
     async def call_separately(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
         with closing(_Link(address, None, self._tls, self._token, self._look_up)) as link:
+            await link.open(_LOOKUP_TIMEOUT_S)
             return await link.call(method, params, timeout_s)
 
     def connection(self, address: str) -> object | None:

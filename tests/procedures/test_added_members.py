@@ -2,17 +2,37 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+import asyncio
+import sys
+import time
 
 import pytest
 
-from tests.support.cluster import ONE_LEADER, Cluster
+from tests.support.cluster import BIN, ONE_LEADER, Cluster
 from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 
 
-async def test_a_leader_that_a_restored_member_refuses_does_not_serve(tmp_path: Path) -> None:
+def server_with_slow_lookup(address, delay_s):
+    """The command of a server whose lookups of this address take that much longer."""
+    script = f"""
+import asyncio, runpy
+from neumann.env.net import RealNet
+
+async def look_up(net, address, real=RealNet._look_up):
+    if address == {address!r}:
+        await asyncio.sleep({delay_s})
+    return await real(net, address)
+
+RealNet._look_up = look_up
+runpy.run_path({str(BIN / "neumann")!r}, run_name="__main__")
+"""
+    return sys.executable, "-c", script
+
+
+@pytest.mark.parametrize("lookup_s", [0, pytest.param(5, marks=pytest.mark.release)])
+async def test_a_leader_that_a_restored_member_refuses_does_not_serve(tmp_path, lookup_s):
     """The member closes the connection at each Raft message, which the simulation does not reproduce."""
     # A successor would serve until its first probe.
     with Cluster(tmp_path, sections=ONE_LEADER, is_closed=True) as cluster:
@@ -30,7 +50,7 @@ async def test_a_leader_that_a_restored_member_refuses_does_not_serve(tmp_path: 
         n1.start()
         cluster.wait_serving()
         for member in added:
-            member.start()
+            member.start(launcher=server_with_slow_lookup(n1.address, lookup_s))
         for member in added:
             member.wait_live()
 
@@ -40,8 +60,12 @@ async def test_a_leader_that_a_restored_member_refuses_does_not_serve(tmp_path: 
                 for one in added
             )
 
-        await until(names_the_missing_peer, "the old leader has found the restored member", 30)
+        await until(names_the_missing_peer, "the old leader has found the restored member", 60)
         assert [one.request("PUT", "/kv/t/k", 1).status for one in cluster.members] == [200, 503, 503]
+        end = time.monotonic() + 4 * lookup_s
+        while time.monotonic() < end:
+            assert names_the_missing_peer(), "the old leader has forgotten it during a lookup"
+            await asyncio.sleep(0.1)
 
         n1.write_config({one.id: one.address for one in cluster.members}, ONE_LEADER)
         n1.must_request("POST", "/admin/reload")

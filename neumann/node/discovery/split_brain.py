@@ -141,7 +141,7 @@ class TimelineGuard:
             self._is_probing = False
 
     async def _check_refusals(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
-        """Find the members that have refused the last probe, and serve a higher timeline."""
+        """Find the members that refuse this leader, and serve a higher timeline."""
         restored = {
             node_id: member._replace(silent=member.silent + 1)
             for node_id, member in self._restored_members.items()
@@ -149,7 +149,8 @@ class TimelineGuard:
         }
         for node_id, address in self._unheard(replica).items():
             failure = self._formation.unreachable.get(node_id)
-            has_refused = failure is not None and failure.step == diagnosis.REFUSED
+            # Each refusal closes the connection. With slow lookups, the next probes time out instead.
+            has_refused = node_id in restored or (failure is not None and failure.step == diagnosis.REFUSED)
             if has_refused and replica.raft.configuration.member(node_id) is not None:
                 timeline = await _served_timeline(replica, node_id, address)
                 if timeline is not None and timeline > replica.identity.timeline:
