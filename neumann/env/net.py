@@ -306,6 +306,7 @@ class RealNet:
         self._tls = tls or Tls()
         self._token = token
         self._links: dict[str, _Link] = {}
+        self._resolved: dict[str, list[str]] = {}
         self._handler: PeerHandler | None = None
 
     def bind(self, handler: PeerHandler) -> None:
@@ -325,7 +326,7 @@ class RealNet:
             raise
 
     async def call_separately(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
-        with closing(_Link(address, None, self._tls, self._token, self._look_up)) as link:
+        with closing(_Link(address, None, self._tls, self._token, self._known_ips)) as link:
             await link.open(_LOOKUP_TIMEOUT_S)
             return await link.call(method, params, timeout_s)
 
@@ -356,7 +357,12 @@ class RealNet:
         another of the few lookup threads."""
         host, port = split_address(address)
         resolved = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        return [*dict.fromkeys(str(target[0]) for *_, target in resolved)]
+        self._resolved[address] = [*dict.fromkeys(str(target[0]) for *_, target in resolved)]
+        return self._resolved[address]
+
+    async def _known_ips(self, address: str) -> list[str]:
+        """What the shared connection has last dialled. Another lookup could delay fencing by seconds."""
+        return self._resolved.get(address) or await self._look_up(address)
 
 
 class PatientNet(RealNet):

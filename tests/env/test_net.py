@@ -77,6 +77,16 @@ async def test_a_separate_call_shares_its_connection_with_no_message(net: RealNe
         assert not shared.transport.is_closing()
 
 
+async def test_a_separate_call_does_not_repeat_the_lookup(net, monkeypatch):
+    async def fail(*_, **__):
+        raise socket.gaierror("the name server is down")
+
+    async with server() as (address, _):
+        await net.call(address, "echo", [], 30)
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", fail)
+        assert await net.call_separately(address, "echo", [1], 30) == (1,)
+
+
 async def test_a_call_to_a_closed_port_was_not_done(net: RealNet) -> None:
     with pytest.raises(Unavailable):
         await net.call(f"127.0.0.1:{free_ports(1)[0]}", "echo", [], 5.0)

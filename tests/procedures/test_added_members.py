@@ -19,19 +19,22 @@ def server_with_slow_lookup(address, delay_s):
     script = f"""
 import asyncio, runpy
 from neumann.env.net import RealNet
+from neumann.node.discovery.formation import Formation
 
 async def look_up(net, address, real=RealNet._look_up):
     if address == {address!r}:
         await asyncio.sleep({delay_s})
     return await real(net, address)
 
-RealNet._look_up = look_up
+if {delay_s}:
+    RealNet._look_up = look_up
+    Formation.probe_timeout_s = 1.0  # the default; with ONE_LEADER, a probe would outlast the lookup
 runpy.run_path({str(BIN / "neumann")!r}, run_name="__main__")
 """
     return sys.executable, "-c", script
 
 
-@pytest.mark.parametrize("lookup_s", [0, pytest.param(5, marks=pytest.mark.release)])
+@pytest.mark.parametrize("lookup_s", [0, pytest.param(5, marks=pytest.mark.release("procedures"))])
 async def test_a_leader_that_a_restored_member_refuses_does_not_serve(tmp_path, lookup_s):
     """The member closes the connection at each Raft message, which the simulation does not reproduce."""
     # A successor would serve until its first probe.
