@@ -4,7 +4,7 @@ Each dial looks the name up again, because the node may have moved. But a lookup
 may. It then continues, and serves the later dials. Until it is done, they use the previous answer.
 
 Before its first response, a client would accept any cluster that has taken over an address. So it uses a
-previous answer only if lookups are too slow for it to connect otherwise.
+previous answer only if that came too late for its own dial.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class HostName:
         previous = self._previous
         if previous is not None and previous.age_s > _UNCHECKED_AGE_MAX_S and not knows_cluster:
             previous = None
-        if knows_cluster and previous is not None and previous.ips:
+        if previous is not None and previous.ips:
             wait_s = min(wait_s, _PROMPT_S)
         await lookup.wait(wait_s)
         self._has_missed_dial = not lookup.is_done

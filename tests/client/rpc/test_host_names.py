@@ -109,12 +109,12 @@ async def test_a_new_client_does_not_join_the_cluster_that_took_over_an_address(
     assert cluster.cluster_id is None
 
 
-async def test_a_new_client_prefers_a_slow_answer_to_an_earlier_one(answers):
+async def test_a_new_client_does_not_wait_for_a_second_slow_lookup(answers):
     name = host_name.HostName("db.test")
     await name.resolve(0, knows_cluster=False)
     await finish_lookup(answers, OLD)
-    asyncio.get_running_loop().call_later(0.05, answers.put, [NEW])
-    assert (await name.resolve(60, knows_cluster=False)).ips == [NEW]
+    async with asyncio.timeout(30):
+        assert (await name.resolve(60, knows_cluster=False)).ips == [OLD]
 
 
 async def test_an_address_that_has_timed_out_is_tried_last(tmp_path, answers, clock_without_stalls):
