@@ -63,7 +63,10 @@ class Backends:
             storage = self.backend(location)
             if storage.exists("") and storage.stat("").kind == "file":
                 error.filename = location
-                error.strerror = "a repository is a directory, not a file; if this is a tarball, unpack it"
+                error.strerror = (
+                    "a repository is a directory, not a file; if this is a tarball, unpack it, "
+                    "and name the directory in it that contains snapshots/"
+                )
             raise
         self._repositories.add(location)
         return self.backend(location)

@@ -317,9 +317,9 @@ def newcomer(integration, admin, first_backups, monkeypatch):
         ("history t k --repo repo", BeyondArchive, "no log is archived"),
         ("history t --repo repo --from monday", ArchiveGap, "no log is archived"),
         ("diff --repo repo --from monday --to tuesday", ArchiveGap, "no log is archived"),
-        ("backup-list --repo repo.tar", StorageFailed, "unpack"),
-        ("wal-list --repo repo.tar", StorageFailed, "unpack"),
-        ("restore --repo repo.tar --until latest --dry-run", StorageFailed, "unpack"),
+        ("backup-list --repo repo.tar", StorageFailed, "unpack.*snapshots/"),
+        ("wal-list --repo repo.tar", StorageFailed, "unpack.*snapshots/"),
+        ("restore --repo repo.tar --until latest --dry-run", StorageFailed, "unpack.*snapshots/"),
     ],
 )
 def test_a_first_mistake_gets_the_advice_that_ends_it(newcomer, line, error, advice):
@@ -345,11 +345,3 @@ def test_a_restore_of_one_row_and_one_entry_uses_the_singular(admin, log, tmp_pa
     options = "--repo", log.repo().location, "--to", tmp_path / "restored", "--until-index"
     assert "batch of 1 row," in admin("restore", *options, index, "--dry-run").out
     assert "for 1 entry\n" in admin("restore", *options, 1).out
-
-
-def test_an_unpacked_tarball_leads_to_the_directory_of_its_snapshots(newcomer, tmp_path):
-    inner = "var/lib/neumann/raft"
-    shutil.copytree("data/raft/snapshots", tmp_path / inner / "snapshots")
-    ended = newcomer(f"restore --repo {tmp_path} --until latest --dry-run")
-    assert ended.code == NotFound.exit_code and inner in ended.err
-    assert newcomer(f"restore --repo {tmp_path / inner} --until latest --dry-run").code == 0

@@ -62,11 +62,7 @@ def source(files: Files, *, repo: str = "", wal_dir: str = "", snapshot_dir: str
         root = directory(files, repo, "--repo")
         wal, snapshots = (path if files.exists(path) else "" for path in (f"{root}/wal", f"{root}/snapshots"))
         if not wal and not snapshots:
-            raise NotFound(
-                f"--repo {root} has neither wal/ nor snapshots/",
-                remedy="check the path and its mount; in an unpacked tarball, name the directory that "
-                "contains snapshots/, such as var/lib/neumann/raft",
-            )
+            raise NotFound(f"--repo {root} has neither wal/ nor snapshots/")
         return Source(wal, snapshots)
     return Source(
         directory(files, wal_dir, "--wal-dir"),
