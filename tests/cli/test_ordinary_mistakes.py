@@ -327,6 +327,21 @@ def test_a_first_mistake_gets_the_advice_that_ends_it(newcomer, line, error, adv
     assert ended.code == error.exit_code and re.search(advice, ended.err), ended.err
 
 
+@pytest.mark.integration
+def test_a_lost_log_is_not_taken_for_one_that_was_never_archived(admin, tmp_path):
+    repo = tmp_path / "repo"
+    with neumann.sync.open(tmp_path / "data", protect=repo) as db:
+        for name in ("monday", "tuesday"):
+            db.put("t", "k", name)
+            db.wait_protected()
+            db.backup(repo, name=name)
+    shutil.rmtree(repo / "wal")
+    for line in ("diff --from monday", "history --from monday", "history", "history t k"):
+        ended = admin(*line.split(), "--to", "tuesday", "--repo", repo)
+        assert ended.code != 0 and "protect" not in ended.err, ended.err
+        assert "--from" not in line or "restore the missing files" in ended.err
+
+
 @pytest.mark.parametrize("line", ["export t --data-dir data", "export t --repo repo --until-name tuesday"])
 def test_the_advised_commands_need_neither_a_node_nor_a_log(newcomer, line):
     ended = newcomer(line)

@@ -104,12 +104,17 @@ def survey(
     return Survey(catalog, log, lineages, latest, recoverable, unreachable, notes, snapshots)
 
 
+def expects_log(catalog: Catalog, snapshots: Sequence[Snapshot]) -> bool:
+    """Whether the cluster archived its log, and this is not a copy that leaves the log out on purpose."""
+    was_archiving = any(snapshot.manifest.archiving.on for snapshot in snapshots)
+    return was_archiving and not backups_only.is_on(catalog.names)
+
+
 def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -> NeumannError | None:
     """The error if a cluster archived its log, and only its snapshots are here."""
-    archived = [snapshot.manifest.snapshot_id for snapshot in snapshots if snapshot.manifest.archiving.on]
-    expects_log = archived and not backups_only.is_on(catalog.names)
-    if not catalog.is_empty or (snapshots and not expects_log):
+    if not catalog.is_empty or (snapshots and not expects_log(catalog, snapshots)):
         return None
+    archived = [snapshot.manifest.snapshot_id for snapshot in snapshots if snapshot.manifest.archiving.on]
     what = describe_lost_log(source.wal_directory or "wal/", archived[-1] if archived else "")
     return NotFound(what, remedy="is it mounted, and was it copied?")
 

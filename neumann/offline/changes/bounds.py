@@ -16,7 +16,7 @@ from neumann.backup.restore.notes import WARNING, warnings_in
 from neumann.backup.restore.path import CutPoint, Snapshot, empty_snapshots, snapshots_in
 from neumann.backup.restore.plan import Plan, Request
 from neumann.backup.restore.prepare import planned
-from neumann.backup.restore.survey import oldest_with_log
+from neumann.backup.restore.survey import expects_log, oldest_with_log
 from neumann.env.interfaces import Env
 from neumann.error_flags import OLDEST
 from neumann.errors import BadInput, BeyondArchive, WrongHistory
@@ -108,7 +108,7 @@ class Planner(ExitStack):
         try:
             first = self._plan_start(since, last)
         except BeyondArchive as refusal:
-            if last.catalog.is_empty:
+            if keeps_no_log(last):
                 raise self._no_log() from refusal
             target, _ = target_of(since, self._now_ns)
             if OLDEST not in refusal.detail or not target.is_relative:
@@ -142,7 +142,7 @@ class Planner(ExitStack):
         """Plan the oldest state before `last` that is followed by log. Older backups have outlived theirs."""
         if oldest := self.oldest_state(last):
             return self.at(last.path.cut.history, oldest.point.index)
-        if last.catalog.is_empty:
+        if keeps_no_log(last):
             raise self._no_log()
         raise BeyondArchive(
             f"{self._files.location} has no log that leads to {last.path.target.text}",
@@ -187,6 +187,11 @@ class Planner(ExitStack):
         self._catalog = plan.catalog
         self.warnings = self.warnings or [note.removeprefix(WARNING) for note in warnings_in(plan.notes)]
         return plan
+
+
+def keeps_no_log(plan: Plan) -> bool:
+    """Whether the repository is meant to have no log. One that has lost its log needs other advice."""
+    return plan.catalog.is_empty and not expects_log(plan.catalog, [plan.path.snapshot])
 
 
 def target_of(bound: object, now_ns: int) -> tuple[Target, str]:
