@@ -259,7 +259,8 @@ class LocalEndpoint(Endpoint):
         has_no_listener = isinstance(error, FileNotFoundError | ConnectionRefusedError)
         if has_no_listener and os.path.isdir(f"{self._data_dir}/{RAFT}"):
             return Unavailable(
-                f"the store in {self._data_dir} is stopped, or is open without shared=True",
+                f"the store in {self._data_dir} is stopped, belongs to a server, "
+                "or is open without shared=True",
                 remedy="`export` and `query` read a stopped store with the same --data-dir; "
                 "for this command, open it with shared=True, or name a server with --admin URL",
             )
