@@ -91,7 +91,7 @@ class Endpoint:
             port = parts.port
         except ValueError as error:
             raise _invalid_address(url) from error
-        if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/"):
+        if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/") or "," in url:
             raise _invalid_address(url)
         self.url = f"{parts.scheme}://{parts.netloc}" + (f":{DEFAULT_PORT}" if port is None else "")
         self._host, self._port = parts.hostname, port or DEFAULT_PORT

@@ -309,6 +309,7 @@ def newcomer(integration, admin, first_backups, monkeypatch):
         ("stats --data-dir typo", Unavailable, "No such file"),
         ("status --admin 127.0.0.1:1,127.0.0.1:2", BadInput, "one address"),
         ("status --admin http://127.0.0.1:1,http://127.0.0.1:2", BadInput, "one address"),
+        ("status --admin 127.0.0.1,127.0.0.2", BadInput, "one address"),
         ("status --admin [::1", BadInput, "one address"),
         ("restore before-upgrade --repo repo --dry-run", NotFound, "--until-name before-upgrade"),
         ("diff --repo repo --from monday --to now", BeyondArchive, "latest"),
