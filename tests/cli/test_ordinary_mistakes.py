@@ -312,6 +312,7 @@ def newcomer(integration, admin, first_backups, monkeypatch):
         ("status --admin 127.0.0.1,127.0.0.2", BadInput, "one address"),
         ("status --admin [::1", BadInput, "one address"),
         ("restore before-upgrade --repo repo --dry-run", NotFound, "--until-name before-upgrade"),
+        ("restore now --repo repo --dry-run", NotFound, "--until latest"),
         ("diff --repo repo --from monday --to now", BeyondArchive, "latest"),
         ("history --repo repo", BeyondArchive, "no log is archived"),
         ("history t --repo repo", BeyondArchive, "no log is archived"),
