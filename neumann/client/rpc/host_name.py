@@ -25,6 +25,7 @@ class HostName:
         self.host = host
         self._newest: Lookup | None = None
         self._previous: Lookup | None = None
+        self._timely: Lookup | None = None  # The last one that ended while a dial waited for it.
         self._has_missed_dial = False
         self._timed_out: list[str] = []  # The most recent one is last.
         self._refused_ns: dict[str, int] = {}
@@ -40,7 +41,7 @@ class HostName:
         """Return a new lookup. If that takes longer than `wait_s`, return the previous one, if any."""
         lookup = self._newest
         if lookup is not None and lookup.is_done:
-            self._previous = lookup if knows_cluster or self._has_missed_dial else None
+            self._previous = lookup if knows_cluster or lookup is not self._timely else None
             lookup = None
         if lookup is None or lookup.process != process_id():  # A forked child does not inherit the thread.
             lookup = self._newest = Lookup(self.host)
@@ -51,7 +52,10 @@ class HostName:
             wait_s = min(wait_s, _PROMPT_S)
         await lookup.wait(wait_s)
         self._has_missed_dial = not lookup.is_done
-        return lookup if lookup.is_done or previous is None else previous
+        if lookup.is_done:
+            self._timely = lookup
+            return lookup
+        return previous or lookup
 
     def in_dial_order(self, ips: list[str]) -> list[str]:
         """The addresses that have timed out come last."""

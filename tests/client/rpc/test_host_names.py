@@ -117,6 +117,15 @@ async def test_a_new_client_does_not_wait_for_a_second_slow_lookup(answers):
         assert (await name.resolve(60, knows_cluster=False)).ips == [OLD]
 
 
+async def test_a_lookup_outlives_a_cancelled_call(answers):
+    name = host_name.HostName("db.test")
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await name.resolve(60, knows_cluster=False)
+    await finish_lookup(answers, OLD)
+    assert (await name.resolve(0, knows_cluster=False)).ips == [OLD]
+
+
 async def test_an_address_that_has_timed_out_is_tried_last(tmp_path, answers, clock_without_stalls):
     [port] = free_ports(1)
     cluster = Cluster([f"db.test:{port}"])
