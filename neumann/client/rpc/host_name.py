@@ -4,7 +4,7 @@ Each dial looks the name up again, because the node may have moved. But a lookup
 may. It then continues, and serves the later dials. Until it is done, they use the previous answer.
 
 Before its first response, a client would accept any cluster that has taken over an address. So it uses a
-previous answer only if that came too late for its own dial.
+previous answer only if no dial was waiting when it came.
 """
 
 from __future__ import annotations
@@ -36,6 +36,10 @@ class HostName:
         lookup = self._newest
         is_slow = lookup is not None and not lookup.is_done and lookup.age_s > _PROMPT_S
         return is_slow or self._has_missed_dial
+
+    def start_first_lookup(self) -> None:
+        if self._newest is None:
+            self._newest = Lookup(self.host)
 
     async def resolve(self, wait_s: float, *, knows_cluster: bool) -> Lookup:
         """Return a new lookup. If that takes longer than `wait_s`, return the previous one, if any."""

@@ -126,6 +126,18 @@ async def test_a_lookup_outlives_a_cancelled_call(answers):
     assert (await name.resolve(0, knows_cluster=False)).ips == [OLD]
 
 
+async def test_one_slow_lookup_starts_those_of_all_other_names(tmp_path, answers):
+    [port] = free_ports(1)
+    cluster = Cluster([f"db.test:{port}", f"{NEW}:{port}", "db.test:1", "db.test:2"])
+    async with node_at(tmp_path, NEW, port):
+        contact = Contact(cluster, 240)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(host_name.Lookup, "age_s", 3600.0)  # Each lookup is overdue as soon as it starts.
+            link = await contact.link()
+        contact.close()
+    assert link.address == f"{NEW}:{port}" and len(lookups()) == 3
+
+
 async def test_an_address_that_has_timed_out_is_tried_last(tmp_path, answers, clock_without_stalls):
     [port] = free_ports(1)
     cluster = Cluster([f"db.test:{port}"])
