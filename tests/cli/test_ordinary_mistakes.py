@@ -341,7 +341,7 @@ def test_a_lost_log_is_not_taken_for_one_that_was_never_archived(admin, tmp_path
     for line in ("diff --from monday", "history --from monday", "history", "history t k"):
         ended = admin(*line.split(), "--to", "tuesday", "--repo", repo)
         assert ended.code != 0 and "protect" not in ended.err, ended.err
-        assert "--from" not in line or "restore the missing files" in ended.err
+        assert "name the repository that has the log, or restore the missing files" in ended.err
 
 
 @pytest.mark.parametrize("line", ["export t --data-dir data", "export t --repo repo --until-name tuesday"])

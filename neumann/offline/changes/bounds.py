@@ -26,10 +26,6 @@ from neumann.format.times import NS_PER_S, time_text
 
 SHORT_HISTORY = "the history starts at the oldest restorable state"
 """The note for a store that is younger than the window. That is normal, so it is no cause for a warning."""
-NO_LOG_REMEDY = (
-    "name the repository that has the log, or set [backup] protect to archive it from now on; "
-    "`export --until-name BACKUP` reads a backup without a log"
-)
 
 _DAY_NS = 86_400 * NS_PER_S
 _INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3}){1,6}")
@@ -108,8 +104,8 @@ class Planner(ExitStack):
         try:
             first = self._plan_start(since, last)
         except BeyondArchive as refusal:
-            if keeps_no_log(last):
-                raise self._no_log() from refusal
+            if last.catalog.is_empty:
+                raise self._no_log(last) from refusal
             target, _ = target_of(since, self._now_ns)
             if OLDEST not in refusal.detail or not target.is_relative:
                 raise
@@ -142,8 +138,8 @@ class Planner(ExitStack):
         """Plan the oldest state before `last` that is followed by log. Older backups have outlived theirs."""
         if oldest := self.oldest_state(last):
             return self.at(last.path.cut.history, oldest.point.index)
-        if keeps_no_log(last):
-            raise self._no_log()
+        if last.catalog.is_empty:
+            raise self._no_log(last)
         raise BeyondArchive(
             f"{self._files.location} has no log that leads to {last.path.target.text}",
             remedy="neumann-admin backup-list shows the restorable windows",
@@ -156,10 +152,10 @@ class Planner(ExitStack):
         oldest = oldest_with_log(last.catalog, snapshots, cut.history)
         return oldest.manifest if oldest and oldest.manifest.point.index < cut.index else None
 
-    def _no_log(self) -> BeyondArchive:
+    def _no_log(self, last: Plan) -> BeyondArchive:
         return BeyondArchive(
             f"no log is archived in {self._files.location}, and a history is read from the log",
-            remedy=NO_LOG_REMEDY,
+            remedy=remedy_without_log(last),
         )
 
     def _plan_start(self, since: BoundLike, last: Plan) -> Plan:
@@ -189,9 +185,16 @@ class Planner(ExitStack):
         return plan
 
 
-def keeps_no_log(plan: Plan) -> bool:
-    """Whether the repository is meant to have no log. One that has lost its log needs other advice."""
-    return plan.catalog.is_empty and not expects_log(plan.catalog, [plan.path.snapshot])
+def remedy_without_log(plan: Plan) -> str:
+    """For a repository without any log. If the cluster did archive one, that is elsewhere or lost."""
+    if expects_log(plan.catalog, [plan.path.snapshot]):
+        otherwise = "restore the missing files"
+    else:
+        otherwise = "set [backup] protect to archive it from now on"
+    return (
+        f"name the repository that has the log, or {otherwise}; "
+        "`export --until-name BACKUP` reads a backup without a log"
+    )
 
 
 def target_of(bound: object, now_ns: int) -> tuple[Target, str]:

@@ -12,7 +12,7 @@ from neumann.backup.restore.path import CutPoint
 from neumann.backup.restore.plan import Plan
 from neumann.errors import ArchiveGap, BadInput
 from neumann.format.history import HistoryRecord
-from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, keeps_no_log, leads_to
+from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
 from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.selection import Selection
 from neumann.offline.changes.spans import Span, index_after_gaps, index_before_gaps
@@ -86,7 +86,7 @@ def find_window(planner: Planner, query: Query, progress: Progress | None) -> Lo
         if resumed is None:
             raise
         if query.since is not None or restore is not None:
-            if not keeps_no_log(last):
+            if not last.catalog.is_empty:
                 gap.remedy = f"restore the missing files, or start after them, at index {resumed}"
             raise
         reached = index_before_gaps(first, last)

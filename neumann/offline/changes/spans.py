@@ -12,7 +12,7 @@ from neumann.backup.restore.path import Snapshot, Stop, follow_log, on_lineage
 from neumann.backup.restore.plan import Plan
 from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap
-from neumann.offline.changes.bounds import NO_LOG_REMEDY, keeps_no_log
+from neumann.offline.changes.bounds import remedy_without_log
 from neumann.offline.changes.dependencies import needed_entries
 from neumann.offline.changes.selection import Selection
 from neumann.offline.changes.trace import Observer, TracedReplay
@@ -40,8 +40,8 @@ class Span:
             error = reach.error or ArchiveGap(
                 describe_gap(self._history.timeline, reach.cursor.index + 1, end_index)
             )
-            if keeps_no_log(last):
-                error.remedy = f"no log is archived here: {NO_LOG_REMEDY}"
+            if last.catalog.is_empty:
+                error.remedy = f"no log is archived here: {remedy_without_log(last)}"
             error.remedy = (
                 error.remedy or "restore the missing files, or choose both bounds on one side of them"
             )
