@@ -40,6 +40,7 @@ class Lookup:
         self.process = process_id()
         self.begun_ns = RealClock.elapsed_ns()
         self.is_done = False
+        self.duration_s = 0.0  # It is set when the lookup is done.
         self.ips: list[str] = []
         self.failure = NO_RESPONSE
         self._waiters: set[Callable[[], object]] = set()
@@ -77,6 +78,7 @@ class Lookup:
         except OSError as error:
             self.failure = str(error)
         finally:
+            self.duration_s = self.age_s
             self.is_done = True
             for wake in self._waiters.copy():
                 with suppress(RuntimeError):  # The loop is closed, so its task no longer waits.

@@ -4,7 +4,7 @@ Each dial looks the name up again, because the node may have moved. But a lookup
 may. It then continues, and serves the later dials. Until it is done, they use the previous answer.
 
 Before its first response, a client would accept any cluster that has taken over an address. So it uses a
-previous answer only if no dial was waiting when it came.
+previous answer only if that lookup took longer than a dial waits.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ class HostName:
     def __init__(self, host: str) -> None:
         self.host = host
         self._newest: Lookup | None = None
+        self._wait_s = 0.0  # How long the dial that started the newest lookup could wait for it.
         self._previous: Lookup | None = None
-        self._timely: Lookup | None = None  # The last one that ended while a dial waited for it.
         self._has_missed_dial = False
         self._timed_out: list[str] = []  # The most recent one is last.
         self._refused_ns: dict[str, int] = {}
@@ -37,18 +37,23 @@ class HostName:
         is_slow = lookup is not None and not lookup.is_done and lookup.age_s > _PROMPT_S
         return is_slow or self._has_missed_dial
 
-    def start_first_lookup(self) -> None:
+    def start_first_lookup(self, wait_s: float) -> None:
         if self._newest is None:
-            self._newest = Lookup(self.host)
+            self._start_lookup(wait_s)
+
+    def _start_lookup(self, wait_s: float) -> Lookup:
+        self._wait_s = wait_s
+        lookup = self._newest = Lookup(self.host)
+        return lookup
 
     async def resolve(self, wait_s: float, *, knows_cluster: bool) -> Lookup:
         """Return a new lookup. If that takes longer than `wait_s`, return the previous one, if any."""
         lookup = self._newest
         if lookup is not None and lookup.is_done:
-            self._previous = lookup if knows_cluster or lookup is not self._timely else None
+            self._previous = lookup if knows_cluster or lookup.duration_s > self._wait_s else None
             lookup = None
         if lookup is None or lookup.process != process_id():  # A forked child does not inherit the thread.
-            lookup = self._newest = Lookup(self.host)
+            lookup = self._start_lookup(wait_s)
         previous = self._previous
         if previous is not None and previous.age_s > _UNCHECKED_AGE_MAX_S and not knows_cluster:
             previous = None
@@ -56,10 +61,7 @@ class HostName:
             wait_s = min(wait_s, _PROMPT_S)
         await lookup.wait(wait_s)
         self._has_missed_dial = not lookup.is_done
-        if lookup.is_done:
-            self._timely = lookup
-            return lookup
-        return previous or lookup
+        return lookup if lookup.is_done or previous is None else previous
 
     def in_dial_order(self, ips: list[str]) -> list[str]:
         """The addresses that have timed out come last."""

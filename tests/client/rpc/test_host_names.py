@@ -117,13 +117,17 @@ async def test_a_new_client_does_not_wait_for_a_second_slow_lookup(answers):
         assert (await name.resolve(60, knows_cluster=False)).ips == [OLD]
 
 
-async def test_a_lookup_outlives_a_cancelled_call(answers):
+@pytest.mark.parametrize(("wait_s", "ips"), [(0, [OLD]), (3600, [])], ids=["slow", "prompt"])
+async def test_a_new_client_keeps_only_a_slow_lookup_of_a_cancelled_call(answers, wait_s, ips):
+    """A new lookup can replace a prompt one, whose address may belong to another cluster by now."""
     name = host_name.HostName("db.test")
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0):
-            await name.resolve(60, knows_cluster=False)
+    call = asyncio.create_task(name.resolve(wait_s, knows_cluster=False))
+    await asyncio.sleep(0)
+    call.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await call
     await finish_lookup(answers, OLD)
-    assert (await name.resolve(0, knows_cluster=False)).ips == [OLD]
+    assert (await name.resolve(0, knows_cluster=False)).ips == ips
 
 
 async def test_one_slow_lookup_starts_those_of_all_other_names(tmp_path, answers):
