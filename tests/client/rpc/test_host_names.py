@@ -149,6 +149,7 @@ async def test_an_address_that_has_timed_out_is_tried_last(tmp_path, answers, cl
         async with node_at(tmp_path, NEW, port):
             with pytest.raises(Unavailable):
                 await dial(cluster, 0.01)
+            await asyncio.sleep(0.01)  # The lookup must be slow by the real clock too.
             await finish_lookup(answers, OLD, NEW)
             assert [await dial(cluster, 1), await dial(cluster, 1)] == [NEW, NEW]
         mute.setblocking(False)
