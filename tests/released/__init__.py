@@ -11,7 +11,7 @@ writers-v3.4.tar.gz has them. v4 is release 0.8.0, which added full merges at fe
 merged-v4.tar.gz has them. v4.1 is release 0.9.0, which follows the retention limits that a repository has
 recorded: replaced-v4.1.tar.gz has them, and a cluster with a replaced member. v4.2 is release 0.10.0, which
 added no format: replaced-v4.2.tar.gz has the same cluster as that release stored it. v4.3 is release 0.11.0,
-whose check records have no colons in their names: replaced-v4.3.tar.gz has them, in the same cluster. v4.4 is
-release 0.12.0 and v4.5 is release 0.13.0, which added no format: replaced-v4.4.tar.gz and
-replaced-v4.5.tar.gz have that cluster again.
+whose check records have no colons in their names: replaced-v4.3.tar.gz has them, in the same cluster. v4.4 to
+v4.6 are the releases 0.12.0 to 0.14.0, which added no format: replaced-v4.4.tar.gz to replaced-v4.6.tar.gz
+have that cluster again.
 """
