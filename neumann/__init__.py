@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     from neumann.sync.transaction import SyncTransaction, SyncTransactionTable
     from neumann.sync.watch import SyncWatch
 
-__version__ = "0.14.0"
+__version__ = "0.15.0"
 """A running process looks for this line in the file, so its form must stay."""
 
 release_check.install(sys.modules[__name__])
