@@ -7,4 +7,5 @@ diagnosis.py      explains a failed probe
 quorum_loss.py    recovery instructions after a loss of quorum
 other_cluster.py  the remedy for peers that belong to different clusters
 split_brain.py    split-brain detection; fencing.py has the fencing rule
+fencing_advice.py the reasons and remedies that fencing prints
 """

@@ -2,8 +2,12 @@
 
 fencing.py has the rule. A leader probes at its first leadership, before it serves, then once a second.
 It probes its silent members, and the configured peers that are not members: they may be on another timeline.
-With TLS, a restored member refuses a leader that its `peers` lacks. The timelines then cannot be compared,
-and the restored one may never learn of this one. So this one is not fenced, but does not serve meanwhile.
+
+One working direction suffices, because a leader also calls the timelines that it finds: a higher one sends
+its history (fencing.ABOVE), and a lower one reports that it keeps running (fencing.BESIDE).
+
+With TLS, a restored member refuses a leader that its `peers` lacks. Unless that member sends its history, the
+timelines cannot be compared. So this one is not fenced, but does not serve meanwhile.
 
 Feature level 2 brings the entry `Ended`. At level 1, decision.decide compares the timelines once per start.
 """
@@ -11,26 +15,26 @@ Feature level 2 brings the entry `Ended`. At level 1, decision.decide compares t
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from neumann.errors import NeumannError
+from neumann.errors import NeumannError, WrongHistory
 from neumann.format import rpc
-from neumann.format.history import decode, encode, relation
+from neumann.format.history import History, decode, encode, relation
 from neumann.format.ids import Timeline
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.special import Ended
-from neumann.node.discovery import diagnosis, fencing, quorum_loss
-from neumann.node.discovery.decision import PeerReport
-from neumann.node.discovery.fencing import Meeting, PeerTimeline
+from neumann.node.discovery import diagnosis, fencing, fencing_advice, quorum_loss
+from neumann.node.discovery.decision import Activity, PeerReport
+from neumann.node.discovery.fencing import Meeting, PeerTimeline, Verdict
 from neumann.node.discovery.formation import Formation
 from neumann.node.replica.replica import Replica
 
 log = logging.getLogger(__name__)
 
 _HEARD_NS = 1_000_000_000
+_SENT_HISTORY_NS = 5_000_000_000  # After this time, its sender may have been stopped or fenced.
 _NOTIFY_TIMEOUT_S = 1.0
 _HELLO_TIMEOUT_S = 2.0
 _RESTORED_ROUNDS = 3  # a single lost response must not let this timeline accept writes again
@@ -43,10 +47,17 @@ class _RestoredMember(NamedTuple):
     silent: int = 0
 
 
+class _SentHistory(NamedTuple):
+    """The history that the leader of a higher timeline has sent, and until when it counts as a report."""
+
+    history: History
+    expires_ns: int
+
+
 class TimelineGuard:
     """One node's view of the timelines beside its own. Only this class decides whether the node may serve.
 
-    serves          False until the peers have responded, and while a lower timeline has not evaluated it
+    serves          False until the peers have responded, and while this timeline may have to end
     has_evaluated   a leader has probed them since this node's start
     """
 
@@ -58,7 +69,8 @@ class TimelineGuard:
         self._formation = formation
         self._meeting: Meeting | None = None
         self._beside: list[PeerTimeline] = []
-        self._callers: dict[str, PeerReport] = {}
+        self._lower_callers: dict[str, History] = {}
+        self._higher_callers: dict[str, _SentHistory] = {}
         self._restored_members: dict[str, _RestoredMember] = {}
 
     @property
@@ -91,16 +103,25 @@ class TimelineGuard:
             self._is_ending = False
             self._meeting = None
             self._restored_members = {}
-            self._callers = {}
+            self._lower_callers = {}
+            self._higher_callers = {}
 
     def reason(self, replica: Replica) -> tuple[str, str]:
         """(why this timeline does not serve, what to do), or empty texts if no other timeline is the
         reason."""
+        node = replica.config.node
+        own_entry = f"{node.id}={node.advertise}"
         if self._restored_members and replica.raft.role == "leader":
             node_id, member = min(self._restored_members.items())
-            node = replica.config.node
-            problem = diagnosis.of_restored_member(node_id, member.timeline, f"{node.id}={node.advertise}")
+            problem = diagnosis.of_restored_member(node_id, member.timeline, own_entry)
             return problem.cause, problem.remedy
+
+        # A sole voter that has stepped down, as after a stall, is about to continue the meeting.
+        decides = replica.raft.role == "leader" or replica.raft.configuration.voters == (node.id,)
+        if decides and self._meeting and self._meeting.lower.timeline < replica.identity.timeline:
+            old_nodes = [one.node_id for one in self._beside if one.timeline == self._meeting.lower.timeline]
+            return fencing_advice.while_waiting(self._meeting, old_nodes, own_entry)
+
         if not self._beside or self._beside[0].timeline == replica.identity.timeline:  # it has rejoined
             return "", ""
         other = self._beside[0]
@@ -108,7 +129,7 @@ class TimelineGuard:
         lost = quorum_loss.only_here(replica.manifest.history, replica.raft.last.index, other.history)
         both = f"{other.node_id} serves {fencing.describe(other.history)}, and this node is of {own}"
         if replica.raft.leader:
-            return f"{both}; one of them ends within {fencing.LIMIT_ROUNDS} s", "wait"
+            return f"{both}; one of them ends once this one has committed an entry", "wait"
         rejoin = quorum_loss.rejoin(replica.identity.node_id, replica.config.node_flags, lost)
         return f"{both}, which has no leader", rejoin
 
@@ -123,22 +144,82 @@ class TimelineGuard:
         self._is_probing = True
         try:
             self._enter_term(replica)
-            callers = self._callers
-            self._callers = {}
-            reports = await self._formation.probe(self._unheard(replica))
-            replica.peers.foreign = _foreign_members(replica.identity.cluster_id, reports)
-            replica.peers.other_timeline = fencing.members_beside(replica.manifest.history, reports)
-            members = replica.raft.configuration
-            reports |= {n: a for n, a in callers.items() if members.member(n) is None and n not in reports}
-            await self._check_refusals(replica, reports)
-            self.observe(replica, reports)
-            if self._beside:  # it must first apply an entry of its own term
-                await replica.wait_until(lambda: replica.is_settled or replica.raft.role != "leader")
+            reports = await self._collect_reports(replica)
+            self.observe(replica, self._with_callers(replica, reports))
+
+            if self._beside and (not replica.is_settled or self._winner(replica)):
+                return await self._confirm_and_evaluate(replica, reports)
             if replica.raft.role == "leader" and not replica.has_ended:
                 await self._evaluate(replica, reports)
             return reports
         finally:
             self._is_probing = False
+
+    async def _collect_reports(self, replica: Replica) -> dict[str, PeerReport]:
+        """Probe the nodes that may be on another timeline, and note for the status what they belong to."""
+        reports = await self._formation.probe(self._unheard(replica))
+        # With a slow name server, only an occasional probe would reach the nodes of another timeline.
+        reports |= await self._probe_again(replica, replica.peers.other_timeline.keys() - reports.keys())
+
+        replica.peers.foreign = _foreign_members(replica.identity.cluster_id, reports)
+        replica.peers.other_timeline = fencing.members_beside(replica.manifest.history, reports)
+        await self._check_refusals(replica, reports)
+        return reports
+
+    async def _probe_again(self, replica: Replica, node_ids: Collection[str]) -> dict[str, PeerReport]:
+        addresses = {n: address for n, address in self._unheard(replica).items() if n in node_ids}
+        return await self._formation.probe_again(addresses) if addresses else {}
+
+    def _with_callers(self, replica: Replica, reports: Mapping[str, PeerReport]) -> dict[str, PeerReport]:
+        """Add to the reports what the leaders of other timelines have told this one in their own calls."""
+        combined = dict(reports)
+        for node_id, history in self._lower_callers.items():
+            report = reports.get(node_id, PeerReport(node_id, history=history, leader=node_id))
+            if report.history == history and replica.raft.configuration.member(node_id) is None:
+                combined[node_id] = report._replace(activity=fencing.KEEPS_RUNNING)
+
+        for node_id, sent in self._higher_callers.items():
+            if replica.env.clock.elapsed_ns() < sent.expires_ns:
+                combined.setdefault(node_id, PeerReport(node_id, history=sent.history, leader=node_id))
+        return combined
+
+    async def _confirm_and_evaluate(
+        self, replica: Replica, reports: Mapping[str, PeerReport]
+    ) -> dict[str, PeerReport]:
+        """Wait until this leader can decide, and then act on new reports from the other timelines."""
+        term = replica.raft.term
+
+        def still_leads() -> bool:
+            return replica.raft.role == "leader" and replica.raft.term == term and not replica.has_ended
+
+        # Only the first entry of this term records the gap before it. No write may follow it unchecked.
+        if still_leads() and replica.state.ended is None:
+            self._set_serves(replica, serves=False)
+        await replica.wait_until(lambda: replica.is_settled or not still_leads())
+        if not still_leads():
+            return {}
+
+        # Announce the end before the last look: if the other side is ending too, one of the two sees that.
+        self._enter_term(replica)
+        self._is_ending = self._winner(replica) is not None
+        reached = replica.peers.other_timeline.keys()
+        confirmed = {n: report for n, report in reports.items() if n not in reached}
+        confirmed |= await self._probe_again(replica, reached)
+        if still_leads():
+            is_unconfirmed = self._is_ending and not reached <= confirmed.keys()
+            await self._evaluate(replica, confirmed, may_serve=not is_unconfirmed)
+        return confirmed
+
+    def _winner(self, replica: Replica) -> PeerTimeline | None:
+        """Return the higher timeline for which this one has yet to end, if there is any."""
+        if replica.state.ended is not None:
+            return None
+        return fencing.winner(replica.manifest.history, _activity(replica), self._beside)
+
+    def _set_serves(self, replica: Replica, *, serves: bool) -> None:
+        if self.serves != serves:
+            self.serves = serves
+            replica.changed()
 
     async def _check_refusals(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
         """Find the members that refuse this leader, and serve a higher timeline."""
@@ -157,48 +238,91 @@ class TimelineGuard:
                     restored[node_id] = _RestoredMember(timeline)
         self._restored_members = restored
 
-    async def _evaluate(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
-        own = replica.manifest.history
+    async def _evaluate(
+        self, replica: Replica, probed: Mapping[str, PeerReport], *, may_serve: bool = True
+    ) -> None:
+        """Apply the rule to one round of reports: end this timeline, or tell the others about it."""
         state = replica.state
-        winner: PeerTimeline | None = None
-        if state.ended is None:
-            self._meeting = fencing.meet(own, reports, self._meeting)
-            winner = fencing.winner(own, state.term_gaps, self._beside)
-            if winner is not None:
-                why = (
-                    f"{winner.node_id} serves {fencing.describe(winner.history)}, while this timeline was "
-                    "inactive"
-                )
-                await self._end(replica, winner, why)
-            elif self._meeting is not None and self._meeting.is_over:
-                lower = self._meeting.lower
-                why = (
-                    f"{lower.node_id} serves {fencing.describe(lower.history)}, and was active when this "
-                    "timeline was created"
-                )
-                await self._end(replica, lower, why)
-        self._is_ending = state.ended is None and self._meeting is not None and self._meeting.is_lost
-        served = self.serves
-        self.serves = state.ended is not None or not (self._meeting or winner or self._restored_members)
+        reports = self._with_callers(replica, probed)
+        self._lower_callers = {}  # Each call counts for one round.
+        self.observe(replica, reports)
+
+        winner = self._winner(replica)
+        meeting = None if state.ended else fencing.meet(replica.manifest.history, reports, self._meeting)
+        self._meeting = meeting
+        if winner is not None:
+            await self._end(replica, winner, fencing_advice.why_lower_ends(winner))
+        elif meeting is not None and meeting.is_over:
+            await self._end(replica, meeting.lower, fencing_advice.why_higher_ends(meeting))
+
+        self._is_ending = state.ended is None and meeting is not None and meeting.is_lost
         self.has_evaluated = True
-        if self.serves != served:
-            replica.changed()
-        if state.ended is None and winner is None:
-            await self._notify_higher_timelines(replica, reports)
+        may_serve = may_serve and not (meeting or winner or self._restored_members)
+        self._set_serves(replica, serves=state.ended is not None or may_serve)
+
+        if state.ended is None and winner is None and replica.is_settled:
+            await self._notify_higher_timelines(replica, probed)
+            await self._notify_lower_timeline(replica, probed)
 
     async def _notify_higher_timelines(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
         """Report that this timeline still runs. Their nodes may be unable to probe. A timeline that is about
         to end reports that it has ended, and needs to hear it once more."""
         own = replica.manifest.history
-        params: list[object] = [replica.identity.node_id, encode(own)]
         known = self._unheard(replica)
-        higher = [
-            reports[one.node_id] for one in fencing.led_beside(own, reports) if one.timeline > own.timeline
-        ]
-        leaders = {known.get(report.leader, report.leader_address) for report in higher}
-        for address in sorted(filter(None, leaders)):
-            with contextlib.suppress(NeumannError):  # the next round tells it again
-                await replica.env.net.call(address, fencing.BESIDE, params, _NOTIFY_TIMEOUT_S)
+        leaders = set()
+        for other in fencing.led_beside(own, reports):
+            if other.timeline > own.timeline and _verdict(replica, other.history) is not Verdict.INACTIVE:
+                _record_evidence(replica, other.history)
+                report = reports[other.node_id]
+                leaders.add(known.get(report.leader, report.leader_address))
+        await _notify(replica, leaders, fencing.BESIDE, [replica.identity.node_id, encode(own)])
+
+    async def _notify_lower_timeline(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
+        """Send this history to the timeline that this one waits for. Its leader may be unable to probe."""
+        meeting = self._meeting
+        if meeting is None or meeting.is_lost or meeting.verdict is Verdict.ACTIVE:
+            return
+
+        known = self._unheard(replica)
+        addresses = {
+            known.get(node_id, "")
+            for node_id, report in reports.items()
+            if report.history == meeting.lower.history and report.activity  # Earlier releases lack the RPC.
+        }
+        own_id = replica.identity.node_id
+        await _notify(replica, addresses, fencing.ABOVE, [own_id, encode(replica.manifest.history), own_id])
+
+    async def on_above(self, replica: Replica, node_id: str, data: bytes) -> None:
+        """Accept the history of the higher timeline that `node_id` leads, or pass it on to the leader.
+
+        Raises WrongHistory unless it is a higher timeline of this cluster (R11).
+        """
+        history = decode(data, f"the history that {node_id} sent")
+        own = replica.manifest.history
+        if history.cluster_id != own.cluster_id or history.timeline <= own.timeline:
+            raise WrongHistory(
+                f"timeline {history.timeline} of cluster {history.cluster_id.hex()} cannot supersede "
+                f"timeline {own.timeline} of cluster {own.cluster_id.hex()}",
+                remedy=f"correct `peers` on {node_id}",
+            )
+        if replica.state.feature_level < FENCING_LEVEL or replica.state.ended is not None:
+            return
+
+        if replica.raft.role != "leader":
+            if address := replica.address_of(replica.raft.leader):
+                params: list[object] = [replica.identity.node_id, data, node_id]
+                await replica.env.net.call(address, fencing.ABOVE, params, _NOTIFY_TIMEOUT_S)
+            return
+
+        _record_evidence(replica, history)
+        # The call replaces a probe, so it counts only from a node that this leader probes. That excludes an
+        # unknown node, and a restored copy of a member whose original still follows this leader.
+        if node_id in self._unheard(replica):
+            self._enter_term(replica)
+            expires_ns = replica.env.clock.elapsed_ns() + _SENT_HISTORY_NS
+            self._higher_callers[node_id] = _SentHistory(history, expires_ns)
+            if not replica.is_settled or _verdict(replica, history) is Verdict.INACTIVE:
+                self._set_serves(replica, serves=False)  # Writes until the next round would be lost.
 
     async def announce_stop(self, replica: Replica) -> None:
         """A stopping follower has its leader log that the term has lasted until now, and waits briefly for
@@ -233,7 +357,7 @@ class TimelineGuard:
         is_member = replica.raft.configuration.member(node_id) is not None
         if is_known and not is_member and history.timeline < replica.identity.timeline:
             self._enter_term(replica)
-            self._callers[node_id] = PeerReport(node_id, history=history, leader=node_id)
+            self._lower_callers[node_id] = history
         return replica.raft.last.index
 
     async def _end(self, replica: Replica, successor: PeerTimeline, why: str) -> None:
@@ -258,6 +382,29 @@ class TimelineGuard:
         heard.add(replica.identity.node_id)
         members = {member.node_id: member.address for member in replica.raft.configuration.members}
         return {n: at for n, at in {**members, **self._formation.peers}.items() if at and n not in heard}
+
+
+def _activity(replica: Replica) -> Activity:
+    return Activity(replica.state.term_gaps, replica.state.time_ns)
+
+
+def _verdict(replica: Replica, higher: History) -> Verdict:
+    return fencing.verdict_of_log(replica.manifest.history, _activity(replica), higher)
+
+
+def _record_evidence(replica: Replica, higher: History) -> None:
+    """Log an entry if this leader has been idle since the restore, so that its log shows that it ran."""
+    if _verdict(replica, higher) is Verdict.OPEN and replica.state.pause is None:
+        replica.record_activity(only_if_serving=False)
+
+
+async def _notify(replica: Replica, addresses: Collection[str], method: str, params: list[object]) -> None:
+    """Call nodes of another timeline. The probe has dropped the shared connections to them."""
+    for address in sorted(filter(None, addresses)):
+        try:
+            await replica.env.net.call_separately(address, method, params, _NOTIFY_TIMEOUT_S)
+        except NeumannError as error:
+            log.debug("%s to %s failed, and the next round repeats it: %s", method, address, error)
 
 
 def _foreign_members(cluster_id: bytes, reports: Mapping[str, PeerReport]) -> dict[str, bytes]:

@@ -312,7 +312,7 @@ class Replica(Context):
         self.raft.transfer_to(node_id)
         self.pump()
 
-    def record_activity(self) -> None:
+    def record_activity(self, *, only_if_serving: bool = True) -> None:
         """Log that this term lasted until now. An idle log would look like that of a cluster that was down,
         which a restore elsewhere fences (discovery/fencing.py).
 
@@ -323,7 +323,8 @@ class Replica(Context):
         state = self.state
         if self._has_missed_ticks or self._stalled_index == self.raft.last.index:
             return  # without peers a stall does not end the term, but the node was not active
-        if self.leads and state.feature_level >= FENCING_LEVEL and not (state.ended or self.space.refusal):
+        leads = self.is_settled and not self.raft.transferring and (self.serves or not only_if_serving)
+        if leads and state.feature_level >= FENCING_LEVEL and not (state.ended or self.space.refusal):
             self.proposer.propose_now(Marker(feature_level=state.feature_level))
             self.pump()
 

@@ -13,8 +13,8 @@ from neumann.format.ids import Timeline
 from neumann.format.limits import TERM_GAPS_MAX
 from neumann.format.manifest import TermGap
 from neumann.node.discovery import fencing
-from neumann.node.discovery.decision import PeerReport
-from neumann.node.discovery.fencing import LIMIT_ROUNDS, Meeting
+from neumann.node.discovery.decision import Activity, PeerReport
+from neumann.node.discovery.fencing import LIMIT_ROUNDS, Meeting, Verdict
 
 CLUSTER = b"c" * 16
 MINUTE_NS = 60 * 10**9
@@ -44,21 +44,24 @@ class Leader:
     def __init__(self, number: int, made_ns: int, gaps: Sequence[TermGap]) -> None:
         first = HistoryRecord(Timeline(number, number), None, 0, 0, 0, 0, made_ns, "made")
         self.history = History(CLUSTER, (first,))
-        self.gaps = gaps
+        self.activity = Activity(tuple(gaps), until_ns=at("23:00"))
+        self.reports_activity = True
         self.meeting: Meeting | None = None
         self.has_ended = False
         self.writes = 0
 
     def report(self) -> PeerReport:
         ended = self.has_ended or (self.meeting is not None and self.meeting.is_lost)
-        return PeerReport(f"n{self.history.timeline.counter}", history=self.history, leader="n", ended=ended)
+        name = f"n{self.history.timeline.counter}"
+        report = PeerReport(name, history=self.history, leader=name, serves=True, members=frozenset({name}))
+        return report._replace(ended=ended, activity=self.activity if self.reports_activity else None)
 
     def hear(self, reports: dict[str, PeerReport]) -> None:
         if self.has_ended:
             return
         self.meeting = fencing.meet(self.history, reports, self.meeting)
         others = fencing.other_timelines(self.history, reports)
-        self.has_ended = fencing.winner(self.history, self.gaps, others) is not None
+        self.has_ended = fencing.winner(self.history, self.activity, others) is not None
         self.has_ended |= self.meeting is not None and self.meeting.is_over
         self.writes += self.meeting is None
 
@@ -136,11 +139,11 @@ def test_three_timelines_that_would_fence_each_other() -> None:
 @pytest.mark.parametrize("prober", [0, 1])
 @pytest.mark.parametrize("ran_on", [False, True])
 def test_a_link_that_works_one_way_only(prober: int, ran_on: bool) -> None:
-    """The lower line ends if it can ask, and stood still. The higher one ends after a while if it can ask.
-    Only a higher line that can't ask does not hear that it has lost."""
+    """By probes alone, only the side that should lose ends, and only if it can ask. The calls that tell the
+    other side are tested in test_fencing_evidence.py."""
     old = Leader(1, 0, terms(("8:00", "14:00") if ran_on else ("11:00", "14:00")))
     left = remaining([old, Leader(2, at("10:05"), RESTORED)], lambda _, who, __: who == prober)
-    assert left == ([1] if prober == 1 else [1, 2] if ran_on else [2])
+    assert left == {(0, False): [2], (1, True): [1]}.get((prober, ran_on), [1, 2])
 
 
 def test_a_link_that_flaps_does_not_let_the_higher_timeline_write() -> None:
@@ -178,7 +181,56 @@ def test_exactly_one_timeline_remains(drawn: list[tuple[int, list[TermGap]]]) ->
 
 @pytest.mark.parametrize("first", range(2 * LIMIT_ROUNDS))
 @pytest.mark.parametrize("last", [1, 50])
-def test_two_timelines_never_end_for_each_other(first: int, last: int) -> None:
+@pytest.mark.parametrize("reports_activity", [False, True])
+def test_two_timelines_never_end_for_each_other(first: int, last: int, reports_activity: bool) -> None:
     """Whenever the lower one can ask at last, and for how many rounds: the higher one may be about to end."""
     old, restored = Leader(1, 0, terms(("11:00", "14:00"))), Leader(2, at("10:05"), RESTORED)
-    assert len(remaining([old, restored], lambda n, prober, _: prober == 1 or 0 <= n - first < last)) == 1
+    old.reports_activity = reports_activity
+
+    left = remaining([old, restored], lambda n, prober, _: prober == 1 or 0 <= n - first < last)
+
+    assert left == ([2] if reports_activity or first < LIMIT_ROUNDS else [1])
+
+
+OLD, NEW = Leader(1, 0, []).history, Leader(2, at("10:05"), []).history
+BEHIND = Activity((), until_ns=at("10:00"))
+RAN = Activity((), until_ns=at("10:06"))
+WAS_DOWN = Activity((TermGap(at("10:00"), at("11:00")),), until_ns=at("11:00"))
+LEADER = PeerReport(
+    "n2", history=OLD, leader="n2", serves=True, members=frozenset({"n1", "n2", "n3"}), term=5, end=(5, 90)
+)
+FOLLOWER = LEADER._replace(node_id="n3")
+LAGGING = FOLLOWER._replace(end=(4, 10))
+REPORTS = {
+    "no commit since the restore": ([LEADER._replace(activity=BEHIND)], Verdict.OPEN),
+    "within the clocks' tolerance": ([LEADER._replace(activity=Activity((), at("10:05:01")))], Verdict.OPEN),
+    "a follower proves activity": ([FOLLOWER._replace(activity=RAN)], Verdict.ACTIVE),
+    "a lagging voter hides no gap": (
+        [LEADER._replace(activity=WAS_DOWN), LAGGING._replace(activity=BEHIND)],
+        Verdict.INACTIVE,
+    ),
+    "one upgraded node suffices": ([LEADER, FOLLOWER._replace(activity=WAS_DOWN)], Verdict.INACTIVE),
+    "0.14.0 has committed": ([LEADER._replace(spares=frozenset({"n1"}))], Verdict.UNREPORTED),
+    "0.14.0 through a follower": ([FOLLOWER], Verdict.UNREPORTED),
+    "0.14.0 waits for a voter": ([LEADER, LAGGING], Verdict.OPEN),
+    "0.14.0 replays its log": ([LEADER._replace(serves=False), FOLLOWER], Verdict.OPEN),
+}
+
+
+@pytest.mark.parametrize(("reports", "verdict"), REPORTS.values(), ids=REPORTS)
+def test_only_evidence_ends_the_higher_timeline(reports: list[PeerReport], verdict: Verdict) -> None:
+    """Bug: ten rounds beside any older timeline with a leader fenced the restore."""
+    meeting = None
+    for _ in range(ROUNDS):
+        meeting = fencing.meet(NEW, {report.node_id: report for report in reports}, meeting)
+
+    assert meeting is not None and meeting.verdict is verdict
+    assert meeting.is_over == (verdict in (Verdict.ACTIVE, Verdict.UNREPORTED))
+
+
+def test_a_gap_is_remembered_when_only_an_earlier_release_still_responds() -> None:
+    meeting = fencing.meet(NEW, {"n2": LEADER._replace(activity=WAS_DOWN)}, None)
+    for _ in range(ROUNDS):
+        meeting = fencing.meet(NEW, {"n3": FOLLOWER}, meeting)
+
+    assert meeting is not None and not meeting.is_lost

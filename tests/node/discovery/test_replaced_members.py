@@ -3,48 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any
 
 import pytest
 
-from neumann.backup.restore import adopt
 from neumann.node.discovery.diagnosis import COPY_PEERS
 from neumann.node.lifecycle import peer_watch
+from tests.node.discovery.restores import has_ended, simulate, start_new_timeline, take_snapshot, takes_writes
 from tests.sim import replacing
 from tests.sim.checkers.violation import Violation
 from tests.sim.formed import LIMIT_S, write
-from tests.sim.keeping import form
 from tests.sim.machine import Machine
 from tests.sim.world import World
-
-
-def simulate(script: Callable[[World], Coroutine[Any, Any, None]], *, has_tls: bool = True) -> None:
-    world = World("replaced")
-
-    async def run() -> None:
-        if has_tls:
-            replacing.require_certificates(world)
-        await form(world)
-        await script(world)
-
-    with world:
-        world.loop.run(run())
 
 
 def node_admits(machine: Machine, name: str) -> bool:
     _, node = machine.running
     return node.is_member(name)
-
-
-def takes_writes(world: World, machine: Machine) -> bool:
-    replica = world.replica(machine)
-    return replica is not None and replica.leads and replica.write_gate() is None
-
-
-def has_ended(world: World, machine: Machine) -> bool:
-    replica = world.replica(machine)
-    return replica is not None and replica.state.ended is not None
 
 
 async def miss_an_addition(world: World, loses_disk: bool = False) -> None:
@@ -133,26 +107,6 @@ def test_a_read_outlasts_a_former_leader_that_refuses_its_node() -> None:
         assert await process.call(node.get("t", "00000")) is not None
 
     simulate(script)
-
-
-async def take_snapshot(world: World) -> None:
-    process, node = world.leading().running
-    await process.call(node.snapshot())
-    await asyncio.sleep(1)
-
-
-async def start_new_timeline(world: World, machine: Machine) -> None:
-    """As a restore does on a stopped machine that reaches no other. The rules of one timeline end here."""
-    for one in world.machines:
-        one.is_apart = one.is_stale = True
-    await asyncio.sleep(3)
-    process = machine.power_on()
-    machine.disk.remove_tree(machine.paths.raft)
-    voter = adopt.SoleVoter(machine.name, machine.address, machine.config.wal.segment_bytes_max)
-    process.run(adopt.adopt, machine.env(process), machine.paths, voter, adopt.Fork("a restore"))
-    machine.exit()
-    await world.start(machine)
-    await world.until(lambda: takes_writes(world, machine), LIMIT_S, "the new timeline serves")
 
 
 @pytest.mark.integration

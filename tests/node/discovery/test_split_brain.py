@@ -25,7 +25,8 @@ class Peer:
         self.unreachable = {}
 
     async def probe(self, _):
-        return {"n2": PeerReport("n2", history=self.history, leader="n2")} if self.history else {}
+        report = PeerReport("n2", history=self.history, leader="n2", activity=fencing.KEEPS_RUNNING)
+        return {"n2": report} if self.history else {}
 
 
 def renumbered(history, counter):

@@ -1,0 +1,214 @@
+"""A restored node meets its old peers over links that work in one direction, or while they cannot commit."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from neumann.errors import WrongHistory
+from neumann.format.history import encode
+from neumann.format.ids import Timeline
+from neumann.node.discovery import fencing
+from neumann.node.replica.replica import Replica
+from tests.campaigns.advice.steps import Step, steps
+from tests.node.discovery.restores import (
+    has_ended,
+    simulate,
+    start_new_timeline,
+    take_snapshot,
+    takes_writes,
+)
+from tests.sim import replacing
+from tests.sim.formed import LIMIT_S
+from tests.sim.machine import Machine
+from tests.sim.world import World
+
+pytestmark = pytest.mark.integration
+
+LONG_S = 2.0 * fencing.LIMIT_ROUNDS
+"""Longer than a restored node waits beside a cluster that was active."""
+
+
+def block(world: World, sources: list[Machine], targets: list[Machine]) -> None:
+    world.network.firewalls |= {(source.name, target.name) for source in sources for target in targets}
+
+
+async def restore_n1(world: World, *, others_run: bool) -> None:
+    """Restore n1 behind a firewall that stays closed. The others are idle meanwhile, or down."""
+    n1, *old = world.machines
+    if world.leading() is n1:
+        await replacing.transfer_to(world, old[0])
+    await take_snapshot(world)
+    block(world, [n1], old)
+    block(world, old, [n1])
+
+    for machine in [n1] if others_run else world.machines:
+        world.crash(machine)
+    await start_new_timeline(world, n1)
+    await asyncio.sleep(3)
+
+
+async def old_leader(world: World) -> Machine:
+    """Start the old nodes that are down, and return the one that they elect."""
+    old = world.machines[1:]
+    for machine in old:
+        if not machine.is_up:
+            await world.start(machine)
+
+    def leaders() -> list[Machine]:
+        return [one for one in old if (replica := world.replica(one)) and replica.raft.role == "leader"]
+
+    await world.until(lambda: bool(leaders()), LIMIT_S, "the old nodes have a leader")
+    return leaders()[0]
+
+
+async def expect(world: World, *, winner: Machine, loser: Machine) -> None:
+    await world.until(lambda: has_ended(world, loser), 3 * LONG_S, f"{loser.name} is fenced")
+    await world.until(lambda: takes_writes(world, winner), LONG_S, f"{winner.name} takes writes")
+
+
+@pytest.mark.parametrize("others_run", [False, True])
+@pytest.mark.parametrize("link", ["to the leader", "to a follower", "from the leader"])
+def test_one_working_direction_decides(link: str, others_run: bool) -> None:
+    """Bug: a restored node that the old leader could not reach was fenced, whatever the old log showed."""
+
+    async def script(world: World) -> None:
+        n1, n2, n3 = world.machines
+        await restore_n1(world, others_run=others_run)
+        leader = await old_leader(world)
+        follower = n3 if leader is n2 else n2
+
+        links = {
+            "to the leader": (n1, leader),
+            "to a follower": (n1, follower),
+            "from the leader": (leader, n1),
+        }
+        source, target = links[link]
+        world.network.firewalls.remove((source.name, target.name))
+
+        winner, loser = (leader, n1) if others_run else (n1, leader)
+        await expect(world, winner=winner, loser=loser)
+
+    simulate(script)
+
+
+def test_a_restore_wins_although_it_refuses_the_certificate_of_the_old_leader() -> None:
+    async def script(world: World) -> None:
+        n1, _, n3 = world.machines
+        n4 = await replacing.replace_machine(world, n3)
+        await restore_n1(world, others_run=False)
+        if (leader := await old_leader(world)) is not n4:
+            await world.until(lambda: takes_writes(world, leader), LIMIT_S, "the old nodes serve")
+            process, node = leader.running
+            await process.call(node.leader_transfer(n4.name))
+        assert not n1.running[1].is_member(n4.name)
+
+        world.network.heal()
+
+        await expect(world, winner=n1, loser=n4)
+
+    simulate(script)
+
+
+class SlowCommit:
+    """Keeps the leaders of the first timeline from settling until `release`, as a lagging voter does."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._is_released = False
+        is_settled = Replica.is_settled.fget
+
+        def settles(replica: Replica) -> bool:
+            return is_settled(replica) and (self._is_released or replica.identity.timeline.counter > 1)
+
+        monkeypatch.setattr(Replica, "is_settled", property(settles))
+
+    def release(self, leader: Machine) -> None:
+        self._is_released = True
+        process, node = leader.running
+        process.run(node.replica.changed)
+
+
+async def meet_before_a_commit(world: World, monkeypatch: pytest.MonkeyPatch) -> tuple[Machine, SlowCommit]:
+    """Let the restored n1 wait long for an old leader that cannot decide yet, and return that leader."""
+    await restore_n1(world, others_run=False)
+    commit = SlowCommit(monkeypatch)
+    world.network.heal()
+    leader = await old_leader(world)
+    await asyncio.sleep(LONG_S)
+    return leader, commit
+
+
+def test_a_restore_waits_for_a_late_old_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bug: the restored timeline was fenced after ten seconds, and then the old one too."""
+
+    async def script(world: World) -> None:
+        leader, commit = await meet_before_a_commit(world, monkeypatch)
+
+        commit.release(leader)
+
+        await expect(world, winner=world.machines[0], loser=leader)
+
+    simulate(script)
+
+
+def test_the_printed_step_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(world: World) -> None:
+        n1, *old = world.machines
+        await meet_before_a_commit(world, monkeypatch)
+        serves, reason, remedy = n1.running[1].serving()
+        assert not serves
+        assert "active" not in reason and "rejoin" not in remedy
+        assert list(steps(remedy, "n1", lambda _: True)) == [Step("stop", ("n2", "n3"))]
+
+        for machine in old:
+            world.crash(machine)
+
+        await world.until(lambda: takes_writes(world, n1), 2 * LONG_S, "the restored node serves")
+
+    simulate(script)
+
+
+def test_a_late_leader_does_not_end_for_a_timeline_that_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bug: it acted on the reports from before its wait, so both timelines were fenced."""
+    # The restored node counts every round, as 0.14.0 does.
+    monkeypatch.setattr(fencing, "_verdict_of_reports", lambda *_: fencing.Verdict.ACTIVE)
+
+    async def script(world: World) -> None:
+        leader, commit = await meet_before_a_commit(world, monkeypatch)
+
+        commit.release(leader)
+
+        await expect(world, winner=leader, loser=world.machines[0])
+
+    simulate(script)
+
+
+@pytest.mark.parametrize("sender", ["silent member", "running member", "unknown node", "other cluster"])
+def test_only_the_history_of_a_node_that_the_leader_probes_fences_it(sender: str) -> None:
+    async def script(world: World) -> None:
+        leader = world.leading()
+        silent, running = (machine for machine in world.machines if machine is not leader)
+        world.crash(silent)
+        await asyncio.sleep(2)
+        process, node = leader.running
+        own = node.replica.manifest.history
+        gap = node.replica.state.term_gaps[-1]
+        restore = own.records[-1]._replace(
+            timeline=Timeline(2, 2), parent=own.timeline, base_index=100, base_term=9, time_ns=gap.first_ns
+        )
+        history = own.child(restore)
+        name = {"running member": running.name, "unknown node": "n9"}.get(sender, silent.name)
+
+        if sender == "other cluster":
+            with pytest.raises(WrongHistory):
+                foreign = encode(history._replace(cluster_id=b"o" * 16))
+                await process.call(node.call(fencing.ABOVE, (name, foreign, name)))
+        else:
+            await process.call(node.call(fencing.ABOVE, (name, encode(history), name)))
+
+        assert takes_writes(world, leader) == (sender != "silent member")
+        await asyncio.sleep(4)
+        assert has_ended(world, leader) == (sender == "silent member")
+
+    simulate(script)
