@@ -10,9 +10,10 @@ _USE_THE_DIRECTORY = *_CREATE_A_MEMBER, "rejoin", "aside-list", "aside-return"
 
 
 class NodeFlags(NamedTuple):
-    """The options that neumann-admin needs for a server that was started without a configuration file.
+    """The options that neumann-admin needs for a node without a configuration file.
 
-    All are empty for any other node. `admin` is also empty if the server has the default HTTP address."""
+    That is a server that was started with flags alone, or an embedded member of a cluster. All are empty for
+    any other node. `admin` is set only for a server whose HTTP address is not the default."""
 
     data_dir: str = ""
     node_id: str = ""

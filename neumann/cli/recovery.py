@@ -22,14 +22,15 @@ from neumann.cli.call import Call, subcommand
 from neumann.cli.options import NodeOptions, changing, find_node, if_log_end_option, node_options
 from neumann.cli.peer_names import NameWarnings
 from neumann.config import Config
+from neumann.embedded import tls_note
 from neumann.env import Env
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.env.lock import lock_holder
 from neumann.env.net import PatientNet
 from neumann.env.owner import give_to_owner
-from neumann.env.tls import tls_of
-from neumann.errors import BadInput, Corrupt, InUse
+from neumann.env.tls import load_certificates, tls_of
+from neumann.errors import BadInput, ConfigError, Corrupt, InUse
 from neumann.format.names import Paths
 from neumann.node.discovery.formation import find_roster, recorded_members, remedy_elsewhere
 from neumann.node.discovery.quorum_loss import steps_after_bootstrap
@@ -97,6 +98,19 @@ def _will_prompt(yes: bool) -> bool:
 async def _roster(config: Config, warnings: NameWarnings) -> Roster:
     async with _patient_env(config, warnings) as env:
         return await find_roster(env, config)
+
+
+def with_recorded_tls(config: Config) -> Config:
+    """Add the TLS settings that an embedded member has recorded, for a command without a configuration."""
+    root = config.node.data_dir
+    try:
+        security = tls_note.read(RealDisk(), root)
+        load_certificates(security)
+    except ConfigError as error:
+        # This is no reason to fail: no certificate is needed to find that all members are stopped.
+        output.remark(f"warning: the other members of {root} are queried without TLS: {error.message}")
+        return config
+    return replace(config, security=security)
 
 
 @asynccontextmanager
@@ -199,6 +213,8 @@ def _is_running(paths: Paths) -> bool:
 
 
 async def _may_rejoin(call: Call, config: Config, warnings: NameWarnings) -> tuple[str, ...]:
+    if call.config is None:
+        config = with_recorded_tls(config)
     async with _patient_env(config, warnings) as env:
         if call.config is None:
             config = await with_recorded_peers(env, config)

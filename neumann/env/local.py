@@ -10,6 +10,7 @@
   attached.lock     shared by the applications that have the store open with restore_if_missing
   restart.lock      shared by the applications that would start the node process again; the file stays
   stderr            the node process's standard error
+  tls.json          where a member's certificate is (embedded/tls_note.py)
 """
 
 from __future__ import annotations

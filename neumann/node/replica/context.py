@@ -108,7 +108,7 @@ class Context(ABC):
         overturn = f"stop {', '.join(node_ids)}; {bootstrap} on {own}; start {own}"
         flags = self.config.node_flags
         if others and any(flags):  # Only the others know the options that their `rejoin` needs.
-            overturn += f", {others}; follow /health on {others}"
+            overturn += f", {others}; follow the remedy in the status of {others}"
         elif others:
             overturn += f", {others}; neumann-admin rejoin on {others}"
         accept = (
