@@ -10,7 +10,7 @@ from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import NodeOptions, changing, find_node
 from neumann.cli.peer_names import NameWarnings
-from neumann.cli.recovery import begin, report_lines, warn_before_prompt
+from neumann.cli.recovery import begin, report_lines, warn_before_prompt, with_recorded_tls
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.env.owner import give_to_owner
@@ -39,7 +39,7 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
     """Put back what was set aside as ID, and set the current state aside. Stop the server first.
 
     If the node has run since that state was set aside, it becomes a new timeline, with this node as the only
-    voter. Stop the other nodes too, and run rejoin on each.
+    voter. That is refused while another member serves: stop the other nodes too, and run rejoin on each.
     """
     disk, root = RealDisk(), call.data_dir(data_dir)
     aside = swap.find_aside(disk, root, aside_id)
@@ -54,10 +54,15 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
     else:
         call.note(f"this is the state that the restore of {time_text(left.time_ns, 3)} left")
         config = find_node(call, NodeOptions(root))
+        if call.config is None:
+            config = with_recorded_tls(config)
         warnings = NameWarnings(config.node.others)
         warn_before_prompt(config, warnings, yes)
         call.confirm(question, yes)
-        report = begin(config, warnings, aside=aside.path)
+
+        report = begin(config, warnings, aside=aside.path, are_peers_unknown=call.config is None)
+        for warning in report.warnings:
+            output.remark(f"warning: {warning}")
         replaced = report.adopted.aside_id if report.adopted else ""
         text += f" as timeline {report.base.history.timeline}"
         steps = report_lines(report, config)

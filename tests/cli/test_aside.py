@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 
 from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.restore import swap
+from neumann.errors import InUse
 from tests.backup.archive.restored import number_of, restored
 from tests.backup.restore.restoring import DISK, recover, request, run_restore
+from tests.support import cluster as servers
 from tests.support.cli import Admin
 from tests.support.histories import Cluster, rows_in
 
@@ -47,3 +50,56 @@ def test_a_restore_that_was_never_started_is_undone_as_if_it_had_not_been(
     (left,) = swap.list_aside(DISK, cluster.root)
     assert admin("aside-return", left.id, "--data-dir", cluster.root, "--yes").code == 0
     assert Path(cluster.paths.vote).read_bytes() == vote
+
+
+def restore_first_member(cluster: servers.Cluster) -> str:
+    """Form the cluster, and let n1 write on a new timeline. Stop all, and return the id of n1's old state."""
+    n1 = cluster["n1"]
+    cluster.start("--bootstrap")
+    cluster.wait_voters(3)
+    cluster.stop()
+
+    n1.must_admin("init-cluster", "--bootstrap", "--new-timeline")
+    n1.start()
+    cluster.wait_serving()
+    n1.must_request("PUT", "/kv/t/new", 1)
+    n1.stop()
+    (left,) = swap.list_aside(DISK, str(n1.data))
+    return left.id
+
+
+def test_without_a_configuration_it_is_refused_beside_serving_members(admin: Admin, tmp_path: Path) -> None:
+    """Bug: it asked no member, and began a timeline beside the serving majority."""
+    with servers.Cluster(tmp_path, is_closed=False) as cluster:
+        n1, n2, n3 = cluster.members
+        command = "aside-return", restore_first_member(cluster), "--yes", "--data-dir"
+        vote = (n1.data / "raft/vote").read_bytes()
+
+        # Only the old state records n2 and n3, which serve the old timeline.
+        n2.start()
+        n3.start()
+        cluster.wait_serving()
+        assert admin(*command, n1.data).code == InUse.exit_code
+        assert (n1.data / "raft/vote").read_bytes() == vote
+
+        # Once n1 runs in another directory, the cluster does not depend on a copy.
+        copy = shutil.copytree(n1.data, tmp_path / "copy")
+        original = n1.data.rename(tmp_path / "original")
+        cluster.start()
+        assert admin(*command, copy).code == 0
+
+    assert admin(*command, original).code == 0, "all members are stopped"
+
+
+@pytest.mark.release("procedures")
+def test_without_a_configuration_it_warns_of_a_member_that_requires_tls(admin: Admin, tmp_path: Path) -> None:
+    with servers.Cluster(tmp_path, is_closed=True) as cluster:
+        n1, n2, _ = cluster.members
+        aside_id = restore_first_member(cluster)
+        n2.start()
+        n2.wait_live()
+
+        ended = admin("aside-return", aside_id, "--yes", "--quiet", "--data-dir", n1.data)
+
+    assert ended.code == 0, ended.err
+    assert f"warning: n2 at {n2.address}" in ended.err

@@ -34,6 +34,7 @@ membership.py     the newest membership in a data directory or an archive
 archived_members.py  the same search with a time limit, for init-cluster and rejoin
 roster.py         the nodes to query: `peers`, and the recorded members
 peers.py          checks that none of them serves the cluster
+recorded_peers.py  the same check for an aside-return without a configuration
 base_tables.py    finds, checks and links the table files of the snapshot
 download.py       copies table files, and verifies them on the way
 downloaded.py     remembers them for the check of the next backup

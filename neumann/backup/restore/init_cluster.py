@@ -49,6 +49,7 @@ from neumann.backup.restore.base_tables import check_tables, copy_tables
 from neumann.backup.restore.execute import refuse_changed
 from neumann.backup.restore.membership import Membership
 from neumann.backup.restore.peers import access_denied, query_peer, refuse_living_cluster
+from neumann.backup.restore.recorded_peers import refuse_serving_members
 from neumann.backup.restore.replay import Replay
 from neumann.backup.restore.roster import Roster, roster_of
 from neumann.config import BackupConfig
@@ -95,6 +96,8 @@ class InitRequest:
     if_log_end: int | None = None
     backup: BackupConfig = field(default_factory=BackupConfig)
     """Names the repository, which may record a newer membership than the data directory."""
+    are_peers_unknown: bool = False
+    """Set with `aside` if there is no configuration. The recorded members are then queried instead."""
 
     @property
     def voter(self) -> SoleVoter:
@@ -110,6 +113,7 @@ class InitReport(NamedTuple):
     base: Manifest
     adopted: Adopted | None = None
     notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 async def init_cluster(env: Env, request: InitRequest) -> InitReport:
@@ -310,8 +314,16 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
     disk = env.disk
     catalog = Catalog(disk, old.wal)
     (manifest, directory), parts = _own_state(disk, old, catalog)
+
+    cluster_id = manifest.history.cluster_id
     roster = await _roster(env, request, manifest)
-    seen = await refuse_living_cluster(env.net, roster, manifest.history.cluster_id)
+    seen = await refuse_living_cluster(env.net, roster, cluster_id)
+    warnings: list[str] = []
+    if request.are_peers_unknown:
+        # The old state records the members that have not joined the restored timeline.
+        reported, warnings = await refuse_serving_members(env, request.node_id, cluster_id, [old, paths])
+        seen |= reported
+
     with contextlib.suppress(Corrupt):  # no other node counts on this vote any more
         _, vote = TwoSlotFile(disk, old.vote, node_files.encode_vote_slot, node_files.decode_vote).read()
         seen |= Seen(term=vote.term)
@@ -328,7 +340,7 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
         f"members acknowledged. What may be new: writes of the last {entry_count(replay.entries)} that were "
         "never acknowledged"
     )
-    return InitReport(InitOutcome.ADOPTED, text, adopted.base, adopted, roster.notes)
+    return InitReport(InitOutcome.ADOPTED, text, adopted.base, adopted, roster.notes, tuple(warnings))
 
 
 def check_state(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
