@@ -21,6 +21,8 @@ from neumann.env.identity import process_id
 from neumann.format.times import NS_PER_S
 
 NO_RESPONSE = "no response from DNS"
+_NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
+"""The name is unknown, or has no address. FreeBSD lacks the second code."""
 
 
 def is_ip_address(host: str) -> bool:
@@ -34,15 +36,17 @@ def is_ip_address(host: str) -> bool:
 class Lookup:
     """One lookup, which starts immediately. Any event loop of the same `process` may wait for it.
 
-    If `ips` is empty, `failure` has the reason. There is no lock, because a fork could inherit it held."""
+    If `ips` is empty, `failure` has the reason. `has_answer` then tells a name that has no address from a
+    lookup that could not find out. There is no lock, because a fork could inherit it held."""
 
     def __init__(self, host: str) -> None:
         self.process = process_id()
         self.begun_ns = RealClock.elapsed_ns()
         self.is_done = False
-        self.duration_s = 0.0  # It is set when the lookup is done.
+        self.has_answer = False
         self.ips: list[str] = []
         self.failure = NO_RESPONSE
+        self._final_duration_s = 0.0
         self._waiters: set[Callable[[], object]] = set()
         try:
             host.encode("idna")  # This imports the codec, which a thread must not be doing during a fork.
@@ -58,6 +62,11 @@ class Lookup:
     @property
     def age_s(self) -> float:
         return (RealClock.elapsed_ns() - self.begun_ns) / NS_PER_S
+
+    @property
+    def duration_s(self) -> float:
+        """How long the lookup took, or has taken so far."""
+        return self._final_duration_s if self.is_done else self.age_s
 
     async def wait(self, age_max_s: float) -> None:
         """Wait until the lookup is done, or has run for this long."""
@@ -75,10 +84,12 @@ class Lookup:
     def _run(self, host: str) -> None:
         try:
             self.ips = list(dict.fromkeys(_ip_of(target) for *_, target in _getaddrinfo(host)))
+            self.has_answer = True
         except OSError as error:
             self.failure = str(error)
+            self.has_answer = error.errno in _NO_SUCH_NAME
         finally:
-            self.duration_s = self.age_s
+            self._final_duration_s = self.age_s
             self.is_done = True
             for wake in self._waiters.copy():
                 with suppress(RuntimeError):  # The loop is closed, so its task no longer waits.

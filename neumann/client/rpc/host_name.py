@@ -1,10 +1,19 @@
-"""What a client knows about a host name. All of its threads and event loops share that.
+"""Decides which IP addresses a client dials for a host name. All its threads and event loops share this.
 
-Each dial looks the name up again, because the node may have moved. But a lookup can take longer than a dial
-may. It then continues, and serves the later dials. Until it is done, they use the previous answer.
+A lookup is *late* if it takes longer than a dial may wait for it. An *answer* is a list of addresses, or the
+statement that the name has none. A failure of the name servers is not an answer.
 
-Before its first response, a client would accept any cluster that has taken over an address. So it uses a
-previous answer only if that lookup took longer than a dial waits.
+1. Each dial waits for a lookup, because the node may have moved. It shares a running lookup unless that is
+   late. A late lookup continues beside the new one: the name server may be slow, or a datagram may be lost.
+   After a late lookup, dials wait only briefly, until a lookup ends in time again.
+2. The dial then uses the newest answer, even if it comes from an earlier lookup. If another cluster refuses
+   the client there, that is final only once a lookup confirms the address (`Contact._hello_by_name`).
+3. Until its first response, a client would accept any cluster that has taken over an address. So it uses an
+   earlier answer only if that came late, as the next one probably will, and for at most a minute.
+4. A forked child inherits only lookups that ended in time. If lookups are late, each short job would
+   otherwise use its parent's answer, and exit before its own arrives.
+
+tests/client/rpc/test_lookup_rules.py has the situations that need each rule.
 """
 
 from __future__ import annotations
@@ -12,59 +21,95 @@ from __future__ import annotations
 from neumann.env.identity import process_id
 from neumann.env.lookup import Lookup
 
-_PROMPT_S = 0.25
-"""A working name server responds within this time. After it, a dial may use the previous answer."""
+_BRIEF_WAIT_S = 0.25
+"""Most name servers respond within this time, so a dial notices when they have recovered."""
+_RUNNING_MAX = 8
+"""Limits the threads that one name takes while its lookups hang."""
 _UNCHECKED_AGE_MAX_S = 60.0
 """How long an answer serves a client that could not tell its cluster from another one at that address."""
 
 
 class HostName:
-    """The IP addresses of one name, and how their dials have ended. One lookup runs at a time."""
+    """Keeps the lookups of one name, and how the dials of its addresses have ended."""
 
-    def __init__(self, host: str) -> None:
+    def __init__(self, host: str, wait_s: float) -> None:
+        """`wait_s` is how long a dial may wait for a lookup."""
         self.host = host
-        self._newest: Lookup | None = None
-        self._wait_s = 0.0  # How long the dial that started the newest lookup could wait for it.
-        self._previous: Lookup | None = None
-        self._has_missed_dial = False
+        self._wait_s = wait_s
+        # An ordered set, oldest first. A fork could inherit a lock held, so each change is one operation.
+        self._lookups: dict[Lookup, None] = {}
         self._timed_out: list[str] = []  # The most recent one is last.
         self._refused_ns: dict[str, int] = {}
 
-    @property
-    def is_overdue(self) -> bool:
-        """Whether the lookup was still running at the last dial, or is slow now."""
-        lookup = self._newest
-        is_slow = lookup is not None and not lookup.is_done and lookup.age_s > _PROMPT_S
-        return is_slow or self._has_missed_dial
+    # --- lookups ---------------------------------------------------------------------------------
 
-    def start_first_lookup(self, wait_s: float) -> None:
-        if self._newest is None:
-            self._start_lookup(wait_s)
+    async def resolve(self, *, knows_cluster: bool) -> Lookup:
+        """Return the newest answer that the dial may use, or else its own failed or unfinished lookup."""
+        own_lookup = self.start_lookup()
+        await own_lookup.wait(min(self._wait_s, _BRIEF_WAIT_S) if self._is_slow() else self._wait_s)
 
-    def _start_lookup(self, wait_s: float) -> Lookup:
-        self._wait_s = wait_s
-        lookup = self._newest = Lookup(self.host)
+        answer = next((lookup for lookup in self._newest_first() if lookup.has_answer), own_lookup)
+        if knows_cluster or (self._is_late(answer) and answer.age_s <= _UNCHECKED_AGE_MAX_S):
+            return answer
+        return own_lookup
+
+    def start_lookup(self) -> Lookup:
+        """Start a lookup, or return a running one that can be shared."""
+        self._prune()
+        running = [lookup for lookup in self._newest_first() if not lookup.is_done]
+        if running and (not self._is_late(running[0]) or len(running) >= _RUNNING_MAX):
+            return running[0]
+
+        lookup = Lookup(self.host)
+        self._lookups[lookup] = None
         return lookup
 
-    async def resolve(self, wait_s: float, *, knows_cluster: bool) -> Lookup:
-        """Return a new lookup. If that takes longer than `wait_s`, return the previous one, if any."""
-        lookup = self._newest
-        if lookup is not None and lookup.is_done:
-            self._previous = lookup if knows_cluster or lookup.duration_s > self._wait_s else None
-            lookup = None
-        if lookup is None or lookup.process != process_id():  # A forked child does not inherit the thread.
-            lookup = self._start_lookup(wait_s)
-        previous = self._previous
-        if previous is not None and previous.age_s > _UNCHECKED_AGE_MAX_S and not knows_cluster:
-            previous = None
-        if previous is not None and previous.ips:
-            wait_s = min(wait_s, _PROMPT_S)
-        await lookup.wait(wait_s)
-        self._has_missed_dial = not lookup.is_done
-        return lookup if lookup.is_done or previous is None else previous
+    @property
+    def is_overdue(self) -> bool:
+        """Whether lookups are late, or a dial has been waiting for more than a moment."""
+        return self._is_slow() or any(
+            not lookup.is_done and lookup.age_s > _BRIEF_WAIT_S for lookup in self._newest_first()[:1]
+        )
+
+    @property
+    def failure(self) -> str:
+        """Why the newest finished lookup found no address. It is empty if there is no such failure."""
+        finished = [lookup for lookup in self._newest_first() if lookup.is_done]
+        return finished[0].failure if finished and not finished[0].ips else ""
+
+    def _is_late(self, lookup: Lookup) -> bool:
+        return lookup.duration_s >= self._wait_s
+
+    def _is_slow(self) -> bool:
+        """Return whether a lookup is late, and no newer one has ended in time."""
+        for lookup in self._newest_first():
+            if self._is_late(lookup):
+                return True
+            if lookup.is_done:
+                return False
+        return False
+
+    def _newest_first(self) -> list[Lookup]:
+        return list(reversed(self._lookups.copy()))
+
+    def _prune(self) -> None:
+        """Forget all that precedes the newest answer, earlier failures, and what a child does not inherit."""
+        has_newer_answer = False
+        has_newer_result = False
+        for lookup in self._newest_first():
+            has_failed = lookup.is_done and not lookup.has_answer
+            is_superseded = has_newer_answer or (has_failed and has_newer_result)
+            has_ended_in_time = lookup.is_done and not self._is_late(lookup)
+            if is_superseded or (lookup.process != process_id() and not has_ended_in_time):
+                self._lookups.pop(lookup, None)
+
+            has_newer_answer |= lookup.has_answer
+            has_newer_result |= lookup.is_done
+
+    # --- dials -----------------------------------------------------------------------------------
 
     def in_dial_order(self, ips: list[str]) -> list[str]:
-        """The addresses that have timed out come last."""
+        """Return these addresses, with those that have timed out last."""
         timed_out = self._timed_out = [ip for ip in self._timed_out if ip in ips]
         return [ip for ip in ips if ip not in timed_out] + timed_out
 

@@ -1,4 +1,7 @@
-"""A client whose lookups end when the test lets them. procedures/test_name_servers.py uses real DNS."""
+"""A client that dials names, with real threads and sockets.
+
+test_lookup_rules.py has the rules that depend on time, and procedures/test_name_servers.py uses real DNS.
+"""
 
 import asyncio
 import queue
@@ -11,7 +14,7 @@ import neumann.sync
 from neumann.client.rpc import contact as contact_module
 from neumann.client.rpc import host_name
 from neumann.client.rpc.contact import Cluster, Contact
-from neumann.errors import Unavailable, WrongHistory
+from neumann.errors import Unavailable
 from tests.support import cluster as processes
 from tests.support.nodes import config_of, one_node
 from tests.support.polling import until
@@ -34,7 +37,7 @@ def answers(monkeypatch):
         return [entry for ip in ips for entry in real(ip, *arguments, **options)]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    monkeypatch.setattr(host_name, "_PROMPT_S", 0.0)
+    monkeypatch.setattr(host_name, "_BRIEF_WAIT_S", 0.0)
     monkeypatch.setattr(contact_module, "_DIAL_TIMEOUT_S", 60.0)
     yield pending
     running = lookups()
@@ -63,85 +66,6 @@ def node_at(directory, ip, port):
     return one_node(config_of(directory / ip, "n1", {"n1": f"{ip}:{port}"}))
 
 
-@pytest.mark.parametrize("has_moved", [True, False])
-async def test_another_cluster_is_reported_only_after_a_new_answer(tmp_path, answers, has_moved):
-    [port] = free_ports(1)
-    async with node_at(tmp_path, NEW, port) as own:
-        cluster = Cluster([f"db.test:{port}"], own.replica.identity.cluster_id)
-        answers.put([OLD])
-        for _ in range(2):  # The second dial leaves a lookup running, whose answer will be out of date.
-            with pytest.raises(Unavailable):
-                await dial(cluster)
-        async with node_at(tmp_path, OLD, port):
-            for ip in (OLD, NEW if has_moved else OLD):
-                with pytest.raises(Unavailable):
-                    await dial(cluster)
-                await finish_lookup(answers, ip)
-            if has_moved:
-                assert await dial(cluster) == NEW
-            else:
-                with pytest.raises(WrongHistory):
-                    await dial(cluster)
-                with pytest.raises(Unavailable):  # The operator may have corrected the name since then.
-                    await dial(cluster)
-                await finish_lookup(answers, NEW)
-                assert await dial(cluster) == NEW
-
-
-@pytest.mark.parametrize("knows_cluster", [True, False])
-async def test_only_a_client_that_knows_its_cluster_dials_an_old_answer(answers, monkeypatch, knows_cluster):
-    name = host_name.HostName("db.test")
-    await name.resolve(0, knows_cluster=knows_cluster)
-    await finish_lookup(answers, OLD)
-    monkeypatch.setattr(host_name, "_UNCHECKED_AGE_MAX_S", 0.0)
-    assert (await name.resolve(0, knows_cluster=knows_cluster)).ips == ([OLD] if knows_cluster else [])
-
-
-async def test_a_new_client_does_not_join_the_cluster_that_took_over_an_address(tmp_path, answers):
-    [port] = free_ports(1)
-    cluster = Cluster([f"db.test:{port}"])
-    answers.put([OLD])
-    with pytest.raises(Unavailable):
-        await dial(cluster)
-    async with node_at(tmp_path, OLD, port):
-        with pytest.raises(Unavailable):
-            await dial(cluster, 1)
-    assert cluster.cluster_id is None
-
-
-async def test_a_new_client_does_not_wait_for_a_second_slow_lookup(answers):
-    name = host_name.HostName("db.test")
-    await name.resolve(0, knows_cluster=False)
-    await finish_lookup(answers, OLD)
-    async with asyncio.timeout(30):
-        assert (await name.resolve(60, knows_cluster=False)).ips == [OLD]
-
-
-@pytest.mark.parametrize(("wait_s", "ips"), [(0, [OLD]), (3600, [])], ids=["slow", "prompt"])
-async def test_a_new_client_keeps_only_a_slow_lookup_of_a_cancelled_call(answers, wait_s, ips):
-    """A new lookup can replace a prompt one, whose address may belong to another cluster by now."""
-    name = host_name.HostName("db.test")
-    call = asyncio.create_task(name.resolve(wait_s, knows_cluster=False))
-    await asyncio.sleep(0)
-    call.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await call
-    await finish_lookup(answers, OLD)
-    assert (await name.resolve(0, knows_cluster=False)).ips == ips
-
-
-async def test_one_slow_lookup_starts_those_of_all_other_names(tmp_path, answers):
-    [port] = free_ports(1)
-    cluster = Cluster([f"db.test:{port}", f"{NEW}:{port}", "db.test:1", "db.test:2"])
-    async with node_at(tmp_path, NEW, port):
-        contact = Contact(cluster, 240)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(host_name.Lookup, "age_s", 3600.0)  # Each lookup is overdue as soon as it starts.
-            link = await contact.link()
-        contact.close()
-    assert link.address == f"{NEW}:{port}" and len(lookups()) == 3
-
-
 async def test_an_address_that_has_timed_out_is_tried_last(tmp_path, answers, clock_without_stalls):
     [port] = free_ports(1)
     cluster = Cluster([f"db.test:{port}"])
@@ -168,14 +92,14 @@ CALLS = {
 
 
 @pytest.mark.parametrize("call", CALLS)
-async def test_sixteen_calls_share_one_lookup_and_their_errors_name_it(answers, clock_without_stalls, call):
+async def test_sixteen_calls_share_lookups_and_their_errors_name_them(answers, clock_without_stalls, call):
     db = neumann.connect("db.test:1", timeout_s=0.1)
     errors = await asyncio.gather(*(CALLS[call](db) for _ in range(16)), return_exceptions=True)
     await db.close()
     assert [(error.code, error.detail) for error in errors] == [
         ("unavailable", {"lookups": ["db.test"]})
     ] * 16
-    assert len(lookups()) == 1
+    assert 1 <= len(lookups()) <= host_name._RUNNING_MAX
 
 
 async def test_an_invalid_name_is_not_reported_as_a_slow_lookup():
