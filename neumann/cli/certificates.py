@@ -19,7 +19,7 @@ from neumann.config import NODE_ID
 from neumann.env.disk import exists, sync_name
 from neumann.errors import BadInput, StorageFailed
 
-_HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
+_HOST = re.compile(r"\w([\w.-]*\w)?\.?", re.ASCII)
 _AUTHORITY_DAYS = 3650
 _CLOCKS_MAY_DIFFER = timedelta(hours=1)
 _NODE_LIFETIME = timedelta(days=825) - 2 * _CLOCKS_MAY_DIFFER
@@ -82,7 +82,8 @@ def _node(text: str) -> tuple[str, list[str]]:
         raise BadInput(
             "the files of a node named ca would replace ca.key and ca.pem", remedy="rename the node"
         )
-    return node_id, listed
+    # A certificate has an absolute name without its final dot.
+    return node_id, [host.removesuffix(".") for host in listed]
 
 
 def _is_ip(host: str) -> bool:

@@ -79,6 +79,25 @@ def _invalid_address(url: str) -> BadInput:
     )
 
 
+class _TlsConnection(http.client.HTTPConnection):
+    """Replaces HTTPSConnection, which would require the final dot of a name in the certificate."""
+
+    default_port = http.client.HTTPS_PORT
+
+    def __init__(self, host: str, port: int, timeout_s: float, context: ssl.SSLContext) -> None:
+        super().__init__(host, port, timeout=timeout_s)
+        self._context = context
+
+    def connect(self) -> None:
+        from neumann.env.tls import with_server_name  # A command without TLS starts faster without it.
+
+        with_server_name(self.host, self._connect_to)
+
+    def _connect_to(self, server_name: str) -> None:
+        super().connect()
+        self.sock = self._context.wrap_socket(self.sock, server_hostname=server_name)
+
+
 class Endpoint:
     """The HTTP port of a node. Each request but a GET tells the node `timeout_s`; this side waits a little
     longer."""
@@ -184,8 +203,8 @@ class Endpoint:
         timeout = self._timeout_s + _GRACE_S
         try:
             if self._context is not None:
-                connection: http.client.HTTPConnection = http.client.HTTPSConnection(
-                    self._host, self._port, timeout=timeout, context=self._context
+                connection: http.client.HTTPConnection = _TlsConnection(
+                    self._host, self._port, timeout, self._context
                 )
             else:
                 connection = http.client.HTTPConnection(self._host, self._port, timeout=timeout)

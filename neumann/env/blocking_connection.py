@@ -15,6 +15,7 @@ import msgpack
 from neumann.config import split_address
 from neumann.env import local
 from neumann.env.clock import RealClock
+from neumann.env.tls import with_server_name
 from neumann.errors import OutcomeUnknown
 from neumann.format import rpc
 from neumann.format.times import NS_PER_S
@@ -36,6 +37,17 @@ def is_from_signal_handler(error: Exception) -> bool:
     return is_foreign and getattr(error, "errno", None) is None and not isinstance(error, ssl.SSLError)
 
 
+def _connect_tcp(address: str, ip: str, context: ssl.SSLContext | None, timeout_s: float) -> socket.socket:
+    host, port = split_address(address)
+
+    def connect(server_name: str) -> socket.socket:
+        plain = socket.create_connection((ip or host, port), timeout_s)
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return plain if context is None else context.wrap_socket(plain, server_hostname=server_name)
+
+    return with_server_name(host, connect)
+
+
 class BlockingConnection:
     """It closes with its last reference. Only `interrupt` may be called while another thread is in `call`."""
 
@@ -47,11 +59,9 @@ class BlockingConnection:
             self._socket = local.connect(address.removeprefix(local.SCHEME))
             self._socket.settimeout(timeout_s)
         else:
-            host, port = split_address(address)
-            self._socket = socket.create_connection((ip or host, port), timeout_s)
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._socket = _connect_tcp(address, ip, context, timeout_s)
             if context is not None:
-                self._socket, self._flags = context.wrap_socket(self._socket, server_hostname=host), 0
+                self._flags = 0  # A TLS socket accepts no flags.
         weakref.finalize(self, self._socket.close)
         local.closed_in_children.add(self._socket)
         self._unpacker, self._pack = rpc.new_unpacker(), msgpack.Packer().pack

@@ -22,7 +22,7 @@ from neumann.env.coalescing import CoalescingWriter
 from neumann.env.interfaces import MUTE_PEER_S, WRONG_PEER_PAUSE_S, Locality, PeerHandler
 from neumann.env.locality import locate
 from neumann.env.lookup import NO_RESPONSE, Lookup, is_ip_address
-from neumann.env.tls import Tls, describe, is_encrypted, name_of_peer
+from neumann.env.tls import Tls, connect_protocol, describe, is_encrypted, name_of_peer
 from neumann.error_flags import REACHED
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import rpc
@@ -183,12 +183,12 @@ class _Link(asyncio.Protocol):
 
     async def _connect(self) -> None:
         """Try each address of the name once, because the peer may listen at only one of them."""
-        host, port = split_address(self.address)
+        host, _ = split_address(self.address)
         self._reaction = ""
         try:
             for ip in await self._resolve(host):
                 for context in self._tls.now.dials:
-                    if await self._reaches(ip, port, context, host):
+                    if await self._reaches(ip, context):
                         return
             self._redial_s = asyncio.get_running_loop().time() + _REDIAL_S
             if self._failure:  # a refused call fails without delay, because a failover waits for it
@@ -212,11 +212,10 @@ class _Link(asyncio.Protocol):
         self._failure = None
         return ips
 
-    async def _reaches(self, ip: str, port: int, context: ssl.SSLContext | None, host: str) -> bool:
-        loop, name = asyncio.get_running_loop(), host if context is not None else None
+    async def _reaches(self, ip: str, context: ssl.SSLContext | None) -> bool:
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
-                await loop.create_connection(lambda: self, ip, port, ssl=context, server_hostname=name)
+                await connect_protocol(asyncio.get_running_loop(), self, self.address, ip, context)
         except (OSError, TimeoutError) as error:
             if isinstance(error, ssl.SSLError | ssl.CertificateError):
                 self._tls.handshake_failed(self.address, error)

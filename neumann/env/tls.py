@@ -10,8 +10,8 @@ import contextlib
 import logging
 import ssl
 import time
-from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.config.keys import Config, SecurityConfig, split_address
@@ -26,6 +26,9 @@ _REMEDY = "neumann-admin cert-create creates all three files"
 _FAILURE_S = 30.0
 """How long a failed handshake is reported after its last occurrence."""
 _FAILURES_MAX = 16
+_HOSTNAME_MISMATCH = 62  # X509_V_ERR_HOSTNAME_MISMATCH
+
+T = TypeVar("T")
 
 
 class Certificates(NamedTuple):
@@ -143,13 +146,55 @@ def check_fit_for_peers(certificates: Certificates, config: Config) -> None:
         return
     host = split_address(config.node.advertise)[0]
     try:
-        _handshake(server, client, host)
+        with_server_name(host, lambda name: _handshake(server, client, name))
     except (ssl.SSLError, ValueError) as error:
         raise ConfigError(
             f"security.tls_cert_file: peers would reject {config.security.tls_cert_file}: {describe(error)}",
             remedy="a node's certificate needs the extended key usages serverAuth and clientAuth, "
-            f"and {host} as a subject alternative name",
+            f"and {host.removesuffix('.')} as a subject alternative name",
         ) from error
+
+
+def with_server_name(host: str, connect: Callable[[str], T]) -> T:
+    """Call `connect` with the name to expect in the certificate of `host`, and return its result.
+
+    Certificates normally omit the final dot of an absolute name, such as `db.example.org.`, but some have
+    it. OpenSSL compares the dot too, and Python gives it only one name, so those take a second connection.
+    """
+    try:
+        return connect(host.removesuffix("."))
+    except ssl.SSLCertVerificationError as error:
+        if not _may_match_with_dot(host, error):
+            raise
+    return connect(host)
+
+
+async def connect_protocol(
+    loop: asyncio.AbstractEventLoop,
+    protocol: asyncio.Protocol,
+    address: str,
+    ip: str,
+    context: ssl.SSLContext | None,
+) -> None:
+    """Connect `protocol` to `address`, whose host has resolved to `ip`, unless that is empty.
+
+    With `context`, use TLS, and accept the same certificates as `with_server_name`.
+    """
+    host, port = split_address(address)
+
+    async def connect(name: str | None) -> None:
+        await loop.create_connection(lambda: protocol, ip or host, port, ssl=context, server_hostname=name)
+
+    try:
+        await connect(None if context is None else host.removesuffix("."))
+    except ssl.SSLCertVerificationError as error:
+        if not _may_match_with_dot(host, error):
+            raise
+        await connect(host)
+
+
+def _may_match_with_dot(host: str, error: ssl.SSLCertVerificationError) -> bool:
+    return host.endswith(".") and getattr(error, "verify_code", None) == _HOSTNAME_MISMATCH
 
 
 def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, host: str | None = None) -> ssl.SSLObject:

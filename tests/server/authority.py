@@ -20,8 +20,12 @@ class Authority:
     def __init__(self, directory):
         self.directory, self.issued = directory, {}
 
-    def issue(self, name, by=None, days=100, usages=(Usage.SERVER_AUTH, Usage.CLIENT_AUTH), address=None):
-        """An authority, or the certificate of a node if the name starts with n."""
+    def issue(
+        self, name, by=None, days=100, usages=(Usage.SERVER_AUTH, Usage.CLIENT_AUTH), address=None, host=None
+    ):
+        """An authority, or the certificate of a node if the name starts with n.
+
+        A node's certificate is for the DNS name `host`, or else for the IP address `address`."""
         key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name.rstrip("'"))])
         issuer, signer = self.issued[by] if by else (subject, key)
@@ -38,7 +42,8 @@ class Authority:
             x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()),
         ]
         if not is_ca:
-            names = x509.SubjectAlternativeName([x509.IPAddress(ip_address(address or "127.0.0.1"))])
+            ip = x509.IPAddress(ip_address(address or "127.0.0.1"))
+            names = x509.SubjectAlternativeName([x509.DNSName(host) if host else ip])
             extensions += [names, x509.ExtendedKeyUsage(usages)]
         for extension in extensions:
             builder = builder.add_extension(extension, critical=False)
