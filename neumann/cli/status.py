@@ -13,6 +13,7 @@ import click
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.cluster import position
+from neumann.cli.http_client import is_gateway_error
 from neumann.errors import BadInput, NeumannError, Unavailable
 from neumann.format.status import (
     COPY_STEP,
@@ -70,7 +71,7 @@ def _report(call: Call, wait_s: float, goal: str, text_of: Callable[[StatusView]
     while True:
         is_last, pause_s = time.monotonic() >= deadline, _POLL_S
         try:
-            reply = call.node.get("/admin/status").body
+            reply = _request_status(call)
         except Unavailable:
             if time.monotonic() >= deadline:
                 raise
@@ -87,6 +88,21 @@ def _report(call: Call, wait_s: float, goal: str, text_of: Callable[[StatusView]
         raise Unavailable(f"the cluster has not reached {goal!r} after {wait_s:g} s")
     if not wait_s:
         click.get_current_context().exit(_EXIT[report.verdict])
+
+
+def _request_status(call: Call) -> Any:
+    """Return the node's status as JSON. Raises Unavailable if no node responds, also behind a proxy."""
+    try:
+        return call.node.get("/admin/status").body
+    except NeumannError as error:
+        if not is_gateway_error(error):
+            raise
+        raise Unavailable(
+            error.message,
+            remedy="is neumann running behind that proxy? To see why a node does not serve, "
+            "give its own address with --admin",
+            detail=error.detail,
+        ) from error
 
 
 def _condition(goal: str) -> Callable[[StatusView], bool]:

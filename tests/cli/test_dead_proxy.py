@@ -1,16 +1,19 @@
 """All nodes are down, and `--admin` names their load balancer, which responds with an error of its own."""
 
+import json
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
 from tests.support.months import Months
+from tests.support.statuses import leader_status
 
 
 class Balancer(BaseHTTPRequestHandler):
     def do_GET(self):
-        status, body = self.server.reply
+        replies = self.server.replies
+        status, body = replies.pop(0) if len(replies) > 1 else replies[0]
         self.send_response(status)
         self.end_headers()
         self.wfile.write(body)
@@ -20,21 +23,28 @@ class Balancer(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def through_proxy(admin, tmp_path):
+def proxy():
+    """A proxy at `url` that sends its `replies` in order, and then repeats the last one."""
+    with HTTPServer(("127.0.0.1", 0), Balancer) as server:
+        server.url = f"http://127.0.0.1:{server.server_port}"
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+@pytest.fixture
+def through_proxy(admin, proxy, tmp_path):
     """Runs a command on a repository, while the proxy responds with a status and a body."""
 
     def run(status, body, *words):
-        proxy.reply = status, body
-        return admin(*words, "--repo", months.path, "--admin", f"http://127.0.0.1:{proxy.server_port}")
+        proxy.replies = [(status, body)]
+        return admin(*words, "--repo", months.path, "--admin", proxy.url)
 
     months = Months(tmp_path)
     months.pass_days(1)
-    with HTTPServer(("127.0.0.1", 0), Balancer) as proxy:
-        thread = threading.Thread(target=proxy.serve_forever, args=(0.01,))
-        thread.start()
-        yield run
-        proxy.shutdown()
-        thread.join()
+    return run
 
 
 @pytest.mark.parametrize(
@@ -60,3 +70,17 @@ def test_other_errors_still_stop_a_restore(through_proxy, status, body, code):
 
 def test_a_check_still_fails(through_proxy):
     assert through_proxy(502, b"", "verify").code == 1
+
+
+@pytest.mark.parametrize("command", ["status", "cluster-status"])
+@pytest.mark.parametrize(("status", "code"), [(502, 8), (503, 8), (504, 8), (404, 1)])
+def test_status_exits_as_down_only_if_the_proxy_reaches_no_node(admin, proxy, command, status, code):
+    """Bug: it exited 1, like a DEGRADED cluster."""
+    proxy.replies = [(status, b"")]
+    assert admin(command, "--admin", proxy.url).code == code
+
+
+def test_status_waits_until_the_proxy_reaches_a_node(admin, proxy):
+    """Bug: it gave up at the first 502."""
+    proxy.replies = [(502, b""), (200, json.dumps(leader_status()).encode())]
+    assert admin("status", "--wait", "60", "--admin", proxy.url).code == 0
