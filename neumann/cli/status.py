@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import datetime
+from itertools import groupby
 from typing import Any
 
 import click
@@ -189,8 +190,19 @@ def _rows(report: StatusView) -> Iterator[tuple[str, str]]:
         yield "protection:", reach
     yield from (("warning:", warning) for warning in _warnings(report))
     yield from (("note:", f"{note.cause}; {note.remedy}") for note in report.notes)
-    if report.remedy:
-        yield "remedy:", report.remedy
+    for number, line in enumerate(_remedy_lines(report)):
+        yield "" if number else "remedy:", line
+
+
+def _remedy_lines(report: StatusView) -> Iterator[str]:
+    """Yield one line for each step. The steps have no numbers, because some are alternatives."""
+    if report.remedy and not report.remedy_steps:
+        yield report.remedy
+    for condition, steps in groupby(report.remedy_steps, key=lambda step: step.condition):
+        if condition:
+            yield f"{condition}:"
+        indent = "  " if condition else ""
+        yield from (indent + step.text for step in steps)
 
 
 def _status_text(report: StatusView) -> str:

@@ -370,6 +370,14 @@ class LeaderPart:
 
 
 @dataclass(frozen=True, slots=True)
+class RemedyStep:
+    """One step of a remedy. With a `condition`, such as "if n2 is permanently lost", it applies only then."""
+
+    text: str
+    condition: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class StatusView:
     """A reply of `/admin/status` from any release. Whatever a node may not know is optional, so the type
     checker rejects code that works only beside a healthy cluster. Unknown keys are ignored."""
@@ -384,6 +392,8 @@ class StatusView:
     leader: LeaderPart | None
     """None if the verdict is DOWN."""
     # Older releases lack these.
+    remedy_steps: tuple[RemedyStep, ...]
+    """The steps of `remedy`. Empty if the node has it only as a sentence."""
     redundancy: str | None
     served_by: str | None
     is_embedded: bool | None
@@ -413,6 +423,9 @@ class StatusView:
             notes=status.notes,
             cluster=ClusterPart.from_json(reply) if is_member else None,
             leader=LeaderPart.from_json(reply) if is_member and status.verdict != "DOWN" else None,
+            remedy_steps=tuple(
+                RemedyStep(step["text"], step["condition"]) for step in reply.get("remedy_steps", ())
+            ),
             redundancy=reply.get("redundancy"),
             served_by=reply.get("served_by"),
             is_embedded=reply.get("is_embedded"),
@@ -433,9 +446,12 @@ def assess(problems: Sequence[Problem], redundancy: str) -> Status:
     )
 
 
-def down(reason: str, remedy: str) -> Status:
+def down(reason: str, remedy: str, steps: Sequence[RemedyStep] = ()) -> Status:
     """The verdict of a node that cannot reach a leader."""
-    return Status(verdict="DOWN", reason=reason, remedy=remedy, problems=[], redundancy="")
+    status = Status(verdict="DOWN", reason=reason, remedy=remedy, problems=[], redundancy="")
+    if steps:
+        status["remedy_steps"] = [asdict(step) for step in steps]
+    return status
 
 
 def _problems_from_json(problems: Sequence[Mapping[str, str]]) -> tuple[Problem, ...]:

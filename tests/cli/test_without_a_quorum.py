@@ -56,3 +56,24 @@ def test_a_node_that_does_not_archive_keeps_the_gauge_whose_absence_is_an_alert(
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
         assert "neumann_archive_lag_seconds" in restart_alone(cluster, cluster.leader())
+
+
+def test_status_prints_one_recovery_step_to_a_line(tmp_path, admin):
+    repo = tmp_path / "a; b"  # A split of the remedy's text would cut this name.
+    with Cluster(tmp_path, sections={"backup": {"repo": str(repo)}}) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+        survivor = cluster["n1"]
+        restart_alone(cluster, survivor)
+        wait_until(lambda: "permanently lost" in survivor.status()["remedy"], "it has probed its peers")
+
+        remedy = survivor.status()["remedy"]
+        summary = admin("status", "--admin", survivor.admin_url).out
+        details = admin("cluster-status", "--admin", survivor.admin_url).out
+
+    first, *_, condition, stop, restore, start = map(str.strip, summary.partition("remedy:")[2].splitlines())
+    assert first.startswith("start n2 at ")
+    assert (condition, stop, start) == ("if n2, n3 are permanently lost:", "stop n1", "start n1")
+    assert restore.startswith(f"on n1: neumann-admin restore --repo '{repo}' ")
+    assert f"; {restore.removeprefix('on n1: ')} on n1; " in remedy
+    assert details.splitlines()[-1] == f"remedy: {remedy}"

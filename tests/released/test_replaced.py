@@ -27,7 +27,9 @@ BEFORE = {f"s{n:02}": {"on": False, "limit": n, "share": 1.0} for n in range(20)
 AFTER = {key: value | {"on": True} for key, value in BEFORE.items() if key >= "s05"} | {"ü ☃": None}
 
 
-@pytest.fixture(params=[f"replaced-{name}.tar.gz" for name in ("v4.1", "v4.2", "v4.3", "v4.4", "v4.5", "v4.6")])
+@pytest.fixture(
+    params=[f"replaced-{name}.tar.gz" for name in ("v4.1", "v4.2", "v4.3", "v4.4", "v4.5", "v4.6")]
+)
 def stored(request, tmp_path):
     root = tmp_path / "stored"
     root.mkdir()

@@ -229,13 +229,15 @@ async def get_status(admin: Admin, inputs: Inputs) -> Result:
             raise host.not_serving()  # the request would only time out
         report = await admin.on_leader("status", inputs, leader_wait_s=0.5)
     except (Unavailable, OutcomeUnknown) as error:
-        serves, reason, remedy = host.serving()
+        serves, reason, advice = host.diagnose()
+        remedy = str(advice)
+        steps = () if isinstance(advice, str) else advice.steps()
         if host.replica is None:
-            report = down(reason, remedy or "wait")
+            report = down(reason, remedy or "wait", steps)
         else:
             if serves:
                 reason, remedy = f"the leader has not reported: {error.message}", "try again in a few seconds"
-            report = status.cluster_status(host.replica) | down(reason, remedy)
+            report = status.cluster_status(host.replica) | down(reason, remedy, steps)
     for part in admin.status_parts:
         report |= part()
     report |= {"encryption_key_file": host.config.backup.encryption_key_file}

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from neumann.config import NodeConfig, is_loopback, split_address
 from neumann.env.interfaces import Locality
 from neumann.format.status import Problem
+from neumann.node.discovery.quorum_loss import Advice
 
 log = logging.getLogger(__name__)
 
@@ -85,7 +86,7 @@ class AddressCheck:
     def problems(self) -> list[Problem]:
         return [problem for node_id, problem in self._found if node_id not in self._reached]
 
-    def revise(self, reason: str, remedy: str) -> tuple[str, str]:
+    def revise(self, reason: str, remedy: Advice | str) -> tuple[str, Advice | str]:
         """Add the problems to the explanation of a node that does not serve."""
         if not (problems := self.problems()):
             return reason, remedy

@@ -118,18 +118,18 @@ def revise(
     reports: Mapping[str, PeerReport],
     own: History | None,
     flags: NodeFlags = NO_FLAGS,
-) -> tuple[str, str]:
+) -> tuple[str, Advice | str]:
     """Correct the steps of `quorum_loss.recovery_steps`, which takes a peer without a report for stopped and
     the cluster for down. Beside a cluster that may be running, a restore would discard its newer writes.
-    A peer that has refused the probe needs no start. Returns the reason and the remedy as text."""
+    A peer that has refused the probe needs no start. Returns the reason and the remedy."""
     if isinstance(advice, str) or not (advice.starts_over or advice.silent):
-        return reason, str(advice)
+        return reason, advice
     problems = [problem for _, problem in sorted(unreachable.items()) if problem.step != SILENT]
     reason = "; ".join(filter(None, [reason, *(problem.cause for problem in problems)]))
     if running := [problem for problem in problems if is_running(problem)]:
         return reason, running[0].remedy
     if not advice.starts_over:
-        return reason, str(advice)
+        return reason, advice
     if choice := remedy_for_two_clusters(own, "this node", reports):
         return reason, choice
     for peer, report in sorted(reports.items()):
@@ -141,4 +141,4 @@ def revise(
             return reason, f"correct `peers`, because {other}; to join it: {rejoin}"
     if advice.silent and unreachable and not reports:
         advice = replace(advice, first=(*advice.first, COPY_PEERS))
-    return reason, "; ".join([*(problem.remedy for problem in problems), str(advice)])
+    return reason, replace(advice, first=(*(problem.remedy for problem in problems), *advice.first))

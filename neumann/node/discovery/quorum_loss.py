@@ -1,6 +1,6 @@
 """PURE: builds recovery instructions for a cluster that has lost quorum, as one line of exact steps.
 
-The input is what each node reported about itself. `/health`, `status`, `--explain-start` and the log
+The input is what each node reported about itself. `/health`, `cluster-status`, `--explain-start` and the log
 print the line that `recovery_steps` builds from it. Every node builds the same line from the same input, so
 it does no harm if several people follow it. Its steps are separated by `; `, and are run in this order:
 
@@ -9,6 +9,7 @@ it does no harm if several people follow it. Its steps are separated by `; `, an
     neumann-admin COMMAND ... on n1             the command on that machine
     if n2 is permanently lost: STEP; ...        the rest of the line, only if that is so
 
+`status` prints the same steps one to a line, from `Advice.steps`.
 tests/campaigns/advice runs these lines, and checks what becomes of the cluster.
 """
 
@@ -19,6 +20,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from neumann.format.history import History
+from neumann.format.status import RemedyStep
 from neumann.remedy import NO_FLAGS, NodeFlags, admin_command
 
 UNKNOWN = 1 << 63, 0
@@ -48,8 +50,23 @@ class NodeState(NamedTuple):
 
 
 @dataclass(frozen=True)
+class Command:
+    """The step that runs the command `line` on `nodes`, such as "n2, n3". A `remark` begins with a comma."""
+
+    line: str
+    nodes: str
+    remark: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.line} on {self.nodes}{self.remark}"
+
+
+Step = Command | str
+
+
+@dataclass(frozen=True)
 class Advice:
-    """Recovery instructions. They become a line of text only after `diagnosis.revise` has checked them.
+    """Recovery instructions. They are shown only after `diagnosis.revise` has checked them.
 
     - `first`: the steps to run in any case.
     - `silent`: the nodes without a report, which the first step starts.
@@ -57,17 +74,31 @@ class Advice:
     - `starts_over`: the steps may start the cluster again from one node's state or from a backup.
     """
 
-    first: tuple[str, ...]
+    first: tuple[Step, ...]
     starts_over: bool
     silent: tuple[str, ...] = ()
-    if_lost: tuple[str, ...] = ()
+    if_lost: tuple[Step, ...] = ()
 
     def __str__(self) -> str:
-        line = "; ".join(self.first)
+        line = "; ".join(map(str, self.first))
         if not self.if_lost:
             return line
+        return f"{line}; {self._condition}: {'; '.join(map(str, self.if_lost))}"
+
+    def steps(self) -> list[RemedyStep]:
+        """Return the steps for a display that gives each its own line."""
+        steps = [RemedyStep(_as_own_line(step)) for step in self.first]
+        return steps + [RemedyStep(_as_own_line(step), self._condition) for step in self.if_lost]
+
+    @property
+    def _condition(self) -> str:
         are = "is" if len(self.silent) == 1 else "are"
-        return f"{line}; if {_listed(self.silent)} {are} permanently lost: {'; '.join(self.if_lost)}"
+        return f"if {_listed(self.silent)} {are} permanently lost"
+
+
+def _as_own_line(step: Step) -> str:
+    """Put a command last, so that it can be copied up to the end of the line."""
+    return f"on {step.nodes}{step.remark}: {step.line}" if isinstance(step, Command) else step
 
 
 def rejoin(node_id: str, flags: NodeFlags, lost: str = "") -> str:
@@ -139,19 +170,19 @@ def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
     return Advice(steps, starts_over=True)
 
 
-def _rejoin_each(nodes: Mapping[str, NodeFlags]) -> tuple[str, ...]:
+def _rejoin_each(nodes: Mapping[str, NodeFlags]) -> tuple[Step, ...]:
     """Nodes that need the same command share a step."""
     by_command: dict[str, list[str]] = {}
     for node_id, flags in sorted(nodes.items()):
         by_command.setdefault(flags.add_to(admin_command("rejoin")), []).append(node_id)
-    return tuple(f"{command} on {_listed(node_ids)}" for command, node_ids in by_command.items())
+    return tuple(Command(command, _listed(node_ids)) for command, node_ids in by_command.items())
 
 
-def run_stopped(node_id: str, flags: NodeFlags, *words: str, remark: str = "") -> tuple[str, ...]:
+def run_stopped(node_id: str, flags: NodeFlags, *words: str, remark: str = "") -> tuple[Step, ...]:
     """The steps that run a command on a node while its server is stopped."""
     return (
         f"stop {node_id}",
-        f"{flags.add_to(admin_command(*words))} on {node_id}{remark}",
+        Command(flags.add_to(admin_command(*words)), node_id, remark),
         f"start {node_id}",
     )
 

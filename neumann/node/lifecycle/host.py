@@ -252,11 +252,16 @@ class Host:
         """Return whether it serves, and else why not and what to do.
 
         An anonymous caller gets no text from a backend."""
+        serves, reason, advice = self.diagnose(is_anonymous=is_anonymous)
+        return serves, reason, str(advice)
+
+    def diagnose(self, *, is_anonymous: bool = False) -> tuple[bool, str, Advice | str]:
+        """Return the same as `serving`, but keep the steps of recovery instructions apart."""
         replica = self.replica
         if replica is None:
             if is_anonymous and self.decision.public_reason:
                 return False, self.decision.public_reason, "see the node's log, or run neumann-admin status"
-            return False, *self.formation.addresses.revise(self.decision.reason, self.decision.remedy)
+            return False, *self.formation.addresses.revise(self.decision.reason, self.decision.advice)
         if replica.failure is not None:
             return False, str(replica.failure), "see the node's log"
         if (ended := replica.timeline_error()) is not None:
@@ -267,8 +272,8 @@ class Host:
                 return False, f"no leader: {problem.cause}", problem.remedy
             advice = remedy or self._remedy_without_leader(replica)
             history = replica.manifest.history
-            reason, remedy = self.formation.revise(reason or "no leader", advice, history)
-            return False, *self.formation.addresses.revise(reason, remedy)
+            reason, advice = self.formation.revise(reason or "no leader", advice, history)
+            return False, *self.formation.addresses.revise(reason, advice)
         if not self.guard.serves:
             return False, reason or "checking the peers for other timelines", remedy or "try again"
         if (problem := self.follower_problem) is not None:

@@ -29,7 +29,7 @@ from neumann.format import names
 from neumann.format.names import Paths
 from neumann.format.system_files import has_content
 from neumann.node.discovery.decision import Action, Decision
-from neumann.node.discovery.quorum_loss import run_stopped
+from neumann.node.discovery.quorum_loss import Advice, run_stopped
 from neumann.remedy import admin_command
 from neumann.runtime import EnvJob
 
@@ -66,11 +66,10 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
     if restores:
         reason = f"no node has data: restoring the latest state from {repo}"
         return Decision(Action.RESTORE, reason, "wait", is_about_repository=True)
+    steps = run_stopped(config.node.id, config.node_flags, "restore", "--repo", repo, "--until", "latest")
     return waiting(
         f"no node has data, and {repo} has backups of a cluster; a new one needs another repository",
-        "; ".join(
-            run_stopped(config.node.id, config.node_flags, "restore", "--repo", repo, "--until", "latest")
-        ),
+        Advice(steps, starts_over=True),
     )._replace(has_backups=True)
 
 
@@ -97,7 +96,7 @@ def _is_unused(env: Env, config: Config) -> bool:
     return claim.unused_history(repository.files, repository.location) is not None
 
 
-def waiting(reason: str, remedy: str) -> Decision:
+def waiting(reason: str, remedy: Advice | str) -> Decision:
     """WAIT because of the repository."""
     return Decision(Action.WAIT, reason, remedy, is_about_repository=True)
 

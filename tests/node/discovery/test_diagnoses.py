@@ -151,9 +151,9 @@ def test_no_restore_is_advised_beside_a_serving_peer():
     steps = recovery_steps({"n1": NodeState(), "n2": NodeState()}, {"n3": "h:1"}, "/repo")
     silent = {"n3": Problem(diagnosis.SILENT, "", "")}
     assert "restore" in str(steps)
-    assert diagnosis.revise("why", steps, silent, {"n2": PeerReport("n2")}, None) == ("why", str(steps))
+    assert diagnosis.revise("why", steps, silent, {"n2": PeerReport("n2")}, None) == ("why", steps)
     reports = {"n2": PeerReport("n2", leader="n3", serves=True)}
-    assert "restore" not in diagnosis.revise("why", steps, silent, reports, None)[1]
+    assert "restore" not in str(diagnosis.revise("why", steps, silent, reports, None)[1])
 
 
 @pytest.mark.parametrize("starts_over", [True, False])
@@ -161,7 +161,7 @@ def test_the_guard_does_not_depend_on_the_wording(starts_over):
     advice = Advice(("any words",), starts_over=starts_over)
     running = {"n2": Problem(diagnosis.BUSY, "n2 is busy", "wait")}
     _, remedy = diagnosis.revise("", advice, running, {}, None)
-    assert remedy == ("wait" if starts_over else "any words")
+    assert str(remedy) == ("wait" if starts_over else "any words")
 
 
 async def test_every_empty_node_names_the_restore(tmp_path, caplog):

@@ -54,7 +54,8 @@ def test_a_stopped_member_is_started_before_any_node_is_emptied():
     """It restores the quorum, and may have the only copy of the newest writes."""
     peers, reports = {"n2": "n2:1", "n3": "n3:1"}, {"n2": leader(history=FOREIGN)}
     remedy = remedy_without_leader(MEMBER, "n1", peers, reports, "")
-    assert diagnosis.revise("", remedy, {}, reports, OLD) == ("", f"start n3 at n3:1; {CHOICE}")
+    reason, revised = diagnosis.revise("", remedy, {}, reports, OLD)
+    assert (reason, str(revised)) == ("", f"start n3 at n3:1; {CHOICE}")
     assert remedy_without_leader(MEMBER, "n1", {"n2": "n2:1"}, reports, "") == CHOICE
 
 

@@ -85,7 +85,8 @@ def test_beside_a_corrupt_state_no_empty_cluster_is_advised() -> None:
 def test_each_command_has_the_options_of_the_node_that_runs_it() -> None:
     n1 = MEMBER._replace(end=(3, 50), flags=NodeFlags("/a", "n1", "h:1"))
     n2 = MEMBER._replace(flags=NodeFlags("/b", "n2", "h:2", "http://h:9"))
-    _, restore, _, *rejoins = begin({"n1": n1, "n2": n2, "n3": MEMBER, "n4": MEMBER}, "/backup").first
+    advice = begin({"n1": n1, "n2": n2, "n3": MEMBER, "n4": MEMBER}, "/backup")
+    _, restore, _, *rejoins = map(str, advice.first)
     assert restore.startswith("neumann-admin restore --data-dir /a --node-id n1 --advertise h:1 --repo ")
     assert rejoins == [
         "neumann-admin rejoin --admin http://h:9 --data-dir /b on n2",
