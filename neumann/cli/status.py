@@ -34,6 +34,7 @@ _REPOSITORY_STEP = "repository"
 _READ_TIMEOUT_S = 5.0
 _EXPIRES_SOON_S = 30 * 86_400
 _NO_PROTECTION = "none; set [backup] protect or [wal] archive_command"
+_EMPTY_SNAPSHOT = "0-0"
 _EXIT = {"SAFE": 0, "DEGRADED": 1, "DOWN": 8}
 _wait_option = click.option(
     "--wait", "wait_s", type=click.FloatRange(0), default=0.0, metavar="S", help="Seconds to wait."
@@ -258,7 +259,8 @@ def _snapshot(report: StatusView) -> str:
         return ""
     if (snapshot := report.cluster.snapshot) is None:
         return "none is published yet"
-    return f"{snapshot.id}, published {output.duration(snapshot.age_s)} ago"
+    what = f"{snapshot.id}, the empty first state" if snapshot.id == _EMPTY_SNAPSHOT else snapshot.id
+    return f"{what}, published {output.duration(snapshot.age_s)} ago on the node's own disk"
 
 
 def _reach(protection: ProtectionStatus) -> str:
@@ -268,14 +270,27 @@ def _reach(protection: ProtectionStatus) -> str:
 
 
 def _backups(protection: ProtectionStatus) -> str:
-    def when(result: StepResult | None) -> str:
-        if result is None:
-            return "never"
-        age = _age(result.time_ns)
-        return f"FAILED {age} ago" if result.error else f"{age} ago"
+    """Describe the last backup, verification and drill. The first two may concern different backups."""
+    taken, verified, drill = protection.last_backup, protection.last_verification, protection.last_drill
+    if verified is None or (taken is not None and taken.backup == verified.backup):
+        return f"taken {_when(taken)}, verified {_when(verified)}, drill {_when(drill)}"
 
-    results = protection.last_backup, protection.last_verification, protection.last_drill
-    return "taken {}, verified {}, drill {}".format(*map(when, results))
+    checks = f"verified {_when(verified)}; drill {_when(drill)}"
+    if taken is None or taken.error:
+        return f"taken {_when(taken)}; {verified.backup} {checks}"
+
+    newest = f"newest ({taken.backup}) taken {_when(taken)}"
+    # Only the last checks are reported. If one is newer than the backup, an earlier one may have verified it.
+    if all(check is None or check.time_ns < taken.time_ns for check in (verified, drill)):
+        newest += ", not verified yet"
+    return f"{newest}; another ({verified.backup}) {checks}"
+
+
+def _when(result: StepResult | None) -> str:
+    if result is None:
+        return "never"
+    age = _age(result.time_ns)
+    return f"FAILED {age} ago" if result.error else f"{age} ago"
 
 
 def _damage(damage: DamageStatus) -> str:
@@ -308,7 +323,12 @@ def _archive_reach(report: StatusView) -> str:
     if leader.recoverable_age_s is None or not cluster.is_archiving:
         # A leader with `protect` reports trouble until its protection has started.
         is_configured = cluster.is_archiving or leader.archive_command or leader.archive_trouble
-        return "nothing is archived yet" if is_configured else _NO_PROTECTION
+        if not is_configured:
+            return _NO_PROTECTION
+        number, _, _ = cluster.timeline.partition("-")
+        if number == "1":
+            return "nothing is archived yet"
+        return f"timeline {number} has archived no log yet; neumann-admin wal-list shows any earlier log"
     age, repo = output.duration(max(0.0, leader.recoverable_age_s)), leader.repository
     if repo is None:
         return f"archived up to {age} ago, not checked: [backup] repo is not set"

@@ -6,7 +6,7 @@ import pytest
 
 from neumann.cli import status
 from neumann.cli.http_client import Reply
-from neumann.format.status import Problem, assess, down
+from neumann.format.status import Problem, ProtectionStatus, StepResult, assess, down
 from tests.cli.sole_node import write
 from tests.support.cluster import Cluster
 from tests.support.histories import segment_files
@@ -109,3 +109,30 @@ def test_another_service_on_the_admin_port_does_not_stop_a_listing(admin, monkey
     months.pass_days(1)
     monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: Reply(200, body, {}))
     assert admin("backup-list", "--repo", months.path).code == 0
+
+
+@pytest.mark.parametrize(
+    ("taken", "verified", "named", "is_unverified"),
+    [
+        pytest.param(StepResult("18-1", 2), StepResult("18-1", 3), [], False, id="one backup"),
+        pytest.param(StepResult("18-1", 2), StepResult("7-1", 1), ["18-1", "7-1"], True, id="earlier check"),
+        pytest.param(StepResult("18-1", 2), StepResult("7-1", 3), ["18-1", "7-1"], False, id="later check"),
+        pytest.param(StepResult("", 2, "full"), StepResult("7-1", 1), ["7-1"], False, id="failed backup"),
+    ],
+)
+def test_the_times_of_two_backups_are_not_mixed(admin, monkeypatch, taken, verified, named, is_unverified):
+    """Bug: "taken 8 s ago, verified 9 s ago" read as if the newest backup had been verified."""
+    protection = ProtectionStatus("/repo", (), None, 0, 60, False, 0, 0, taken, verified, None)
+    reply = Reply(200, {**leader_status(), "protection": protection.to_json()}, {})
+    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
+
+    printed = admin("status").out.partition("backups:")[2]
+
+    assert [backup for backup in ("18-1", "7-1") if backup in printed] == named
+    assert ("not verified" in printed) == is_unverified
+
+
+def test_the_archive_is_not_called_empty_after_a_restore(admin, monkeypatch):
+    reply = Reply(200, {**leader_status(command="cp %p /wal/%f"), "timeline": "2-0123abcd"}, {})
+    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
+    assert "neumann-admin wal-list" in admin("status").out
