@@ -297,6 +297,21 @@ def _last_choice(history: History) -> HistoryRecord:
     return next((one for one in reversed(history.records) if not one.follows_latest), history.records[0])
 
 
+def last_rollbacks(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
+    """Return the last rollback in the lineage of each timeline that has one.
+
+    A rollback is any fork other than a restore of `latest`: an operator has chosen a point or a timeline.
+    """
+    rollbacks: dict[Timeline, HistoryRecord] = {}
+    for history in sorted(catalog.histories.values(), key=lambda one: len(one.records)):
+        fork = history.records[-1]
+        if fork.parent is not None and not fork.follows_latest:
+            rollbacks[fork.timeline] = fork
+        elif fork.parent in rollbacks:
+            rollbacks[fork.timeline] = rollbacks[fork.parent]
+    return rollbacks
+
+
 def conflicts(catalog: Catalog, history: History, until_ns: int = FOREVER_NS) -> dict[Timeline, int]:
     """The timelines that conflict with this lineage, each with the index after which the lineage lacks its
     entries. A timeline that is neither fenced nor retired conflicts in three cases:

@@ -13,7 +13,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.ownership import require_own
 from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.sources import Source
-from neumann.backup.restore.path import Window, empty_snapshots, snapshots_in, windows
+from neumann.backup.restore.path import Window, empty_snapshots, listed_windows, snapshots_in
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.counts import row_count
@@ -119,7 +119,7 @@ def recoverable(files: Files, source: Source, own: Archived, catalog: Catalog | 
     history = next((h for t, h in catalog.histories.items() if str(t) == own.timeline), None)
     restorable: list[Window] = []
     if history is not None:
-        restorable = windows(catalog, snapshots + empty_snapshots(catalog, snapshots, 1), history)
+        restorable = listed_windows(catalog, snapshots + empty_snapshots(catalog, snapshots, 1), history)
     end = (restorable[-1].timeline, restorable[-1].last_index) if restorable else ("", 0)
     check_end(location, own, *end)
     check_rows(location, catalog, own)

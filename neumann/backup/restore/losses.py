@@ -18,7 +18,7 @@ from neumann.backup.archive.repairable import is_loss
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.repository import LOG, Backup, RepositoryFiles
 from neumann.backup.restore.path import Snapshot, Window, empty_snapshots, latest_refusal
-from neumann.backup.restore.survey import Survey, all_windows
+from neumann.backup.restore.survey import Survey, all_listed_windows, all_windows
 from neumann.errors import ArchiveGap, Corrupt, NeumannError
 from neumann.format import names
 from neumann.format.ids import Timeline
@@ -137,7 +137,7 @@ def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str
     """The survey with windows that start at no `lost` backup, and whether `latest` can still be restored."""
     catalog = log.catalog
     bases = intact_bases(catalog, backups, lost)
-    by_timeline = all_windows(catalog, bases)
+    by_timeline = all_listed_windows(catalog, bases)
     recoverable = {
         str(lineage.timeline): by_timeline[lineage.timeline]
         for lineage in log.lineages

@@ -27,6 +27,7 @@ from neumann.backup.restore.path import (
     latest_refusal,
     on_lineage,
     snapshots_in,
+    start_at_rollback,
     windows_from,
 )
 from neumann.env.interfaces import Files
@@ -95,7 +96,7 @@ def survey(
             refused = refused or error
     named = {error.message for error in log.problems}
     unreachable = [refused] if refused is not None and refused.message not in named else []
-    by_timeline = all_windows(catalog, snapshots)
+    by_timeline = all_listed_windows(catalog, snapshots)
     recoverable = {
         str(lineage.timeline): by_timeline[lineage.timeline]
         for lineage in lineages
@@ -129,6 +130,15 @@ def oldest_with_log(catalog: Catalog, snapshots: Sequence[Snapshot], history: Hi
             if reach.cursor.index > index:
                 return snapshot
     return None
+
+
+def all_listed_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timeline, list[Window]]:
+    """Return `all_windows` as they are shown to an operator: see `start_at_rollback`."""
+    rollbacks = timelines.last_rollbacks(catalog)
+    return {
+        timeline: [start_at_rollback(window, timeline, rollbacks) for window in windows]
+        for timeline, windows in all_windows(catalog, snapshots).items()
+    }
 
 
 def all_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timeline, list[Window]]:
