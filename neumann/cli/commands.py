@@ -90,7 +90,7 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
             "neumann.cli.backups.verify",
             "$0 --repo /mnt/backup --textfile /var/lib/node_exporter/neumann.prom",
         ),
-        "backup-list": ("neumann.cli.backups.retention", "$0 --repo /mnt/backup"),
+        "backup-list": ("neumann.cli.backups.listing", "$0 --repo /mnt/backup"),
         "backup-pin": ("neumann.cli.backups.retention", "$0 latest --until 2025-01-31"),
         "backup-delete": ("neumann.cli.backups.retention", "$0 before-upgrade --repo /mnt/backup"),
         "backup-copy": ("neumann.cli.backups.retention", "$0 offsite:/backups/neumann"),

@@ -1,10 +1,10 @@
-"""Commands that list, expire, pin, delete and copy backups, and retire timelines."""
+"""Commands that expire, pin, delete and copy backups, and retire timelines."""
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 
 import click
@@ -17,25 +17,21 @@ from neumann.backup.copy import copy
 from neumann.backup.expire import Expiry
 from neumann.backup.expire import expire as run_expire
 from neumann.backup.files import retire
-from neumann.backup.listing import BackupInfo, Listing, TimelineInfo
-from neumann.backup.restore.path import Window
 from neumann.backup.retention import limits
 from neumann.backup.retention.limits import Limit
-from neumann.backup.verify import QUICK
 from neumann.cli import output
-from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import local, open_repository, repo_option, running_timeline
 from neumann.config.keys import Config
 from neumann.errors import BadInput
 from neumann.format import names
 from neumann.format.counts import counted
-from neumann.format.times import NS_PER_S, time_text
+from neumann.format.times import time_text
 
 _DATE = re.compile(r"\d{4}-\d\d-\d\d")
 
 
-def _configured_limits(call: Call, repo: str | None) -> dict[str, Limit]:
+def configured_limits(call: Call, repo: str | None) -> dict[str, Limit]:
     """The limits that the configuration sets explicitly. An embedded store's retention applies to its own
     repository, and not to one that --repo names. That store reports only values, so a default counts as
     not set."""
@@ -43,89 +39,6 @@ def _configured_limits(call: Call, repo: str | None) -> dict[str, Limit]:
     if not repo and call.backup != config.backup:
         config = Config(backup=call.backup)
     return limits.configured(config)
-
-
-@subcommand("backup-list")
-@repo_option
-def backup_list(call: Call, repo: str | None) -> None:
-    """List the backups, the restorable windows, and what the next `expire` will do.
-
-    Also shows the last verification, drill and copies. Reads the headers of the log, but no data. Exits as
-    backup-verify does if those show a problem. A backup that failed an earlier check is listed as a known
-    loss, which does not change the exit code.
-    """
-    with open_repository(call, repo) as repository:
-        report = check(call, repository, QUICK)
-        keep = limits.for_listing(repository, _configured_limits(call, repo))
-        contents = listing.list_repository(repository, keep, time.time_ns(), report)
-        body = listing.listing_json(contents, report)
-    finish(call, report, body, list(_list_lines(contents, cluster_ids=body["clusters"])))
-
-
-def _list_lines(contents: Listing, cluster_ids: Sequence[str]) -> Iterator[str]:
-    yield f"{contents.location}, cluster {', '.join(cluster_ids)}"
-    for timeline in reversed(contents.timelines):
-        yield from _timeline_lines(timeline)
-    if rows := [_backup_row(backup, contents.expiry) for backup in contents.backups]:
-        yield output.table(("backup", "name", "time", "bytes", "verified", "retention"), rows)
-    yield f"verified     {_newest_verified_text(contents)}"
-    yield f"restored     {_last_restore_test_text(contents)}"
-    for copied in contents.copies:
-        outcome = "FAILED" if copied.problems else copied.newest_backup or "no backup"
-        yield f"copied       {time_text(copied.time_ns, 0)} to {copied.location}: {outcome}"
-    yield from _expiry_lines(contents.expiry, names_backups=False)
-
-
-def _timeline_lines(timeline: TimelineInfo) -> Iterator[str]:
-    state = output.timeline_state(timeline.state)
-    yield f"timeline {timeline.id}, created {time_text(timeline.created_ns, 0)}: {state}"
-    windows = [_window_text(window) for window in timeline.windows if window.first_index < window.last_index]
-    for text in windows or ["only to its backups, if any"]:
-        yield f"  restorable   {text}"
-    for point in timeline.restore_points:
-        yield f"  named        {time_text(point.time_ns)}  {point.name}"
-
-
-def _window_text(window: Window) -> str:
-    """Round inward to seconds, so that every printed time can be restored."""
-    last = time_text(window.last_time_ns, 0)
-    if not window.first_time_ns:
-        return f"up to {last}"
-    rounded_up_ns = -(-window.first_time_ns // NS_PER_S) * NS_PER_S
-    if rounded_up_ns > window.last_time_ns:
-        return time_text(window.first_time_ns)
-    return f"{time_text(rounded_up_ns, 0)} .. {last}"
-
-
-def _backup_row(backup: BackupInfo, expiry: Expiry) -> tuple[str, ...]:
-    # A suspension has the same long reason for every backup, which `_expiry_lines` prints once.
-    retention = "kept: expire is suspended" if expiry.held else backup.kept_because or "expires"
-    return (
-        backup.id,
-        backup.name,
-        _time_cell(backup.time_ns, "%Y-%m-%dT%H:%M:%S"),
-        output.size(backup.bytes),
-        _time_cell(backup.verified_ns, "%Y-%m-%d"),
-        backup.problem or retention,
-    )
-
-
-def _time_cell(time_ns: int | None, pattern: str) -> str:
-    return time.strftime(pattern, time.gmtime(time_ns // NS_PER_S)) if time_ns else "-"
-
-
-def _newest_verified_text(contents: Listing) -> str:
-    for backup in contents.backups:
-        if backup.verified_ns:
-            return f"{backup.id}, at {time_text(backup.verified_ns, 0)}"
-    return "never"
-
-
-def _last_restore_test_text(contents: Listing) -> str:
-    if not (tests := listing.passed_restore_tests(contents)):
-        return "never"
-    last = tests[0]
-    return f"{time_text(last.time_ns) if last.time_ns else '-'}, at {time_text(last.ended_ns, 0)}"
 
 
 @subcommand("expire")
@@ -157,7 +70,7 @@ def expire(
     can still keep a backup. If the repository is too full for the marks, expired backups are deleted
     immediately, oldest first, until the marks fit.
     """
-    explicit = _configured_limits(call, repo) | limits.options(keep_days, keep_weekly_days, keep_min)
+    explicit = configured_limits(call, repo) | limits.options(keep_days, keep_weekly_days, keep_min)
     running = running_timeline(call, is_guard=confirm)
     with open_repository(call, repo) as repository, output.progress("deleting", quiet=call.quiet) as advance:
         applied = limits.for_expiry(repository, explicit)
@@ -172,7 +85,7 @@ def expire(
         notes.append("`expire --confirm` deletes a file an hour or more after it was marked")
     if not confirm and (expiry.deleted or expiry.marked):
         notes.append("nothing was changed: add --confirm")
-    call.show(body, lambda: "\n".join([*_expiry_lines(expiry, names_backups=True), *notes]))
+    call.show(body, lambda: "\n".join([*expiry_lines(expiry, names_backups=True), *notes]))
 
 
 def _limits_line(applied: dict[str, Limit]) -> str:
@@ -180,7 +93,8 @@ def _limits_line(applied: dict[str, Limit]) -> str:
     return "limits       " + ", ".join(f"{key} {value} ({source})" for key, (value, source) in shown.items())
 
 
-def _expiry_lines(expiry: Expiry, *, names_backups: bool) -> Iterator[str]:
+def expiry_lines(expiry: Expiry, *, names_backups: bool) -> Iterator[str]:
+    """Describe what an expiry deletes and marks. With `names_backups`, each backup gets a line."""
     labels = ("deleted", "marked", "waiting") if expiry.confirmed else ("to delete", "to mark", "waiting")
     groups = expiry.deleted, expiry.marked, expiry.waiting
     if expiry.held:

@@ -1,0 +1,54 @@
+"""Turns the windows of a survey into the periods of time that `backup-list` prints, with their gaps."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from neumann.backup.archive.timelines import last_rollbacks
+from neumann.backup.restore.path import Window
+from neumann.backup.restore.survey import Survey
+
+
+class Period(NamedTuple):
+    """A range of restorable times, or with `is_gap` one that the log does not lead to."""
+
+    first_ns: int
+    last_ns: int
+    is_gap: bool = False
+
+
+def periods_by_timeline(survey: Survey) -> dict[str, list[Period]]:
+    """Return each timeline's periods since its last rollback, oldest first."""
+    rollbacks = last_rollbacks(survey.catalog)
+    log_ends_ns = {run.timeline: run.last_time_ns for run in survey.check.ranges}
+
+    periods = {}
+    for lineage in survey.lineages:
+        timeline = lineage.timeline
+        rollback_ns = rollbacks[timeline].time_ns if timeline in rollbacks else 0
+        # A window that ends before the rollback is an ancestor's, and one with a single state is a backup.
+        windows = [
+            window
+            for window in survey.recoverable.get(str(timeline), ())
+            if window.last_time_ns >= rollback_ns and window.first_index < window.last_index
+        ]
+        created_ns = lineage.history.records[0].time_ns
+        periods[str(timeline)] = _with_gaps(windows, created_ns, log_ends_ns.get(timeline, 0))
+    return periods
+
+
+def _with_gaps(windows: list[Window], cluster_created_ns: int, log_end_ns: int) -> list[Period]:
+    """Return the periods of these windows, with a gap after each that ends before the log does."""
+    periods: list[Period] = []
+    for window in windows:
+        # The empty first state has no time. A restore accepts times from the creation of the cluster on.
+        first_ns = window.first_time_ns or cluster_created_ns
+        if first_ns > window.last_time_ns:
+            continue
+        if periods:
+            periods.append(Period(periods[-1].last_ns, first_ns, is_gap=True))
+        periods.append(Period(first_ns, window.last_time_ns))
+
+    if periods and periods[-1].last_ns < log_end_ns:
+        periods.append(Period(periods[-1].last_ns, log_end_ns, is_gap=True))
+    return periods

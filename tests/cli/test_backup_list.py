@@ -1,0 +1,136 @@
+"""A restore accepts the times that backup-list and the other listings show (R14)."""
+
+import re
+import shlex
+
+import pytest
+
+import neumann
+from neumann.backup.archive.targets import LATEST, parse_time
+from neumann.errors import ArchiveGap, BeyondArchive
+from neumann.format.times import time_text
+from tests.backup.restore.restoring import own, request, run_restore
+from tests.support.histories import SECOND, Cluster, segment_files
+from tests.support.months import DAY, Months
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def months(tmp_path):
+    """A cluster with three days of log, and a backup of each day."""
+    months = Months(tmp_path)
+    months.pass_days(3)
+    return months
+
+
+@pytest.fixture
+def run(admin, months):
+    """Runs a command on the repository of `months`."""
+    return lambda *words: admin(*words, "--repo", months.path)
+
+
+def roll_back(months):
+    """Undo the last frames after half a day of downtime, and return the time of the rollback."""
+    months.cluster.wall_ns += DAY // 2
+    months.restore(months.cluster.frames[-3].last)
+    return months.cluster.manifest.history.records[-1].time_ns
+
+
+def check_listed_times(run):
+    """Plan restores across every window of the text and the JSON. Returns the windows of the text."""
+    printed = re.findall(r"restorable +(\S+) \.\. (\S+)", run("backup-list").out)
+    in_json = [
+        (one["first_time"], one["last_time"])
+        for one in run("backup-list", "--format", "json").json["windows"]
+    ]
+    for first, last in {*printed, *in_json}:
+        first_ns, last_ns = parse_time(first or printed[-1][0]), parse_time(last)
+        assert first_ns <= last_ns
+        for time_ns in [*range(first_ns, last_ns, DAY // 3), last_ns]:
+            planned = run("restore", "--until", time_text(time_ns), "--dry-run")
+            assert planned.code == 0, planned.err
+    return printed
+
+
+def test_every_listing_begins_the_window_at_a_rollback(months, run):
+    """Bug: the new timeline's window included the downtime before the rollback, which a restore refuses."""
+    rollback_ns = roll_back(months)
+    months.pass_days(1)
+
+    assert len(check_listed_times(run)) == 2
+    [window] = neumann.Repository(months.path).list().timelines[-1].windows
+    assert (window.first_index, window.first_time_ns) == (0, rollback_ns)
+    assert str(window) in run("wal-list").out
+
+    in_downtime = run("restore", "--until", time_text(rollback_ns - SECOND), "--dry-run")
+    assert in_downtime.code == BeyondArchive.exit_code
+    assert str(window) in in_downtime.err
+
+
+def test_a_second_rollback_without_log_lists_no_downtime_of_the_first(months, run):
+    roll_back(months)
+    months.pass_days(2)
+    roll_back(months)
+
+    assert len(check_listed_times(run)) == 2
+    assert "restored  " not in run("backup-list").out, "it printed `restored never`, and meant the drill"
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_a_restore_of_latest_continues_the_window(months, is_rolled_back):
+    first_ns = roll_back(months) if is_rolled_back else 0
+    months.pass_days(1)
+    stopped = months.cluster
+    run_restore(request(LATEST, stopped))
+    months.cluster = Cluster.restored(stopped, stopped.root, stopped.rows)
+    months.pass_days(1)
+
+    [window] = neumann.Repository(months.path).list().timelines[-1].windows
+
+    assert (window.timeline, window.first_time_ns) == (own(months.cluster), first_ns)
+
+
+def test_a_known_corrupt_backup_does_not_undo_the_correction(months, run):
+    """The windows are computed a second time then."""
+    rollback_ns = roll_back(months)
+    months.pass_days(1)
+    for table in (months.path / "snapshots" / months.repository().backups()[-1].id).glob("*.table"):
+        table.write_bytes(bytes(table.stat().st_size))
+    run("verify")
+
+    listing = neumann.Repository(months.path).list()
+
+    assert listing.known_losses
+    assert listing.timelines[-1].windows[0].first_time_ns == rollback_ns
+
+
+@pytest.mark.parametrize("has_later_backup", [True, False])
+def test_a_gap_is_shown(months, run, has_later_backup):
+    months.pass_days(1, every=100)
+    lost = segment_files(months.cluster.archive)[-1]
+    months.pass_days(2, every=1 if has_later_backup else 100)
+    lost.unlink()
+
+    listed = run("backup-list")
+
+    assert listed.code == ArchiveGap.exit_code
+    labels = re.findall(r"^  (\w+)", listed.out, re.MULTILINE)
+    assert labels == ["restorable", "GAP", *(["restorable"] if has_later_backup else [])]
+
+
+def test_a_retired_timeline_is_listed_with_the_option_that_selects_it(months, run):
+    roll_back(months)
+    months.pass_days(1)
+    assert run("timeline-retire", own(months.cluster)).code == 0
+
+    [(last, option)] = re.findall(r"\.\. (\S+) with (.+)", run("backup-list").out)
+
+    assert run("restore", "--until", last, *option.split(), "--dry-run").code == 0
+
+
+def test_one_line_has_the_command_that_checks_the_rest(admin, run):
+    [command] = re.findall(r"not checked .*", run("backup-list").out)
+
+    assert admin(*shlex.split(command.partition("neumann-admin ")[2])).code == 0
+    assert len(run("backup-list", "--format", "json").json["skipped"]) > 1
