@@ -13,11 +13,11 @@ from neumann.cli.options import (
     ArchiveOptions,
     NodeOptions,
     TargetOptions,
-    configured_repo,
     find_node,
     local,
     open_archive,
     running_timeline,
+    source_repo,
 )
 from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.env.disk import RealDisk
@@ -70,7 +70,7 @@ def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_
     exit_with_error_on_sigterm()
     request = Request(
         target.parse(),
-        repo=configured_repo(call, archive),
+        repo=source_repo(call, archive, data_dir),
         wal_dir=local(archive.wal_dir),
         snapshot_dir=local(archive.snapshot_dir),
         data_dir=root,

@@ -163,14 +163,35 @@ def configured_repo(call: Call, archive: ArchiveOptions) -> str:
     return resolve_location(call.backup.repo)
 
 
+def source_repo(call: Call, archive: ArchiveOptions, data_dir: str | None) -> str:
+    """Return `configured_repo` for a command that needs a source.
+
+    If no source is named but --data-dir records a repository, raises BadInput to suggest that one."""
+    repo = configured_repo(call, archive)
+    if not repo and not archive.is_given and data_dir is not None:
+        from neumann.cli.store_repository import error_with_suggestion
+
+        if (error := error_with_suggestion(settings.absolute(data_dir))) is not None:
+            raise error
+    return repo
+
+
+def check_default_repository(call: Call, repository: RepositoryFiles) -> None:
+    """Warn if the repository that is used without --repo is not that of the store in --data-dir."""
+    if call.node_dir is not None and call.config is not None and call.backup.repo == call.config.backup.repo:
+        from neumann.cli.store_repository import warn_of_other_cluster
+
+        warn_of_other_cluster(settings.absolute(call.node_dir), repository.backend)
+
+
 def find_source(call: Call, files: Backends, archive: ArchiveOptions) -> Source:
     """The directories of an archive. BadInput or NotFound if they are none."""
     from neumann.backup.archive.sources import source
 
-    repo, wal_dir, snapshot_dir = configured_repo(call, archive), archive.wal_dir, archive.snapshot_dir
+    repo = source_repo(call, archive, call.node_dir)
     if repo:
         files.repository(repo, call.key_file)
-    return source(files, repo=repo, wal_dir=local(wal_dir), snapshot_dir=local(snapshot_dir))
+    return source(files, repo=repo, wal_dir=local(archive.wal_dir), snapshot_dir=local(archive.snapshot_dir))
 
 
 def repo_option(function: Any) -> Any:
@@ -187,7 +208,7 @@ def open_repository(
     from neumann.backup.files import access
     from neumann.runtime import file_env
 
-    name = resolve_location(repo) or configured_repo(call, ArchiveOptions())
+    name = resolve_location(repo) or source_repo(call, ArchiveOptions(), call.node_dir)
     if not name:
         raise BadInput(
             "no repository is named",
@@ -198,7 +219,10 @@ def open_repository(
         files.outlast_outages()
         if create:
             files.backend(name).make_directory()
-        yield access.open_repository(file_env(files), name, call.key_file, may_be_new=may_be_new)
+        repository = access.open_repository(file_env(files), name, call.key_file, may_be_new=may_be_new)
+        if not repo:
+            check_default_repository(call, repository)
+        yield repository
 
 
 @contextlib.contextmanager

@@ -27,7 +27,6 @@ from neumann.cli.options import (
     NodeOptions,
     archive_options,
     changing,
-    configured_repo,
     find_node,
     if_log_end_option,
     local,
@@ -35,6 +34,7 @@ from neumann.cli.options import (
     open_archive,
     query_cluster,
     resolve_location,
+    source_repo,
     target_options,
 )
 from neumann.cli.peer_names import NameWarnings
@@ -139,7 +139,7 @@ def _parse(call: Call, *, dry_run: bool, **options: Any) -> tuple[Request, Desti
     target, timeline = options["target"].parse(options["backup"]), options["target"].timeline
     needed = not dry_run and not options["to"]
     archive, wal_dir = options["archive"], local(options["archive"].wal_dir)
-    repo = configured_repo(call, archive)
+    repo = source_repo(call, archive, options["node"].data_dir)
     config = find_node(call, options["node"], needed=needed)
     request = Request(
         target,

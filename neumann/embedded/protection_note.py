@@ -13,8 +13,9 @@ from contextlib import contextmanager
 
 from neumann.config import Config
 from neumann.env import local
-from neumann.env.files import write_durable
+from neumann.env.files import read_file, write_durable
 from neumann.env.interfaces import Disk
+from neumann.errors import Corrupt
 from neumann.remedy import admin_command
 
 log = logging.getLogger(__name__)
@@ -34,7 +35,21 @@ def write(disk: Disk, root: str) -> None:
 
 def find(disk: Disk, root: str) -> list[str]:
     """The files that show a protected run. Release 0.4.0 left only the note of its last upload."""
-    return list(filter(disk.exists, (f"{root}/{_NAME}", f"{local.run_directory(root)}/uploaded")))
+    return list(filter(disk.exists, (f"{root}/{_NAME}", upload_note_path(root))))
+
+
+def upload_note_path(root: str) -> str:
+    """Return the path of the note in which closing.py records the last upload: REPOSITORY TIMELINE INDEX."""
+    return f"{local.run_directory(root)}/uploaded"
+
+
+def last_repository(disk: Disk, root: str) -> str:
+    """Return the repository of the last successful `close`, or "" without a readable note."""
+    try:
+        location, _timeline, _index = read_file(disk, upload_note_path(root)).decode().rsplit(" ", 2)
+    except (OSError, Corrupt, ValueError):
+        return ""
+    return location
 
 
 def warning(disk: Disk, config: Config) -> str:
