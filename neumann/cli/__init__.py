@@ -8,6 +8,8 @@ commands.py     its commands, and the module of each
 call.py         the options that all commands share
 option_groups.py  the order and the headings of the options in a command's help
 options.py      --repo, --data-dir and recovery targets
+store_repository.py  the repository of a stopped store in --data-dir
+command_line.py builds commands for the user to paste
 row_keys.py     --key-json, and how tuple keys are shown
 settings.py     finds and reads the configuration file
 security.py     checks the files and settings of [security]

@@ -20,7 +20,7 @@ from neumann.cli import output
 from neumann.cli.backups.retention import configured_limits, expiry_lines
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, subcommand
-from neumann.cli.changes.command_line import STORE_OPTIONS, given_options
+from neumann.cli.command_line import STORE_OPTIONS, given_options
 from neumann.cli.options import open_repository, repo_option
 from neumann.format.history import History
 from neumann.format.times import NS_PER_S, time_text

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from neumann.cli import output
-from neumann.cli.changes.command_line import STORE_OPTIONS, command_text, given_options
 from neumann.cli.changes.text import bounds_text, describe, field_changes, typical
+from neumann.cli.command_line import STORE_OPTIONS, command_text, given_options
 from neumann.cli.row_keys import key_text
 from neumann.client.undo.conditions import condition_text
 from neumann.client.undo.fields import shortened, value_text

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from neumann.cli import output
 from neumann.cli.call import Call
-from neumann.cli.changes.command_line import NODE_OPTIONS, command_text, given_options, this_command
 from neumann.cli.changes.text import describe, listed_row, row_name, rows_text
 from neumann.cli.changes.undo_file import UndoFile
+from neumann.cli.command_line import NODE_OPTIONS, command_text, given_options, this_command
 from neumann.client.undo.conflicts import Conflict
 from neumann.client.undo.decision import Action, Decision, FieldConflict
 from neumann.client.undo.report import OUTCOMES

@@ -15,7 +15,7 @@ from neumann.backup.archive.targets import parse_target
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.cli import output
 from neumann.cli.call import Call
-from neumann.cli.changes.command_line import STORE_OPTIONS, given_options, this_command
+from neumann.cli.command_line import STORE_OPTIONS, given_options, this_command
 from neumann.cli.connecting import connect
 from neumann.cli.http_client import is_unanswered
 from neumann.cli.options import open_repository, query_cluster, repo_option
