@@ -158,7 +158,7 @@ class Site:
             has_failed = ended.code not in (0, _READER_ENDED)
             assert has_failed == fails, f"{where}exited with {ended.code}\n{ended.out}{ended.err}"
             out = "".join(f"{line}\n" for line in ended.out.splitlines() if line)
-            wanted = self.adapted(typed.printed, machine)
+            wanted = re.sub(r"(?m)^\n", "", self.adapted(typed.printed, machine))
             if not pattern(wanted).fullmatch(out):
                 self.problems.append(f"{where}printed\n{out}\nand not\n{wanted}")
             outputs.append(out)
