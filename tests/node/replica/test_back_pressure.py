@@ -13,6 +13,7 @@ import pytest
 from neumann.config import Config
 from neumann.errors import BackPressure
 from neumann.format.command import row_key
+from neumann.format.limits import FRAME_BODY_BYTES_MAX
 from neumann.node.node import Node
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.responses import FutureSink
@@ -100,6 +101,19 @@ async def test_a_single_read_above_the_limit_is_taken(tmp_path: Path) -> None:
         node.submit_gets(sink, range(LIMIT), [row_key("t", "a")] * LIMIT, stale=False)
         assert await sink.future is None and node.replica is not None
         assert node.replica.reader._waiting_bytes == 0
+
+
+@pytest.mark.integration
+async def test_a_run_that_needs_two_frames_is_counted_once(tmp_path: Path) -> None:
+    """Bug: the first frame released the bytes of the whole run, so the count fell below zero."""
+    commands = [put(str(number), "x" * 900_000) for number in range(20)]
+    assert sum(map(len, commands)) > FRAME_BODY_BYTES_MAX
+
+    async with one_node(config_of(tmp_path)) as node:
+        node.submit_writes(FutureSink(), range(len(commands)), commands)
+        await node.write(put("last"))
+
+        assert node.replica is not None and node.replica.proposer._unanswered_bytes == 0
 
 
 async def test_bad_commands_leave_nothing_behind(tmp_path: Path) -> None:
