@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
+import msgpack
 import pytest
 
 from neumann.format import command as c
@@ -69,6 +70,16 @@ def test_a_repeated_command_changes_nothing_and_gets_the_same_response() -> None
     assert machine.tell(c.encode_put("t", "k", b"\x05")) == [(3, 0)]
     assert machine.apply(put(session, 1, value=b"\x01")) == Result([0], [4], {4: 2})
     assert machine.rows == {"t\0k": (b"\x05", 3, 30)}
+
+
+@pytest.mark.parametrize("operation", [True, 1.0])
+def test_an_operation_that_only_equals_put_is_derived_as_it_was_applied(operation: object) -> None:
+    """Bug: apply_data wrote the row, and derive_rows did not."""
+    machine = Machine()
+    raw = msgpack.packb((operation, "t", "k", None, machine.open(), 1, b"\x01"))
+
+    assert machine.tell(raw, raw) == [(2, Outcome.APPLIED)] * 2
+    assert machine.derived == {"t\0k": (b"\x01", 2, 20)}
 
 
 def test_a_repeat_in_the_same_frame() -> None:
