@@ -30,6 +30,7 @@ from neumann.offline.tools.import_records import (
 )
 
 _BACKSLASH_ESCAPE = re.compile(r'\\[\\"]')
+_QUOTED_AFTER_SPACE = re.compile(r'\s+"((?:[^"]|"")*+)"\s*')
 _DELIMITERS = ",;\t|"
 _TITLE_ROWS_MAX = 20
 """How far down the header may be: a title or empty rows may precede it."""
@@ -244,7 +245,7 @@ def _find_header(text: TextIO, reading: Reading) -> _Header:
     for delimiter in _DELIMITERS:
         for line, cells, invalid in islice(_rows(text, delimiter), _TITLE_ROWS_MAX):
             widths[delimiter][line] = max((n for n, cell in enumerate(cells, 1) if cell.strip()), default=0)
-            names = [cell.strip().strip('"') for cell in cells]
+            names = [_column_name(cell) for cell in cells]
             escaped = 0 if reading.raw else sum(map(is_escaped, names))
             names = [name[1:] if escaped and is_escaped(name) else name for name in names]
             if key == _UNNAMED and names[:1] == [""] and key not in names:
@@ -272,6 +273,16 @@ def _find_header(text: TextIO, reading: Reading) -> _Header:
     if twice := [name for name, count in Counter(header.names).items() if name and count > 1]:
         raise BadInput(f"line {header.line}: duplicate column {', '.join(sorted(twice)):.80}")
     return header
+
+
+def _column_name(cell: str) -> str:
+    """Return the name in a cell of the header.
+
+    The CSV reader has removed the enclosing quotes, unless a space precedes them, as in `key, "name"`.
+    Any other quote is a part of the name."""
+    if quoted := _QUOTED_AFTER_SPACE.fullmatch(cell):
+        return quoted[1].replace('""', '"')
+    return cell.strip()
 
 
 def _table_row_above(header: _Header, widths: dict[str, dict[int, int]]) -> int:

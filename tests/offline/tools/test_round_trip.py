@@ -126,3 +126,18 @@ def test_a_number_that_may_be_an_id_or_a_word_is_pointed_out(cells, kind, warnin
     assert [notice[0] for notice in notices] == ["warning"] * warnings
     assert [row["n"] for row in imported(content, notices.append, text=("n",)).values()] == cells
     assert len(notices) == warnings
+
+
+@pytest.mark.parametrize("name", ['Price of the 27"', '"Other" answer', '"Emma"', '"key"', '"', '="a"'])
+def test_a_column_name_keeps_its_quotes(name):
+    """Bug: the quotes at both ends of a name were removed."""
+    rows = {"a": {name: 1}}
+
+    assert imported(exported(rows, as_csv=True)) == rows
+
+
+@pytest.mark.parametrize(
+    ("cell", "name"), [('"size"', "size"), ('"27"""', '27"'), ('"a ""b"" c"', 'a "b" c'), ('27"', '27"')]
+)
+def test_a_column_name_after_a_space_loses_only_its_enclosing_quotes(cell, name):
+    assert imported(f"key, {cell}\na, 1\n") == {"a": {name: 1}}
