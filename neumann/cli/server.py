@@ -52,11 +52,11 @@ def main() -> None:
             _complain(f"environment: {name} has no effect; keys are like NEUMANN_NODE__ID", logging.WARNING)
         if arguments.check_config:
             security.check_files(config)
-            for warning in address_warnings(config):
+            for warning in (*source.warnings, *address_warnings(config)):
                 _complain(warning, logging.WARNING)
             sys.stdout.write(f"the configuration of node {config.node.id} is correct\n")
             return
-        begin_log(config.log)
+        source.begin_log(config)
         if arguments.explain_start:
             sys.stdout.write(uvloop.run(explain_start(config, bootstrap=arguments.bootstrap)))
         else:
@@ -152,6 +152,8 @@ class _Settings:
     """The configuration file with the overrides of the command line. A reload reads it again."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
+        self.warnings: list[str] = []
+        """The warnings of the last `read`. They are kept because the log begins only afterwards."""
         self._path = arguments.config
         self._overrides = {
             "node.data_dir": arguments.data_dir and settings.absolute(arguments.data_dir),
@@ -166,15 +168,19 @@ class _Settings:
         """The configuration that a start would have now. A file that was read once must stay readable: the
         defaults would turn off tokens and protection."""
         path = settings.config_path(self._path)
-        config = daemon.with_open_files(settings.read_config(path, self._overrides))
+        self.warnings = []
+        config = settings.read_config(path, self._overrides, warn=self.warnings.append)
+        config = daemon.with_open_files(config)
         self._path = path
         if path or os.environ.get("NEUMANN_NODE__ID"):  # neumann-admin reads these too
             return config
         return settings.with_node_flags(config)
 
     def begin_log(self, config: Config) -> None:
-        """Apply the section [log]."""
+        """Apply the section [log], and log the warnings of the last `read`."""
         begin_log(config.log)
+        for warning in self.warnings:
+            log.warning("%s", warning)
 
 
 async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:

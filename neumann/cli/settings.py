@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from neumann import config
@@ -39,11 +39,19 @@ def has_default() -> bool:
     return True
 
 
-def read_config(path: str | None, overrides: Mapping[str, object]) -> Config:
-    """The configuration of this process, with an absolute data directory. Raises ConfigError."""
+def read_config(
+    path: str | None, overrides: Mapping[str, object], *, warn: Callable[[str], None] | None = None
+) -> Config:
+    """Return the configuration of this process, with an absolute data directory. Raises ConfigError.
+
+    `warn` is called for each empty variable that clears a value of the file."""
     given = config_path(path)
     text = _read_text(given) if given else ""
     loaded = config.load(text, given or DEFAULT_PATH, os.environ, overrides)
+    if given and warn is not None:
+        for warning in config.empty_variable_warnings(text, given, os.environ, overrides):
+            warn(warning)
+
     if loaded.backup.protect:
         protect = normalize(loaded.backup.protect, "[backup] protect")
         repo = protect if loaded.backup.repo == loaded.backup.protect else loaded.backup.repo

@@ -26,6 +26,7 @@ from neumann.config.keys import (
 )
 from neumann.config.reader import (
     decode,
+    empty_variable_warnings,
     from_dict,
     from_names,
     load,
@@ -53,6 +54,7 @@ __all__ = [
     "changes",
     "check",
     "decode",
+    "empty_variable_warnings",
     "from_dict",
     "from_names",
     "hide",

@@ -193,6 +193,27 @@ def unknown_names(environ: Mapping[str, str]) -> list[str]:
     return [name for name in _our_names(environ) if "__" not in name and name not in _OTHER_NAMES]
 
 
+def empty_variable_warnings(
+    text: str, where: str, environ: Mapping[str, str], overrides: Mapping[str, object]
+) -> list[str]:
+    """Return a warning for each empty variable that clears a value of the file. The arguments are `load`'s.
+
+    Docker Compose passes an unset `${X}` as an empty variable, which can turn off encryption, tokens or
+    backups. That is not refused, because a deployment may intend it.
+    """
+    in_file = _from_text(text, where)
+    warnings = []
+    for (section, key), variable in _from_environ(environ).items():
+        has_flag = overrides.get(f"{section}.{key}") is not None
+        cleared = in_file.get((section, key))
+        if variable.value == "" and not has_flag and cleared is not None and cleared.value:
+            warnings.append(
+                f"{variable.origin}: the variable is empty, which turns off [{section}] {key} of "
+                f"{cleared.origin}; unset the variable, or remove that key if this is intended"
+            )
+    return warnings
+
+
 def _our_names(environ: Mapping[str, str]) -> list[str]:
     """The names NEUMANN_..., in any case, without those that Kubernetes makes."""
     ours = [name for name in environ if name.upper().startswith("NEUMANN_")]
