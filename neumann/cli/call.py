@@ -195,6 +195,13 @@ class Call:
         """Print the result: `body` with --format json, else the text that `text` makes."""
         output.write(json.dumps(body, ensure_ascii=False) if self.as_json else text())
 
+    def show_summary(self, path: str | None, body: object, text: Callable[[], str]) -> None:
+        """Print the result of writing rows to `path`. It becomes a note if they are on standard output."""
+        if output.is_standard_output(path):
+            self.note(json.dumps(body, ensure_ascii=False) if self.as_json else text())
+        else:
+            self.show(body, text)
+
     def note(self, text: str) -> None:
         """Print a remark for a person to standard error, unless --quiet."""
         if not self.quiet:

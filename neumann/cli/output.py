@@ -5,6 +5,7 @@ replaying  [########............]  41%   512,000 of 1,254,377   3 s left
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
@@ -43,6 +44,19 @@ def write(text: str) -> None:
     """Print a result and one newline. Nothing in it steers the terminal."""
     sys.stdout.write(encodable(printable(text.rstrip("\n"))) + "\n")
     sys.stdout.flush()
+
+
+def is_standard_output(path: str | None) -> bool:
+    """Return whether the value of an --output option names standard output.
+
+    This compares names and not files, because `--output /dev/null >/dev/null` does not mean it."""
+    return path in ("-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1")
+
+
+def use_utf8_if_redirected() -> None:
+    """Write UTF-8 to a pipe or a file whatever the locale, because import and revert expect it."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.isatty():
+        sys.stdout.reconfigure(encoding="utf-8")
 
 
 def encodable(text: str) -> str:

@@ -111,6 +111,11 @@ def test_an_edited_diff_is_reverted_without_loss(run, db, tmp_path):
 
     file = tmp_path / "changes.jsonl"
     assert '["ann", 43]' in run("diff", "--from", since, "--output", file).out
+    piped = run("diff", "--from", since, "--output", "-")
+    assert list(map(json.loads, piped.out.splitlines())) == list(
+        map(json.loads, file.read_bytes().splitlines())
+    )
+    assert '["ann", 43]' in piped.err
     [line] = [one for one in file.read_bytes().splitlines(True) if b'"good"' not in one]
     revert = "revert", "--input", file, "--confirm", "--undo-file", tmp_path / "undo", "--format=json"
     file.write_bytes(line + line.replace(b'"before"', b'"typo"'))

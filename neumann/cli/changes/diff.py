@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import io
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
-from contextlib import nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import click
@@ -40,24 +39,37 @@ def diff(
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     listed: list[tuple[str, ...]] = []
     with (
-        private_output(settings.absolute(path)) if path is not None else nullcontext() as file,
+        _line_writer(path) as write_line,
         Window(**window).diff(call, tables, prefix) as changes,
     ):
         for warning in changes.warnings:
             output.remark(f"warning: {warning}")
-        if call.as_json and file is None:
+        if call.as_json and path is None:
             print_lines(_counted(changes, quiet=call.quiet or sys.stdout.isatty()))
             return
-        for change in _counted(changes, quiet=call.quiet):
+        for change in _counted(changes, quiet=call.quiet or output.is_standard_output(path)):
             counts[change.table][change.kind] += 1
             if len(listed) < limit:
                 listed.append(listed_row(change, change.kind))
-            if file is not None:
-                file.write(change_line(change) + "\n")
+            if write_line is not None:
+                write_line(change_line(change))
     body = {"from": str(changes.since), "to": str(changes.until), "tables": counts, "file": path}
     total = sum(kinds.total() for kinds in counts.values())
     text = rows_text(listed, total, counts, ("inserted", "updated", "deleted"))
-    call.show(body, lambda: f"{bounds_text(changes)}\n\n{text}")
+    call.show_summary(path, body, lambda: f"{bounds_text(changes)}\n\n{text}")
+
+
+@contextmanager
+def _line_writer(path: str | None) -> Iterator[Callable[[str], object] | None]:
+    """Yield a function that writes one line to --output, or None without that option."""
+    if path is None:
+        yield None
+    elif output.is_standard_output(path):
+        output.use_utf8_if_redirected()
+        yield output.write
+    else:
+        with private_output(settings.absolute(path)) as file:
+            yield lambda line: file.write(line + "\n")
 
 
 def _counted(changes: Iterable[RowChange], *, quiet: bool) -> Iterator[RowChange]:
@@ -71,7 +83,6 @@ def _counted(changes: Iterable[RowChange], *, quiet: bool) -> Iterator[RowChange
 
 def print_lines(changes: Iterable[RowChange]) -> None:
     """Print the changes as JSON Lines."""
-    if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.isatty():
-        sys.stdout.reconfigure(encoding="utf-8")  # revert --input reads UTF-8, whatever the locale.
+    output.use_utf8_if_redirected()
     for change in changes:
         output.write(change_line(change))

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import sys
+from collections.abc import Iterator
 from pathlib import PurePath
-from typing import Any
+from typing import Any, TextIO
 
 import click
 
@@ -43,7 +43,12 @@ _FORMATS = (
     "--csv", "as_csv", is_flag=True, help="Write CSV, for spreadsheets. Also for an --output *.csv."
 )
 @click.option("--raw", is_flag=True, help="CSV: do not escape text that starts with = + - or @.")
-@click.option("--output", "path", metavar="FILE", help="Write to FILE, with mode 0640 or stricter.")
+@click.option(
+    "--output",
+    "path",
+    metavar="FILE",
+    help="Write to FILE, with mode 0640 or stricter; - is standard output.",
+)
 @click.option(
     "--data-dir", metavar="DIR", help="Read the store in DIR. Warns if only a snapshot can be read."
 )
@@ -75,22 +80,32 @@ def export(
     as_csv = as_csv or (path or "").endswith(".csv")
     exit_with_error_on_sigterm()
     source = _source(call, **given)
-    if path is None and isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.isatty():
-        sys.stdout.reconfigure(encoding="utf-8")  # as with --output, whatever the locale
+
     with (
-        private_output(settings.absolute(path))
-        if path is not None
-        else contextlib.nullcontext(sys.stdout) as file,
-        output.progress("exporting", quiet=call.quiet or path is None) as advance,
+        _open_output(path) as file,
+        output.progress("exporting", quiet=call.quiet or file is sys.stdout) as advance,
     ):
         write = (lambda line: file.write(_for_terminal(line))) if file.isatty() else file.write
         progress = advance or no_progress
         done = export_rows(source, tables, write, prefix=prefix, as_csv=as_csv, raw=raw, progress=progress)
         file.flush()
+
     if path is not None:
         _note_other_format(call, path, as_csv)
         expiring = f"; {done.expiring:,} of them expire" if done.expiring else ""
-        call.show({"rows": done.rows, "file": path}, lambda: f"{row_count(done.rows)} in {path}{expiring}")
+        where = "on standard output" if output.is_standard_output(path) else f"in {path}"
+        body = {"rows": done.rows, "file": path}
+        call.show_summary(path, body, lambda: f"{row_count(done.rows)} {where}{expiring}")
+
+
+@contextlib.contextmanager
+def _open_output(path: str | None) -> Iterator[TextIO]:
+    if path is None or output.is_standard_output(path):
+        output.use_utf8_if_redirected()
+        yield sys.stdout
+    else:
+        with private_output(settings.absolute(path)) as file:
+            yield file
 
 
 def _note_other_format(call: Call, path: str, as_csv: bool) -> None:
