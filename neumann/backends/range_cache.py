@@ -13,7 +13,7 @@ from neumann.backends.prefetch import read_each
 from neumann.backends.reader_pool import ReaderPool
 from neumann.backends.router import open_exact
 from neumann.env.interfaces import Files
-from neumann.env.scratch import scratch_file
+from neumann.env.scratch import naming_full_tmpdir, scratch_file
 
 _PAGE_BYTES = 64 * 1024
 """The unit of a download. It is also the size of a chunk of an encrypted file."""
@@ -105,7 +105,8 @@ class RangeCache:
         offset = run[0] * _PAGE_BYTES
         data = self._source.pread(len(run) * _PAGE_BYTES, offset)
         while data:
-            written = os.pwrite(self._copy.fileno(), data, offset)
+            with naming_full_tmpdir():
+                written = os.pwrite(self._copy.fileno(), data, offset)
             data, offset = data[written:], offset + written
         for page in run:
             self._has_page[page] = True

@@ -42,8 +42,12 @@ def keep_standard_streams() -> None:
 
 def write(text: str) -> None:
     """Print a result and one newline. Nothing in it steers the terminal."""
-    sys.stdout.write(encodable(printable(text.rstrip("\n"))) + "\n")
-    sys.stdout.flush()
+    try:
+        sys.stdout.write(encodable(printable(text.rstrip("\n"))) + "\n")
+        sys.stdout.flush()
+    except OSError as error:
+        error.filename = "standard output"
+        raise
 
 
 def is_standard_output(path: str | None) -> bool:

@@ -33,6 +33,22 @@ def is_full(error: BaseException | None) -> bool:
     return isinstance(error, DiskFull) or (isinstance(error, OSError) and error.errno in _NO_SPACE)
 
 
+@contextmanager
+def naming_full_disk(path: str, *, advice: str = "") -> Iterator[None]:
+    """Add `path` to the OSError of a full disk, unless it names a file already.
+
+    A failed write or sync has no file name. Other errors pass unchanged, so the block may read other files.
+    """
+    try:
+        yield
+    except OSError as error:
+        if error.errno in FULL and error.filename is None:
+            error.filename = path
+            if advice:
+                error.strerror = f"{error.strerror} ({advice})"
+        raise
+
+
 def no_file(path: str, kind: str) -> Corrupt:
     """The error for opening something that is not a regular file; `kind` as in interfaces.KINDS."""
     what = f"{path}: is a {kind}, and no file"

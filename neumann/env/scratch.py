@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import IO
 
+from neumann.env.files import naming_full_disk
 from neumann.env.parent_death import on_parent_death
 
 _MEMORY_BYTES = 32 * 1024 * 1024
@@ -39,6 +40,11 @@ def scratch_directory() -> AbstractContextManager[str]:
 def scratch_file() -> IO[bytes]:
     """An unbuffered file without a name, so that it never outlives the process."""
     return tempfile.TemporaryFile(buffering=0, dir=_root())
+
+
+def naming_full_tmpdir(directory: str = "") -> AbstractContextManager[None]:
+    """Name the directory of an anonymous file if its disk is full. The default is that of `scratch_file`."""
+    return naming_full_disk(directory or _root(), advice="set TMPDIR to a directory with more disk space")
 
 
 def use_for_scratch(directory: str) -> None:

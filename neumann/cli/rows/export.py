@@ -21,6 +21,7 @@ from neumann.cli.options import (
 )
 from neumann.cli.rows.node_rows import NodeRows
 from neumann.cli.termination import exit_with_error_on_sigterm
+from neumann.env.files import naming_full_disk
 from neumann.format.counts import row_count
 from neumann.offline.tools.export_rows import export_rows
 from neumann.offline.tools.export_sources import Source
@@ -102,7 +103,8 @@ def export(
 def _open_output(path: str | None) -> Iterator[TextIO]:
     if path is None or output.is_standard_output(path):
         output.use_utf8_if_redirected()
-        yield sys.stdout
+        with naming_full_disk("standard output"):
+            yield sys.stdout
     else:
         with private_output(settings.absolute(path)) as file:
             yield file

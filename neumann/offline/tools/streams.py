@@ -11,6 +11,8 @@ from contextlib import contextmanager, suppress
 from typing import IO, BinaryIO, TextIO
 
 from neumann.env.disk import sync_name
+from neumann.env.files import naming_full_disk
+from neumann.env.scratch import naming_full_tmpdir
 
 _PRIVATE = 0o640
 """The mode of data files and backups."""
@@ -23,15 +25,17 @@ def rewindable(file: BinaryIO) -> Iterator[BinaryIO]:
     if file.seekable() and file.tell() == 0:
         yield file
         return
-    with tempfile.TemporaryFile() as copy:
+    with naming_full_tmpdir(tempfile.gettempdir()), tempfile.TemporaryFile() as copy:
         shutil.copyfileobj(file, copy)
         copy.seek(0)
         yield copy
 
 
-def spool() -> IO[str]:
-    """An anonymous temporary file for text."""
-    return tempfile.TemporaryFile("w+", encoding="utf-8")
+@contextmanager
+def spool() -> Iterator[IO[str]]:
+    """Open an anonymous temporary file for text."""
+    with naming_full_tmpdir(tempfile.gettempdir()), tempfile.TemporaryFile("w+", encoding="utf-8") as file:
+        yield file
 
 
 @contextmanager
@@ -43,7 +47,7 @@ def private_output(path: str) -> Iterator[TextIO]:
     except FileNotFoundError:
         old = None
     if old is not None and not stat.S_ISREG(old.st_mode):
-        with open(path, "w", encoding="utf-8", newline="") as file:
+        with naming_full_disk(path), open(path, "w", encoding="utf-8", newline="") as file:
             yield file
         return
     path = os.path.realpath(path)
@@ -53,7 +57,7 @@ def private_output(path: str) -> Iterator[TextIO]:
     except OSError as error:
         raise OSError(error.errno, error.strerror, path) from None
     try:
-        with open(number, "w", encoding="utf-8", newline="") as file:
+        with naming_full_disk(path), open(number, "w", encoding="utf-8", newline="") as file:
             if old is not None:
                 is_same_group = os.fstat(number).st_gid == old.st_gid
                 os.fchmod(number, old.st_mode & (_PRIVATE if is_same_group else _OWNER_ONLY))

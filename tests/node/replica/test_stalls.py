@@ -58,7 +58,7 @@ class _HeldFile(RealFile):
 
     def __init__(self, file: File, held: Held) -> None:
         assert isinstance(file, RealFile)
-        super().__init__(file._fd)
+        super().__init__(file._fd, file._path)
         self._held = held
 
     def sync(self) -> None:
