@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from neumann.config import Config
-from neumann.errors import BackPressure
+from neumann.errors import BackPressure, BadInput
 from neumann.format.command import row_key
 from neumann.format.limits import FRAME_BODY_BYTES_MAX
 from neumann.node.node import Node
@@ -119,8 +119,10 @@ async def test_a_run_that_needs_two_frames_is_counted_once(tmp_path: Path) -> No
 async def test_bad_commands_leave_nothing_behind(tmp_path: Path) -> None:
     async with one_node(limited(config_of(tmp_path))) as node:
         for _ in range(50):
-            node.submit_writes(FutureSink(), (0, 1, 2), (put("a"), b"\xc1" * 1000, put("b")))
+            sink = FutureSink()
+            node.submit_writes(sink, (0, 1, 2), (put("a"), b"\xc1" * 1000, put("b")))
             await node.write(put("c"))
+            assert isinstance(sink.future.exception(), BadInput)
         assert node.replica is not None and node.replica.proposer._unanswered_bytes == 0
 
 
