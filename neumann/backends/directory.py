@@ -12,7 +12,7 @@ import errno
 import itertools
 import os
 import posixpath
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from neumann.backends.base import (
     LINK_FAILED,
@@ -234,7 +234,8 @@ class DirectoryBackend(Backend):
         self._remove_leftovers(key)
         temporary = self._temporary(key)
         try:
-            write_new(self._files, temporary, data)
+            with _under_final_name(self.path(key)):
+                write_new(self._files, temporary, data)
             self._created(temporary)
             if read_file(self._files, temporary) != data:
                 raise read_back_failed(self.path(key))
@@ -287,11 +288,12 @@ class _FileUpload:
         self._end = 0
 
     def write(self, data: bytes) -> None:
-        self._file.pwrite(data, self._end)
+        with _under_final_name(self._path):
+            self._file.pwrite(data, self._end)
         self._end += len(data)
 
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
-        with self._opened:
+        with _under_final_name(self._path), self._opened:
             self._file.sync()
         try:
             verify(self._files.open(self._temporary))
@@ -304,6 +306,19 @@ class _FileUpload:
         self._opened.close()
         with contextlib.suppress(FileNotFoundError):
             self._files.unlink(self._temporary)
+
+
+@contextlib.contextmanager
+def _under_final_name(path: str) -> Iterator[None]:
+    """Make an error of a temporary file name `path`, the file that it was to become.
+
+    Each attempt has another temporary name, so a node would log every retry as a new error."""
+    try:
+        yield
+    except OSError as error:
+        if str(error.filename).endswith(TEMPORARY):
+            error.filename = path
+        raise
 
 
 def as_entry(stat: FileStat) -> Entry:

@@ -12,6 +12,7 @@ import pytest
 import neumann.sync
 from neumann.backends.keys import create_key_file
 from neumann.errors import StorageFailed
+from neumann.format import names
 from tests.support.cluster import BIN
 
 pytestmark = pytest.mark.integration
@@ -71,3 +72,14 @@ def test_a_full_standard_output_is_named(directory, command):
     ended = run_beside_small_disk(directory, f"neumann-admin {command} --data-dir data >/dev/full")
 
     assert "neumann-admin: standard output" in ended.stderr
+
+
+@pytest.mark.parametrize("before", ["true", FILL_IT], ids=["in a table file", "in the first record"])
+def test_the_error_of_a_full_repository_has_no_temporary_name(directory, before):
+    """That name changes with each retry, and a node logs a failed upload whenever its error changes."""
+    backup = "neumann-admin backup --data-dir data --repo small/repo"
+
+    ended = run_beside_small_disk(directory, f"mkdir small/repo; {before}; {backup}")
+
+    assert f"{directory}/small/repo" in ended.stderr
+    assert names.TEMPORARY not in ended.stderr
