@@ -1,10 +1,19 @@
-"""Explains fencing to the operator: what a restored node waits for, and why a timeline ends. No I/O."""
+"""Explains fencing to the operator: what a node waits for, why a timeline ends, and the remedy. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
-from neumann.node.discovery.fencing import LIMIT_ROUNDS, Meeting, PeerTimeline, Verdict, describe
+from neumann.node.discovery.decision import PeerReport
+from neumann.node.discovery.fencing import (
+    LIMIT_ROUNDS,
+    Meeting,
+    PeerTimeline,
+    Verdict,
+    describe,
+    members_beside,
+)
+from neumann.remedy import admin_command
 
 
 def while_waiting(meeting: Meeting, old_nodes: Collection[str], own_entry: str) -> tuple[str, str]:
@@ -25,7 +34,7 @@ def while_waiting(meeting: Meeting, old_nodes: Collection[str], own_entry: str) 
     remedy = (
         f'wait, and check that the older timeline has a quorum, and that its leader has "{own_entry}" in '
         f"`peers` and can reach it; to continue with this timeline without waiting: stop {nodes}, which lets "
-        f"this node serve after {LIMIT_ROUNDS} more probes"
+        f"this node serve after {LIMIT_ROUNDS} more probes; stop any other old node too"
     )
     return f"{other}, and this node waits for that timeline's leader to {awaited}", remedy
 
@@ -41,3 +50,38 @@ def why_higher_ends(meeting: Meeting) -> str:
     if meeting.verdict is Verdict.UNREPORTED:
         return f"{other}, keeps running, and cannot report whether it ran when this timeline was created"
     return f"{other}, and was active when this timeline was created"
+
+
+def if_both_fenced(own: PeerReport, reports: Mapping[str, PeerReport]) -> str:
+    """Return the steps that bring one side back if two timelines have fenced each other, and otherwise "".
+
+    Releases up to 0.14.0 did that when the lower timeline was inactive, so the higher one should have won.
+    The nodes of both sides name its leader, so that two operators do not each revive their own side.
+    """
+    assert own.history is not None
+    other_side = [
+        report
+        for report in reports.values()
+        if report.history
+        and (report.history.timeline, report.successor) == (own.successor, own.history.timeline)
+    ]
+    has_unfenced_node = not all(members_beside(own.history, reports).values())
+    if own.successor is None or not other_side or has_unfenced_node:
+        return ""
+
+    higher_side = [own] if own.history.timeline > own.successor else other_side
+    nodes = {**reports, own.node_id: own}
+    keeper = next((nodes[report.leader] for report in higher_side if report.leader in nodes), None)
+    if keeper is None:  # Only a leader is known to have all committed entries.
+        return ""
+
+    node_ids = {*own.peers, *nodes}
+    others = ", ".join(sorted(node_ids - {keeper.node_id}))
+    bootstrap = keeper.flags.add_to(admin_command("init-cluster", "--bootstrap", "--new-timeline"))
+    rejoin = f"{admin_command('rejoin')} on {others}, which keeps their rows in aside/"
+    if any(any(report.flags) for report in nodes.values()):
+        rejoin = f"follow /health on {others}"  # Each prints `rejoin` with its own options.
+    return (
+        f"both timelines are fenced, so continue with the newer one; stop {', '.join(sorted(node_ids))}; "
+        f"{bootstrap} on {keeper.node_id}; start {keeper.node_id}, {others}; {rejoin}"
+    )

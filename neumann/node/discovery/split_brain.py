@@ -134,8 +134,20 @@ class TimelineGuard:
         return f"{both}, which has no leader", rejoin
 
     def observe(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
-        """Remember the timelines that others lead."""
+        """Remember the timelines that others lead, and whether one has ended for this fenced one."""
         self._beside = fencing.other_timelines(replica.manifest.history, reports)
+        if replica.state.ended is None:
+            return
+
+        own = PeerReport(
+            replica.identity.node_id,
+            history=replica.manifest.history,
+            leader=replica.raft.leader,
+            peers=frozenset({*self._formation.peers, *replica.raft.configuration.voters}),
+            flags=replica.config.node_flags,
+            successor=replica.state.ended.successor,
+        )
+        replica.remedy_if_both_fenced = fencing_advice.if_both_fenced(own, reports)
 
     async def probe(self, replica: Replica) -> dict[str, PeerReport]:
         """Probe the peers once as the leader, act on their reports and return them."""

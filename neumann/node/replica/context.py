@@ -61,6 +61,8 @@ class Context(ABC):
     waiters: Waiters
     reported_members: ReportedMembers = NONE_REPORTED
     has_ended = False
+    remedy_if_both_fenced = ""
+    """Set while the probes show that the successor of this fenced timeline has in turn ended for it."""
     page: ChangePage | None = None
     """In a node process: what validates the rows that applications have cached."""
     fail_on_error: AbstractContextManager[None]
@@ -99,6 +101,9 @@ class Context(ABC):
         if ended is None:
             return None
         text = f"timeline {self.identity.timeline} has ended, superseded by {ended.successor}: {ended.why}"
+        if self.remedy_if_both_fenced:
+            return Unavailable(text, remedy=self.remedy_if_both_fenced)
+
         own = self.identity.node_id
         node_ids = sorted(
             {own, *self.config.node.peers, *(m.node_id for m in self.raft.configuration.members)}

@@ -12,9 +12,11 @@ from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.config import Config, RaftConfig
 from neumann.env import net
 from neumann.errors import Unavailable
+from neumann.format.special import Ended
 from neumann.node.discovery import fencing
 from neumann.node.lifecycle import peer_watch
 from neumann.runtime import real_env
+from tests.campaigns.advice.steps import Step, steps
 from tests.support.nodes import (
     Running,
     cluster,
@@ -114,6 +116,45 @@ async def test_the_end_of_a_timeline_can_be_overturned(tmp_path: Path) -> None:
         await second.node.rejoin()
         await third.node.rejoin()
         await until(lambda: is_formed(running), "three voters")
+    finally:
+        await asyncio.gather(*(one.stop() for one in running))
+
+
+async def test_where_both_timelines_are_fenced_the_remedy_brings_the_restore_back(tmp_path: Path) -> None:
+    """Bug: each side advised a `rejoin` that was refused."""
+    configs = configs_of(tmp_path, 3)
+    running = await formed(configs)
+    await asyncio.gather(*(one.stop() for one in running))
+    await begin_line(configs[0])
+    running = [await start(config) for config in configs]
+    expected = [
+        Step("stop", ("n1", "n2", "n3")),
+        Step("type", ("n1",), "init-cluster --bootstrap --new-timeline"),
+        Step("start", ("n1", "n2", "n3")),
+        Step("type", ("n2", "n3"), "rejoin"),
+    ]
+
+    def prints_the_steps(one: Running) -> bool:
+        _, _, remedy = one.node.serving()
+        return list(steps(remedy, one.node.config.node.id, lambda _: True)) == expected
+
+    # The restored timeline ends too, as it could with 0.14.0.
+    try:
+        restored, old = running[0].node, running[1].node
+        await until(lambda: has_ended(running[1]) and leads(restored), "the old timeline has ended")
+        await restored.write(put("new"))
+        await restored.replica.proposer.submit_special(Ended(old.replica.identity.timeline, "by mistake"))
+        await until(lambda: all(map(prints_the_steps, running)), "all nodes print the same steps")
+    finally:
+        await asyncio.gather(*(one.stop() for one in running))
+
+    # The operator follows the steps.
+    await begin_line(configs[0])
+    running = [await start(config) for config in configs]
+    try:
+        await until(lambda: all(map(has_ended, running[1:])) and leads(running[0].node), "n1 serves")
+        await rejoined(running, running[1:])
+        assert "new" in await keys_of(running[2].node)
     finally:
         await asyncio.gather(*(one.stop() for one in running))
 
