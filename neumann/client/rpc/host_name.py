@@ -9,7 +9,8 @@ statement that the name has none. A failure of the name servers is not an answer
 2. The dial then uses the newest answer, even if it comes from an earlier lookup. If another cluster refuses
    the client there, that is final only once a lookup confirms the address (`Contact._hello_by_name`).
 3. Until its first response, a client would accept any cluster that has taken over an address. So it uses an
-   earlier answer only if that came late, as the next one probably will, and for at most a minute.
+   earlier answer for at most a minute, and only if that lookup was late or followed a late one. Dials
+   miss such answers, and would probably miss the next one too.
 4. A forked child inherits only lookups that ended in time. If lookups are late, each short job would
    otherwise use its parent's answer, and exit before its own arrives.
 
@@ -36,8 +37,9 @@ class HostName:
         """`wait_s` is how long a dial may wait for a lookup."""
         self.host = host
         self._wait_s = wait_s
-        # An ordered set, oldest first. A fork could inherit a lock held, so each change is one operation.
-        self._lookups: dict[Lookup, None] = {}
+        # The lookups, oldest first, and whether each one followed a late one.
+        # A fork could inherit a lock held, so each change is one operation.
+        self._lookups: dict[Lookup, bool] = {}
         self._timed_out: list[str] = []  # The most recent one is last.
         self._refused_ns: dict[str, int] = {}
 
@@ -49,7 +51,9 @@ class HostName:
         await own_lookup.wait(min(self._wait_s, _BRIEF_WAIT_S) if self._is_slow() else self._wait_s)
 
         answer = next((lookup for lookup in self._newest_first() if lookup.has_answer), own_lookup)
-        if knows_cluster or (self._is_late(answer) and answer.age_s <= _UNCHECKED_AGE_MAX_S):
+        has_followed_late_lookup = self._lookups.get(answer, False)
+        is_hard_to_replace = self._is_late(answer) or has_followed_late_lookup
+        if knows_cluster or (is_hard_to_replace and answer.age_s <= _UNCHECKED_AGE_MAX_S):
             return answer
         return own_lookup
 
@@ -61,7 +65,7 @@ class HostName:
             return running[0]
 
         lookup = Lookup(self.host)
-        self._lookups[lookup] = None
+        self._lookups[lookup] = self._is_slow()
         return lookup
 
     @property

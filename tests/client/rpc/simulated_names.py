@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from contextlib import suppress
+from itertools import cycle
 from types import SimpleNamespace
 
 import msgpack
@@ -26,6 +27,7 @@ class Site(SimLoop):
 
     Attributes:
         records: By name, the result of a lookup that starts now (addresses or an error), and its duration.
+        delays_s: Yields the time that is added to each lookup, whatever its name.
         clusters: What listens at each IP address.
         running: The number of unfinished lookups.
     """
@@ -33,6 +35,7 @@ class Site(SimLoop):
     def __init__(self, monkeypatch, names, timeout_s):
         super().__init__()
         self.records = dict.fromkeys(names, (A, 0))
+        self.delays_s = cycle([0])
         self.clusters = {A: OURS}
         self.running = 0
         self.process_id = 1
@@ -51,7 +54,7 @@ class Site(SimLoop):
 
         def start():
             self.running += 1
-            self.call_later(takes_s, finish)
+            self.call_later(takes_s + next(self.delays_s), finish)
 
         def finish():
             self.running -= 1
@@ -122,6 +125,15 @@ def dns(result, *, takes_s=0, only="", after_s=0):
             site.call_later(after_s, site.records.update, records)
         else:
             site.records.update(records)
+
+    return step
+
+
+def rotate(*delays_s):
+    """Let name servers with these delays take turns, as with `options rotate` in resolv.conf."""
+
+    async def step(site):
+        site.delays_s = cycle(delays_s)
 
     return step
 

@@ -23,6 +23,7 @@ from tests.client.rpc.simulated_names import (
     is_cancelled,
     listen,
     raises,
+    rotate,
     sleep,
 )
 
@@ -220,6 +221,15 @@ SITUATIONS = [
         dns(B, takes_s=5),
         OTHER_AT_A,
         connects(B),
+    ),
+    row("one of two distant name servers in rotation is down", rotate(5, 0.3), connects(A, within_s=2.5)),
+    row(
+        "each dial of a name meets the name server that is down",
+        dns(B, only="n5"),
+        listen({B: OURS}),
+        rotate(5, 0.01),
+        connects(B),
+        names=FIVE,
     ),
     # Rule 4: a forked child.
     row(
