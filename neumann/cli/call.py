@@ -58,8 +58,13 @@ class Call:
         """The configuration of the node on this machine, or None."""
         named = self.config_path, os.environ.get("NEUMANN_CONFIG"), os.environ.get("NEUMANN_NODE__ID")
         if any(named) or settings.has_default():
-            return settings.read_config(self.config_path, {})
+            return settings.read_config(self.config_path, {}, warn=self._config_warnings.append)
         return None
+
+    @cached_property
+    def _config_warnings(self) -> list[str]:
+        """The warnings about empty variables, once `config` has been read."""
+        return []
 
     @cached_property
     def node(self) -> Endpoint:
@@ -130,7 +135,12 @@ class Call:
         if self.key_option is not None:
             return self.key_option and settings.absolute(self.key_option)
         configured = self.config.backup.encryption_key_file if self.config is not None else ""
-        return self._embedded_key_file() or configured
+        key_file = self._embedded_key_file() or configured
+
+        if not key_file:  # An empty variable may have cleared it here, but not for the node.
+            for warning in self._config_warnings:
+                self.note(f"warning: {warning}")
+        return key_file
 
     @property
     def lacks_key(self) -> bool:

@@ -64,3 +64,18 @@ def test_the_server_warns_at_a_check_a_start_and_a_reload(alone, admin):
 
     assert admin("reload", "--admin", alone.admin_url).code == 0
     wait_until(lambda: alone.log.read_text().count(KEY_VARIABLE) == 2, "the warning of the reload")
+
+
+@pytest.mark.integration
+def test_a_backup_warns_if_only_its_own_environment_clears_the_key(alone, tmp_path, monkeypatch):
+    """The node's log says nothing then. A command that uses no repository has no reason to warn."""
+    alone.start("--bootstrap")
+    alone.config.write_text(alone.config.read_text() + 'encryption_key_file = "/backup.key"\n')
+    environ = {"NEUMANN_CONFIG": str(alone.config), KEY_VARIABLE: ""}
+
+    put = run_admin(("put", "t", "k", "1"), environ, monkeypatch)
+    backup = run_admin(("backup", "--repo", tmp_path / "new", "--init"), environ, monkeypatch)
+
+    assert (put.code, backup.code) == (0, 0)
+    assert KEY_VARIABLE not in put.err
+    assert backup.err.count(KEY_VARIABLE) == 1
