@@ -307,6 +307,7 @@ def run() -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(NeumannError.exit_code)
     except OSError as error:
+        output.drop_unwritten()
         _end(StorageFailed(f"{error.filename or 'this machine'}: {error.strerror or error}"))
 
 

@@ -40,6 +40,17 @@ def keep_standard_streams() -> None:
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
 
 
+def drop_unwritten() -> None:
+    """Discard the output that a standard stream cannot write.
+
+    Python flushes again at exit, and would replace our exit code if that failed too."""
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        try:
+            stream.flush()
+        except OSError:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+
+
 def write(text: str) -> None:
     """Print a result and one newline. Nothing in it steers the terminal."""
     try:

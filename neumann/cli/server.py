@@ -72,7 +72,7 @@ def main() -> None:
         log.critical("the node has crashed", exc_info=True)
         sys.exit(1)
     finally:
-        _drop_unwritten()
+        output.drop_unwritten()
 
 
 def _end(error: NeumannError) -> NoReturn:
@@ -90,15 +90,6 @@ def _write(stream: TextIO | None, text: str) -> None:
         with contextlib.suppress(OSError):
             stream.write(text)
             stream.flush()
-
-
-def _drop_unwritten() -> None:
-    """Python flushes again at exit, and would replace our exit code if that failed too."""
-    for stream in filter(None, (sys.stdout, sys.stderr)):
-        try:
-            stream.flush()
-        except OSError:
-            os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
 class _Parser(argparse.ArgumentParser):

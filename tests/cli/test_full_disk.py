@@ -67,10 +67,16 @@ def test_the_full_disk_is_named(directory, script):
     assert f"neumann-admin: {directory}/small" in ended.stderr
 
 
-@pytest.mark.parametrize("command", ["export t", "get t photo"])
+@pytest.mark.parametrize(
+    "command", ["export t", "export t --csv --output /dev/stdout", "get t photo", "status"]
+)
 def test_a_full_standard_output_is_named(directory, command):
-    ended = run_beside_small_disk(directory, f"neumann-admin {command} --data-dir data >/dev/full")
+    """Bug: with output left in its buffer, Python failed again at exit, and changed the exit code to 120."""
+    script = f"env -u PYTHONUNBUFFERED neumann-admin {command} --data-dir data >/dev/full"
 
+    ended = run_beside_small_disk(directory, script)
+
+    assert ended.returncode == StorageFailed.exit_code
     assert "neumann-admin: standard output" in ended.stderr
 
 
