@@ -279,6 +279,7 @@ class SecurityConfig:
     )
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class BackupConfig:
     """[backup]: the repository, and what is kept there."""
@@ -334,6 +335,11 @@ class BackupConfig:
         duration=True,
         reload=True,
         least=0,
+    )
+    require_backups: bool = setting(
+        False,
+        "refuse to start a new, empty store, as when `protect` is not mounted; set it after the first backup",
+        reload=True,
     )
 
     def __post_init__(self) -> None:
@@ -492,6 +498,8 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
         yield "node", "peers", what, "make them the same"
     if config.backup.restore_if_missing and not config.backup.protect:
         yield "backup", "restore_if_missing", "needs protect", "name the repository to restore from"
+    if config.backup.require_backups and not config.backup.protect:
+        yield "backup", "require_backups", "needs protect", "name the repository that must have backups"
     if config.backup.copy_every and not config.backup.protect:
         yield "backup", "copy_every", "needs protect", "name the repository whose copies the leader watches"
     if raft.election_timeout_ms < 3 * raft.heartbeat_ms:

@@ -95,8 +95,11 @@ async def _run_node(process: Process, config: Config, *, found_no_backups: bool)
         return True
     async with process.running(config) as node:
         if not config.node.others:  # no peer could end a wait
-            if node.host.decision.has_backups:
+            decision = node.host.decision
+            if decision.has_backups:
                 return False
+            if config.backup.require_backups and decision.is_about_repository:
+                raise Unavailable(decision.reason, remedy=decision.remedy)
             if found_no_backups:
                 warn_of_empty_start(config)
             node.host.refuse_member_of_cluster()

@@ -16,6 +16,7 @@ from typing import Any
 import msgpack
 
 from neumann.backup.restore.adopt import read_identity
+from neumann.backup.standing import Leftover
 from neumann.config import Config, split_address
 from neumann.embedded import leftover
 from neumann.embedded.control_messages import (
@@ -30,6 +31,7 @@ from neumann.errors import ConfigError, Corrupt, InUse, NeumannError, Unavailabl
 from neumann.format import rpc
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import look
+from neumann.node.lifecycle.restoring import refusal_of_unused_store
 from neumann.runtime import file_env
 from neumann.server import access
 from neumann.server.listener import check_bindable
@@ -49,8 +51,8 @@ def check() -> None:
         access.load(RealDisk(), config)
         with contextlib.suppress(FileNotFoundError, Corrupt):  # the node is changing them: the start decides
             _check_member(config)
-        if request.restore_if_missing:
-            asyncio.run(_check_repository(config))
+        if request.restore_if_missing or config.backup.require_backups:
+            asyncio.run(_check_repository(config, restores=request.restore_if_missing))
     except NeumannError as error:
         reply.append(rpc.error_to_wire(error))
     channel.sendall(rpc.pack(reply))
@@ -89,7 +91,15 @@ def _check_member(config: Config) -> None:
         )
 
 
-async def _check_repository(config: Config) -> None:
+async def _check_repository(config: Config, *, restores: bool) -> None:
     with contextlib.suppress(TimeoutError):  # an outage does not prevent a start
         async with asyncio.timeout(leftover.COMPARE_S):
-            await RealIoThread("leftover").run(partial(leftover.compare, file_env(), config))
+            await RealIoThread("leftover").run(partial(_compare, config, restores=restores))
+
+
+def _compare(config: Config, *, restores: bool) -> None:
+    """Raise the error with which a start would refuse this directory beside its repository."""
+    if restores and leftover.compare(file_env(), config) is not Leftover.KEPT:
+        return  # A restore will replace the directory.
+    if config.backup.require_backups and (refusal := refusal_of_unused_store(file_env(), config)):
+        raise Unavailable(refusal.reason, remedy=refusal.remedy)

@@ -5,6 +5,7 @@ wiring.py          joins the parts that open and close the replica
 directory.py       notices a data directory that was deleted or replaced
 starter.py         carries out the start decision of discovery/; explain.py only reports it
 restoring.py       restores an empty cluster from its repository
+unused_store.py    recognizes a store that never held a row
 installing.py      installs the leader's snapshot
 rejoin.py          sets a member's state aside, so that it joins as new
 peer_watch.py      probes the peers of a running replica

@@ -11,12 +11,14 @@ import contextlib
 import itertools
 import logging
 from collections.abc import Callable, Mapping
+from enum import Enum, auto
 from functools import partial
 from typing import Any
 
 from neumann.backends.location import resolve
 from neumann.backup.archive import claim
 from neumann.backup.files.access import open_repository
+from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import BACKUP, CHECK, LOG, RECORDS
 from neumann.backup.restore import automatic_restore, downloaded, swap
 from neumann.config import Config
@@ -30,6 +32,7 @@ from neumann.format.names import Paths
 from neumann.format.system_files import has_content
 from neumann.node.discovery.decision import Action, Decision
 from neumann.node.discovery.quorum_loss import Advice, run_stopped
+from neumann.node.lifecycle.unused_store import unused_cluster_id
 from neumann.remedy import admin_command
 from neumann.runtime import EnvJob
 
@@ -38,26 +41,47 @@ _empty_start_log = logging.getLogger("neumann.empty_start")
 """embedded/shared.py mutes this logger by its name."""
 
 
+class _Contents(Enum):
+    """What a repository holds."""
+
+    NOTHING = auto()
+    ONLY_A_CLAIM = auto()
+    """A cluster has claimed it at its first start, and has uploaded nothing."""
+    BACKUPS = auto()
+
+
+def depends_on_repository(config: Config, decision: Decision) -> bool:
+    """Return whether `check_repository` may amend this decision."""
+    if decision.action is Action.RUN:
+        return config.backup.require_backups
+    return decision.action in (Action.FORM, Action.RESTORE)
+
+
 def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap: bool) -> Decision:
-    """Amend FORM and RESTORE by what `[backup] protect` holds. If it has backups, all disks were lost, and an
-    empty cluster must not take the place of the old one. A cluster that has only claimed the repository is
-    continued. Blocks."""
-    repo, restores = config.backup.protect, decision.action is Action.RESTORE
-    if not repo or not (restores or decision.action is Action.FORM):
+    """Amend a start decision by what `[backup] protect` holds. Blocks.
+
+    If it has backups, all disks were lost, and an empty cluster must not take the place of the old one. If it
+    has none, it may not be mounted, so `require_backups` forbids an empty cluster then too."""
+    repo = config.backup.protect
+    if not repo or not depends_on_repository(config, decision):
         return decision
+    if decision.action is Action.RUN:
+        return refusal_of_unused_store(env, config) or decision
+
+    restores = decision.action is Action.RESTORE
     try:
-        roots = repo, f"{repo}/{names.ENCRYPTED}"  # a wrong or missing key must not hide backups
-        records = {name for root in roots for name in env.backends.list(f"{root}/{names.CLAIM}")}
-        records &= {names.CLAIM_OWNER, names.CLAIM_USED}  # a killed writer may have left a temporary file
-        has_backups = bool(records) or any(_shows_backups(env, root) for root in roots)
-        if records == {names.CLAIM_OWNER} and _is_unused(env, config):
-            reason = f"the cluster that claimed {repo} has uploaded nothing: continuing from its empty state"
-            return Decision(Action.RESTORE, reason, "wait", is_about_repository=True)
+        contents = _read_contents(env, config)
     except (NeumannError, OSError) as error:
         if not (restores or isinstance(error, Unavailable | OSError)):
             raise
-        reason = f"{repo} may have backups, and can't be read"
-        return failed(reason, str(error), f"restore access to {repo}, or correct protect")
+        return _wait_for_access(repo, error)
+
+    has_backups = contents is _Contents.BACKUPS
+    if not has_backups and config.backup.require_backups:
+        return _wait_for_backups(repo)
+    if contents is _Contents.ONLY_A_CLAIM:
+        reason = f"the cluster that claimed {repo} has uploaded nothing: continuing from its empty state"
+        return Decision(Action.RESTORE, reason, "wait", is_about_repository=True)
     if not has_backups and bootstrap:
         return decision._replace(action=Action.FORM)
     if not has_backups:
@@ -73,6 +97,44 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
     )._replace(has_backups=True)
 
 
+def refusal_of_unused_store(env: Env, config: Config) -> Decision | None:
+    """Return the WAIT with which `require_backups` refuses a store that never held a row, or None. Blocks.
+
+    Such a store starts only beside backups of its own cluster. For others, the repository is not read."""
+    root = config.node.data_dir
+    repo = config.backup.protect
+    cluster_id = unused_cluster_id(env.disk, Paths(root), config.node.id)
+    if cluster_id is None:
+        return None
+
+    try:
+        if _read_contents(env, config) is not _Contents.BACKUPS:
+            return _wait_for_backups(repo)
+        repository = open_repository(env, resolve(repo), config.backup.encryption_key_file)
+        owners = claim.owners(repository.backend) or open_log(repository).cluster_ids()
+    except (NeumannError, OSError) as error:
+        return _wait_for_access(repo, error)
+
+    if cluster_id in owners:
+        return None
+    return waiting(
+        f"require_backups forbids the empty store in {root}, because the backups in {repo} are not its own",
+        f"correct protect; or, to restore them, stop this node, move {root} elsewhere, and start it again",
+    )
+
+
+def _wait_for_backups(repo: str) -> Decision:
+    return waiting(
+        f"{repo} has no backups, and require_backups forbids an empty store",
+        "mount the repository, or correct protect; only for the first start, unset require_backups",
+    )
+
+
+def _wait_for_access(repo: str, error: Exception) -> Decision:
+    reason = f"{repo} may have backups, and can't be read"
+    return failed(reason, str(error), f"restore access to {repo}, or correct protect")
+
+
 def warn_of_empty_start(config: Config) -> None:
     """`restore_if_missing` cannot tell a first start from one whose repository is not mounted yet."""
     _empty_start_log.warning(
@@ -81,6 +143,19 @@ def warn_of_empty_start(config: Config) -> None:
         config.backup.protect,
         config.node.data_dir,
     )
+
+
+def _read_contents(env: Env, config: Config) -> _Contents:
+    repo = config.backup.protect
+    roots = repo, f"{repo}/{names.ENCRYPTED}"  # a wrong or missing key must not hide backups
+    records = {name for root in roots for name in env.backends.list(f"{root}/{names.CLAIM}")}
+    records &= {names.CLAIM_OWNER, names.CLAIM_USED}  # a killed writer may have left a temporary file
+
+    if records == {names.CLAIM_OWNER} and _is_unused(env, config):
+        return _Contents.ONLY_A_CLAIM
+    if records or any(_shows_backups(env, root) for root in roots):
+        return _Contents.BACKUPS
+    return _Contents.NOTHING
 
 
 def _shows_backups(env: Env, root: str) -> bool:

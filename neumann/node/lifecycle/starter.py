@@ -147,7 +147,7 @@ class Starter:
         self.reports = reports
         self._state_check.update(is_led=any(report.leader for report in reports.values()))
         planned = decision = self.decide(reports, on_disk)
-        if planned.action in (Action.FORM, Action.RESTORE):
+        if restoring.depends_on_repository(host.config, planned):
             decision = await host.io_thread.run(
                 partial(restoring.check_repository, host.env, host.config, planned, bootstrap=self._bootstrap)
             )
