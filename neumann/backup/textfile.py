@@ -14,10 +14,12 @@ _LAST = "last_success_timestamp_seconds"
 _LAST_LINE = re.compile(rf"^neumann_drill_{_LAST} ([0-9.]+)$".encode(), re.MULTILINE)
 
 
-def write_textfile(env: Env, path: str, report: Verification | None) -> None:
-    """A failed drill keeps the time of the last successful one. None is a drill that could not start."""
+def write_textfile(env: Env, path: str, report: Verification | None, *, strict: bool) -> None:
+    """Write the metrics of a drill. A `report` of None is a drill that could not start.
+
+    A failed drill keeps the time of the last successful one. With `strict`, a known loss is a failure."""
     metrics: dict[str, float] = {_LAST: 0.0, "success": 0}
-    if report is not None and report.ok and report.drill is not None:
+    if report is not None and report.ok and report.drill is not None and not (strict and report.known_losses):
         metrics = {
             _LAST: env.clock.wall_ns() / NS_PER_S,
             "success": 1,
