@@ -8,6 +8,7 @@ import pytest
 import neumann
 from neumann.backup.archive.targets import LATEST, parse_time
 from neumann.errors import ArchiveGap, BeyondArchive
+from neumann.format.special import Marker
 from neumann.format.times import time_text
 from tests.backup.restore.restoring import own, request, run_restore
 from tests.support.histories import SECOND, Cluster, segment_files
@@ -134,3 +135,16 @@ def test_one_line_has_the_command_that_checks_the_rest(admin, run):
 
     assert admin(*shlex.split(command.partition("neumann-admin ")[2])).code == 0
     assert len(run("backup-list", "--format", "json").json["skipped"]) > 1
+
+
+def test_times_with_clock_skew_are_excepted(months, run):
+    cluster = months.cluster
+    cluster.wall_ns += DAY // 2
+    cluster.write_special(Marker(seal=True, feature_level=2, clock_ns=cluster.wall_ns + DAY // 4, clocks=1))
+    months.pass_days(1, every=100)
+
+    [(first, last)] = re.findall(r"except +from (\S+) to (\S+),", run("backup-list").out)
+
+    within = time_text((parse_time(first) + parse_time(last)) // 2)
+    codes = [run("restore", "--until", time, "--dry-run").code for time in (first, within, last)]
+    assert codes == [0, BeyondArchive.exit_code, 0]
