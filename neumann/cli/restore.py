@@ -19,7 +19,7 @@ from neumann.backup.restore.notes import warnings_in
 from neumann.backup.restore.peers import PeerReplies, query_peers
 from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import planned_restore
-from neumann.backup.restore.preview import foreseen_refusal
+from neumann.backup.restore.preview import forecast_restore
 from neumann.backup.restore.roster import Roster, roster_of_restore
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
@@ -176,6 +176,7 @@ def _preview(
     roster = roster_of_restore(env.disk, plan)
     summary = plan_json(plan, roster.notes)
     refusal: NeumannError | None
+    why_skipped = ""
     try:
         find_node(call, node, needed=not plan.destination.to)
     except ConfigError as error:
@@ -183,11 +184,17 @@ def _preview(
             error.message, remedy=f"{error.remedy}; or restore to a new directory with --to DIR"
         )
     else:
-        refusal = foreseen_refusal(env, plan, outdated_peers=roster.refusal, make_latest_in=make_latest_in)
+        refusal, why_skipped = forecast_restore(
+            env, plan, outdated_peers=roster.refusal, make_latest_in=make_latest_in
+        )
     lines = plan_lines(summary)
     if cluster.is_running and not plan.destination.is_restore_test:
         lines.append("first      stop this node and its peers: the restore is refused while they serve")
     outcome = f"be refused: {refusal}" if refusal else "reach this point"
+    if why_skipped:
+        remedy = "name a new directory" if plan.destination.to else "--again repeats the restore"
+        outcome = f"change nothing: {why_skipped}; {remedy}"
+        summary["notes"].append(f"the restore will {outcome}")
     lines.append(f"the same command without --dry-run will {outcome}")
     refused = refusal and {"error": refusal.message, "code": refusal.code, "remedy": refusal.remedy}
     call.show({"dry_run": True, "plan": summary, "refusal": refused}, lambda: "\n".join(lines))

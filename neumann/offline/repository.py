@@ -18,7 +18,7 @@ from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.plan import Plan, Request, locate_base
 from neumann.backup.restore.prepare import planned, planned_restore
-from neumann.backup.restore.preview import foreseen_refusal
+from neumann.backup.restore.preview import forecast_restore
 from neumann.backup.retention import limits
 from neumann.config import Config, NodeConfig
 from neumann.env.interfaces import Env
@@ -146,7 +146,7 @@ class Repository:
             exclusive: Stop just before the target.
             timeline: Find the target on this timeline or its ancestors.
             dry_run: Check that the target can be reached, and change nothing. If the directory would be
-                refused, `notes` says why.
+                refused or left as it is, `notes` says why.
             as_new_cluster: Create an independent copy, such as one for staging.
             node_id: The id of the restored node. It defaults to the id that the directory has.
             again: Repeat a restore that is already done. By default, a repeated call changes nothing.
@@ -173,8 +173,11 @@ class Repository:
             ):
                 if dry_run:
                     index, time_ns, base, notes = _reached(plan)
-                    if refusal := foreseen_refusal(env, plan):
+                    refusal, why_skipped = forecast_restore(env, plan)
+                    if refusal:
                         notes += (f"the restore will be refused: {refusal}",)
+                    elif why_skipped:
+                        notes += (f"the restore will change nothing: {why_skipped}; again=True repeats it",)
                     return RestoreResult(index, time_ns, base, notes, dry_run=True)
                 with giving_leftovers_to_owner(root):
                     report = execute_plan(env, plan, progress)

@@ -79,3 +79,25 @@ def test_python_has_the_refusal_in_its_notes(stores):
     with pytest.raises(neumann.errors.WrongHistory) as refused:
         repository.restore(stores / "other", until="latest")
     assert str(refused.value) in preview.notes[-1]
+
+
+@pytest.mark.parametrize(
+    ("option", "directory", "remedy"), [("--data-dir", "data", "--again"), ("--to", "new", "a new directory")]
+)
+def test_a_second_rollback_to_one_point_is_not_promised(restore, option, directory, remedy):
+    """Bug: the dry run promised to reach the point, but the restore then kept the later writes."""
+    line = f"{option} {directory} --node-id embedded"
+    assert restore(line).code == 0
+    assert restore(f"{line} --dry-run").out.endswith("will reach this point\n")
+    with neumann.sync.open(directory) as db:
+        db.put("t", "a", "bad")
+
+    last_line = restore(f"{line} --dry-run").out.splitlines()[-1]
+    preview = restore(f"{line} --dry-run --format json").json
+    in_python = neumann.Repository("repo").restore(directory, until="latest", dry_run=True)
+
+    assert "will change nothing" in last_line and remedy in last_line
+    assert preview["refusal"] is None and remedy in preview["plan"]["notes"][-1]
+    assert "again=True" in in_python.notes[-1]
+    assert restore(f"{line} --format json").json["restored"]["already"]
+    assert restore(f"--data-dir {directory} --again --dry-run").out.endswith("will reach this point\n")
