@@ -58,8 +58,11 @@ class Retries:
 
     def _pause(self, error: Transient, pause_s: float, left_s: float) -> bool:
         """Wait for the next attempt. False if the request was abandoned meanwhile."""
+        stop = abandoned.get(threading.Event())
+        if stop.is_set():
+            return False
         if (now_s := time.monotonic()) >= self._next_log_s:
             self._next_log_s = now_s + _LOG_INTERVAL_S
             _log.warning("%s; retrying for up to %.0f s", error.message, left_s)
         note_retry()  # an application that waits for this restore must not give up before it does
-        return not abandoned.get(threading.Event()).wait(min(pause_s, left_s))
+        return not stop.wait(min(pause_s, left_s))

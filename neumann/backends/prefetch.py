@@ -127,6 +127,17 @@ class Prefetcher:
             self._drop_first()
             self._fill()
 
+    def detach(self, path: str) -> Callable[[], bytes]:
+        """Return a function with which any thread can read this file. It uses a download that has begun."""
+        fetched, _ = self._fetched.get(path, (None, 0))
+
+        def read() -> bytes:
+            if fetched is None or isinstance(fetched.exception(), _NoMemory):
+                return read_file(self._files, path)
+            return fetched.result()
+
+        return read
+
     def close(self) -> None:
         """Forget what was announced, and end the threads."""
         self._forget()

@@ -26,6 +26,7 @@ from neumann.backup.archive.repairable import mark_repairable
 from neumann.backup.archive.tail import reconcile
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk, Files
+from neumann.env.scratch import Spool
 from neumann.errors import (
     ArchiveGap,
     ColdObject,
@@ -73,7 +74,8 @@ class Catalog:
     its newest segment counts although it is open. Its entries may never have been committed; those of a part
     were. `unused_tail` has a line for each of its segments that parts replace. A file whose name is in
     `known` is not read for its headers if it still has its size. With `for_replay`, all downloads are kept,
-    because the replay reads them again.
+    because the replay reads them again. Catalogs of one command can share their `downloads`, to which `seals`
+    then adds small files.
 
     `names` is the listing. `histories` has each timeline that a history file or `add_history` names.
     `problems` has the corrupt files that were loaded so far. `is_empty`: the directory has no segment, intact
@@ -89,6 +91,7 @@ class Catalog:
         known: Mapping[str, KnownSegment] | None = None,
         *,
         for_replay: bool = False,
+        downloads: Spool | None = None,
     ) -> None:
         self.directory = directory
         self.tail = tail
@@ -99,7 +102,9 @@ class Catalog:
         self.retired: set[Timeline] = set()
         self.disk = disk
         prefetcher = prefetcher or Prefetcher(disk, parallel_reads(disk, directory))
-        self.reader = LogReader(disk, directory, tail, prefetcher, known or {}, for_replay=for_replay)
+        self.reader = LogReader(
+            disk, directory, tail, prefetcher, known or {}, for_replay=for_replay, downloads=downloads
+        )
         self.names: Collection[str] = dict.fromkeys(self.reader.names)  # sorted, with fast lookups
         self._paths: dict[SegmentKey, list[str]] = {}  # the files that may hold a segment, best first
         self._indexes: dict[Timeline, list[int]] = {}
@@ -259,6 +264,10 @@ class Catalog:
         return [(timeline, index) for index in wanted]
 
     # --- reading segments ------------------------------------------------------------------------
+
+    def load(self, key: SegmentKey) -> SegmentFile | None:
+        """Load one of the `keys` from its file. Returns None if that is corrupt or in cold storage."""
+        return self._load(key, bodies=True)
 
     def scan(self, segment: SegmentFile, *, bodies: bool) -> SegmentScan:
         """See `LogReader.scan`."""

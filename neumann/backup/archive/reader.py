@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Container, Iterable, Iterator, Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from typing import NamedTuple, TypeVar
 
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import is_plain_file
+from neumann.backends.time_limit import TimeLimit
 from neumann.backup.archive.compressed import refuse_compressed_content
 from neumann.backup.archive.parts import list_with_parts, part_key, vanished_error
 from neumann.env.interfaces import Files
@@ -36,6 +37,10 @@ from neumann.storage.wal.segment_file import (
 
 SegmentKey = tuple[Timeline, int]
 """The timeline and first index of a segment, as in its name."""
+T = TypeVar("T")
+
+_SMALL_FILE_BYTES = 16 * 1024
+_SMALL_FILES_MAX = 256
 
 
 class SegmentFile(NamedTuple):
@@ -73,13 +78,16 @@ class LogReader:
         known: Mapping[str, KnownSegment],
         *,
         for_replay: bool,
+        downloads: Spool | None,
     ) -> None:
         self.is_remote = not is_plain_file(disk, directory)
         self._disk = disk
         self._directory = directory
         self._tail = tail
         self._prefetcher = prefetcher
-        self._spool = Spool(spills=for_replay)
+        self._time_limit: TimeLimit | None = None
+        self._keeps_small_files = self.is_remote and downloads is not None
+        self._spool = downloads or Spool(spills=for_replay)
         """The bytes of remote files. It may drop them, and they are then downloaded again."""
         self._known = {f"{directory}/{name}": one for name, one in known.items()}
         """Header scans from the repository's header cache, which an earlier command wrote. One is valid while
@@ -93,6 +101,30 @@ class LogReader:
         """The scan of every byte that `load` makes while it has a remote file. It serves as a header scan
         only if it found the segment sealed, so that a corrupt body has the same effect as in a local file."""
         self.names, self.parts = list_with_parts(disk, directory, prefetcher, self._is_known_part)
+
+    # --- a time limit ----------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def limited_by(self, limit: TimeLimit) -> Iterator[None]:
+        """Make loads, scans and reads of single files raise OutOfTime at this limit, even if they hang.
+
+        Nothing is prefetched meanwhile, because closing a `Prefetcher` waits for its reads.
+        """
+        self._time_limit = limit
+        try:
+            yield
+        finally:
+            self._time_limit = None
+
+    def _access(self, read: Callable[[Files, str], T], path: str) -> T:
+        if self._time_limit is None:
+            return read(self._disk, path)
+        return self._time_limit.run(lambda: read(self._disk, path))
+
+    def _fetch(self, path: str) -> bytes:
+        if self._time_limit is None:
+            return self._prefetcher.read(path)
+        return self._time_limit.run(self._prefetcher.detach(path))
 
     # --- scans -----------------------------------------------------------------------------------
 
@@ -131,7 +163,7 @@ class LogReader:
         try:
             data = self.read(segment)
         except Corrupt as error:  # a bad sector after its header, which is all that was loaded
-            head, _ = _read_head(self._disk, segment.path)
+            head, _ = self._access(_read_head, segment.path)
             empty = scan_segment(head[:SEGMENT_HEADER_BYTES], segment.path, bodies=bodies)
             return empty._replace(end=End.BROKEN, corruption=error.message)
         return scan_segment(data, segment.path, bodies=bodies, may_be_open=self.is_tail(segment))
@@ -149,11 +181,24 @@ class LogReader:
         if scan is not None and (scan.seal is not None or segment.path in self.parts.unread):
             return scan.seal
         data = self.parts.data.get(segment.path) or self._spool.get(segment.path)
-        return seal_in(data[-SEAL_BYTES_MAX:] if data else _read_end(self._disk, segment.path))
+        return seal_in(data[-SEAL_BYTES_MAX:] if data else self._access(_read_end, segment.path))
 
     def read_seals(self, paths: list[str]) -> Iterator[Seal | None]:
         """The markers that end these files, which are read in parallel."""
-        return map(seal_in, self._prefetcher.each(_read_end, paths))
+        if self._keeps_small_files:
+            self._download_small(paths[:_SMALL_FILES_MAX])
+
+        ends = {path: data[-SEAL_BYTES_MAX:] for path in paths if (data := self._spool.get(path))}
+        others = [path for path in paths if path not in ends]
+        ends.update(zip(others, self._prefetcher.each(_read_end, others), strict=True))
+        return (seal_in(ends[path]) for path in paths)
+
+    def _download_small(self, paths: list[str]) -> None:
+        """Keep the small ones of these files. Each costs one request, as its end alone would."""
+        small = [path for path in paths if path not in self._spool and self._size(path) <= _SMALL_FILE_BYTES]
+        for path, data in zip(small, self._prefetcher.each(_read_if_small, small), strict=True):
+            if data is not None:
+                self._spool.put(path, data)
 
     # --- bytes -----------------------------------------------------------------------------------
 
@@ -164,7 +209,7 @@ class LogReader:
             return _decode_head(data, len(data), path, key)
         self._scans.pop((path, False), None)  # the header scan may be from `_known`
         if not self.is_remote or not path.startswith(f"{self._directory}/"):
-            return _decode_head(*_read_head(self._disk, path), path, key)
+            return _decode_head(*self._access(_read_head, path), path, key)
         data = self.read_path(path)
         segment = _decode_head(data, len(data), path, key)
         self._downloaded[path] = scan_segment(data, path, bodies=True)  # the spool may drop the bytes
@@ -179,7 +224,7 @@ class LogReader:
     def _read_part(self, path: str) -> bytes:
         if path in self.parts.unread:
             try:
-                self.parts.data[path] = self._prefetcher.read(path)
+                self.parts.data[path] = self._fetch(path)
             except FileNotFoundError as error:
                 raise vanished_error(path) from error
             except Corrupt as error:
@@ -199,7 +244,7 @@ class LogReader:
         """All bytes of a file of the archive. A download is kept for the next read."""
         data = self._spool.get(path)
         if data is None:
-            data = self._prefetcher.read(path)
+            data = self._fetch(path)
             if self.is_remote:
                 self._spool.put(path, data)
         return data
@@ -207,10 +252,13 @@ class LogReader:
     def prefetch(self, segments: Iterable[SegmentFile]) -> None:
         """These segments are probably read next."""
         wanted = (one for one in segments if one.path not in self.parts.data and one.path not in self._spool)
-        self._prefetcher.announce((one.path, one.bytes) for one in wanted)
+        if self._time_limit is None:
+            self._prefetcher.announce((one.path, one.bytes) for one in wanted)
 
     def prefetch_paths(self, paths: Iterable[str]) -> None:
         """The same for files that may not have been loaded yet."""
+        if self._time_limit is not None:
+            return
         if wanted := [path for path in paths if path not in self._spool]:
             self._prefetcher.announce((path, self.listed_bytes(path)) for path in wanted)
 
@@ -222,7 +270,7 @@ class LogReader:
     def _size(self, path: str) -> int:
         """The size of a file when it was first asked for."""
         if path not in self._sizes:
-            self._sizes[path] = self._disk.stat(path).size_bytes
+            self._sizes[path] = self._access(_listed_size, path)
         return self._sizes[path]
 
     # --- the cache of headers --------------------------------------------------------------------
@@ -281,6 +329,18 @@ def _scan_complete_part(data: bytes, path: str) -> SegmentScan | None:
     except (Corrupt, FormatTooNew):
         return None
     return scan if _key_of(scan) == part_key(path) and intact_frames(data, path).bytes == len(data) else None
+
+
+def _listed_size(disk: Files, path: str) -> int:
+    return disk.stat(path).size_bytes
+
+
+def _read_if_small(disk: Files, path: str) -> bytes | None:
+    """Return the bytes of a file, or None if it is corrupt or expands to more than a small one."""
+    with contextlib.suppress(Corrupt), contextlib.closing(disk.open(path)) as file:
+        if file.size() <= _SMALL_FILE_BYTES:
+            return file.pread(file.size(), 0)
+    return None
 
 
 def _read_head(disk: Files, path: str) -> tuple[bytes, int]:

@@ -111,7 +111,7 @@ def _in_frame(
 ) -> Iterator[Entry]:
     for index, command in enumerate(commands, header.first_index):
         try:
-            rows = _rows(command)
+            rows = rows_of(command)
             matching = [row for row in rows if _matches(row, query)]
         except (ValueError, TypeError, IndexError):
             continue  # it can't be decoded, so it changed nothing (R3)
@@ -123,7 +123,7 @@ def _in_frame(
             )
 
 
-def _rows(command: Any) -> list[tuple[int, str, str, object]]:
+def rows_of(command: Any) -> list[tuple[int, str, str, object]]:
     """(operation, table, key, condition) of each row in a command, also of those that a batch only checks."""
     op, table, key, condition, _, _, value = command
     if op == BATCH:

@@ -20,6 +20,7 @@ import msgpack
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.files.repository import LOG, Backup, RepositoryFiles
+from neumann.env.scratch import Spool
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SegmentHeader
@@ -43,7 +44,9 @@ def known_files(repository: RepositoryFiles) -> dict[str, KnownSegment]:
     return known
 
 
-def open_log(repository: RepositoryFiles, written: Sequence[SegmentScan] = ()) -> Catalog:
+def open_log(
+    repository: RepositoryFiles, written: Sequence[SegmentScan] = (), *, downloads: Spool | None = None
+) -> Catalog:
     """The log of the repository, with what the cache knows about it. `written` has the scans of sealed
     segments that the caller has just stored there, which are then not read either."""
     files, directory = repository.files, f"{repository.location}/{names.WAL}"
@@ -53,7 +56,7 @@ def open_log(repository: RepositoryFiles, written: Sequence[SegmentScan] = ()) -
         if (name := names.segment_name(scan.header.timeline, scan.header.first_index)) in listed:
             with contextlib.suppress(FileNotFoundError):  # It has just expired.
                 known[name] = KnownSegment(files.stat(f"{directory}/{name}").size_bytes, scan)
-    return Catalog(files, directory, known=known)
+    return Catalog(files, directory, known=known, downloads=downloads)
 
 
 def with_histories(catalog: Catalog, backups: Iterable[Backup]) -> Catalog:

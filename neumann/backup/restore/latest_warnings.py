@@ -19,13 +19,16 @@ from neumann.backup.files.lost_timelines import lost_timelines
 from neumann.backup.files.repository import BACKUP, Backup, RepositoryFiles, complete_on
 from neumann.backup.restore.evidence import require_end
 from neumann.backup.restore.path import snapshots_in
+from neumann.env.scratch import Spool
 from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.history import History
 from neumann.remedy import admin_command, repository_options
 
 
-def latest_warnings(repository: RepositoryFiles, backup: Backup, running: Running) -> list[str]:
+def latest_warnings(
+    repository: RepositoryFiles, backup: Backup, running: Running, downloads: Spool | None = None
+) -> list[str]:
     """The warnings for a restore that has chosen this backup as `latest`."""
     warnings: list[str] = []
     try:
@@ -33,7 +36,7 @@ def latest_warnings(repository: RepositoryFiles, backup: Backup, running: Runnin
     except (NeumannError, OSError) as error:
         warnings.append(f"cannot tell whether a backup after {backup.id} is lost: {_cause(error)}")
     try:
-        warnings.extend(_on_timelines(repository, backup, running))
+        warnings.extend(_on_timelines(repository, backup, running, downloads))
     except (NeumannError, OSError) as error:
         warnings.append(_unknown_writes(backup, _cause(error)))
     return warnings
@@ -55,10 +58,12 @@ def _on_lost_backups(repository: RepositoryFiles, backup: Backup) -> Iterator[st
             )
 
 
-def _on_timelines(repository: RepositoryFiles, backup: Backup, running: Running) -> Iterator[str]:
+def _on_timelines(
+    repository: RepositoryFiles, backup: Backup, running: Running, downloads: Spool | None
+) -> Iterator[str]:
     """Sees the repository as a check does. The catalog of a plan may lack the timelines of some backups."""
     backups = repository.backups(with_records=False)
-    catalog = with_histories(open_log(repository), backups)
+    catalog = with_histories(open_log(repository, downloads=downloads), backups)
     sides = timelines.latest_sides(catalog, running.checked_timeline(catalog))
     checked = latest_backup(repository, backups, running, _raise, catalog, is_check=True).backup
     if len(sides) > 1:

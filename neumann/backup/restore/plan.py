@@ -42,6 +42,7 @@ from neumann.backup.restore.path import (
     snapshots_in,
 )
 from neumann.env.interfaces import Env, Files
+from neumann.env.scratch import Spool
 from neumann.errors import (
     ArchiveGap,
     BadInput,
@@ -139,7 +140,7 @@ class PathFinder:
     """Makes plans from the locations of `request`. `known` is cached metadata of the archive's segments.
     Without a `check`, no table file is looked at. `recorded` reads the evidence of a lost end of the log.
     `suspects` has the problem of each backup that is recorded as corrupt, by id. `lost_timelines` finds the
-    timelines of which only records are left."""
+    timelines of which only records are left. For `downloads`, see `Catalog`."""
 
     def __init__(
         self,
@@ -150,9 +151,11 @@ class PathFinder:
         recorded: lost_end.RecordedEvidence | None = None,
         suspects: Mapping[str, str] | None = None,
         lost_timelines: lost_end.LostTimelines | None = None,
+        downloads: Spool | None = None,
     ) -> None:
         self._env = env
         self._lost_timelines = lost_timelines
+        self._downloads = downloads
         self._check = check
         self._recorded = recorded
         self._known = known or {}
@@ -217,7 +220,13 @@ class PathFinder:
         source = _source(files, request, may_be_empty=first_start is not None)
         tail = sources.tail(files, request.include_tail)
         catalog = catalog or Catalog(
-            files, source.wal_directory, tail, self._prefetcher, self._known, for_replay=True
+            files,
+            source.wal_directory,
+            tail,
+            self._prefetcher,
+            self._known,
+            for_replay=True,
+            downloads=self._downloads,
         )
         if first_start is not None:
             catalog.add_history(first_start)
