@@ -65,7 +65,7 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
             output.remark(f"warning: {warning}")
         replaced = report.adopted.aside_id if report.adopted else ""
         text += f" as timeline {report.base.history.timeline}"
-        steps = report_lines(report, config)
+        steps = report_lines(call, report, config)
     if replaced:
         text += f"; set aside as {replaced}"
     call.show({"returned": aside_id, "aside": replaced}, lambda: "\n".join([text, *steps]))

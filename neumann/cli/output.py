@@ -120,6 +120,11 @@ def fields(body: Mapping[str, object]) -> str:
     )
 
 
+def labelled(label: str, *lines: str) -> list[str]:
+    """Indent these lines to one column, with the label before the first."""
+    return [f"{'' if number else label:<10} {one_line(line)}" for number, line in enumerate(lines)]
+
+
 def count(number: object) -> str:
     """1,254,402; a dash for None."""
     return f"{number:,}" if isinstance(number, int) else "-" if number is None else str(number)

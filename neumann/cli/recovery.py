@@ -19,6 +19,7 @@ from neumann.backup.restore import swap
 from neumann.backup.restore.roster import Roster
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
+from neumann.cli.next_steps import steps_to_start
 from neumann.cli.options import NodeOptions, changing, find_node, if_log_end_option, node_options
 from neumann.cli.peer_names import NameWarnings
 from neumann.config import Config
@@ -33,7 +34,6 @@ from neumann.env.tls import load_certificates, tls_of
 from neumann.errors import BadInput, ConfigError, Corrupt, InUse
 from neumann.format.names import Paths
 from neumann.node.discovery.formation import find_roster, recorded_members, remedy_elsewhere
-from neumann.node.discovery.quorum_loss import steps_after_bootstrap
 from neumann.node.lifecycle.rejoin import request_consent_offline, with_recorded_peers
 from neumann.runtime import real_env
 
@@ -82,7 +82,7 @@ def init_cluster(
         "aside": report.adopted.aside_id if report.adopted else "",
         "notes": list(report.notes),
     }
-    call.show(body, lambda: "\n".join(report_lines(report, config)))
+    call.show(body, lambda: "\n".join(report_lines(call, report, config)))
 
 
 def warn_before_prompt(config: Config, warnings: NameWarnings, yes: bool) -> None:
@@ -151,14 +151,16 @@ async def _init(request: engine.InitRequest, config: Config, warnings: NameWarni
             raise
 
 
-def report_lines(report: engine.InitReport, config: Config) -> list[str]:
+def report_lines(call: Call, report: engine.InitReport, config: Config) -> list[str]:
     """The lines that report the result of a bootstrap, and the operator's next steps."""
-    return [
-        report.text,
-        *(f"note  {note}" for note in report.notes),
-        f"next  {steps_after_bootstrap(config.node.id, config.node.others)}",
-        "next  neumann-admin status",
-    ]
+    lines = [report.text]
+    for note in report.notes:
+        lines += output.labelled("note", note)
+
+    node = config.node
+    is_first_timeline = len(report.base.history.records) == 1
+    steps = steps_to_start(call, node.id, node.data_dir, node.others, is_new=is_first_timeline)
+    return [*lines, "", *output.labelled("next", *steps)]
 
 
 @subcommand("rejoin")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
@@ -12,17 +11,17 @@ import click
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, compare_restored
 from neumann.backup.restore.destination import Destination, RestorePlan
-from neumann.backup.restore.entries import EntrySummary, entries_around
 from neumann.backup.restore.execute import RestoreReport, execute_plan
 from neumann.backup.restore.make_latest import require_repeatable, upload_history
 from neumann.backup.restore.notes import warnings_in
 from neumann.backup.restore.peers import PeerReplies, query_peers
 from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import planned_restore
-from neumann.backup.restore.preview import forecast_restore
+from neumann.backup.restore.preview import Forecast, forecast_restore
 from neumann.backup.restore.roster import Roster, roster_of_restore
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
+from neumann.cli.next_steps import restore_command, steps_after_preview
 from neumann.cli.options import (
     NodeOptions,
     archive_options,
@@ -38,14 +37,12 @@ from neumann.cli.options import (
     target_options,
 )
 from neumann.cli.peer_names import NameWarnings
+from neumann.cli.restore_summary import PlanSummary, plan_json, report_json, summarize
+from neumann.cli.restore_text import how_to_repeat, plan_lines, report_text
 from neumann.env import Env
 from neumann.env.owner import give_to_owner
 from neumann.errors import ConfigError, NeumannError
-from neumann.format.counts import counted, entry_count, row_count
-from neumann.format.restored import Restored
-from neumann.format.times import time_text
-from neumann.node.discovery.quorum_loss import steps_after_bootstrap
-from neumann.remedy import admin_command
+from neumann.format.counts import row_count
 from neumann.runtime import file_env
 
 
@@ -120,19 +117,18 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
             if make_latest:
                 require_repeatable(plan)
             if dry_run:
-                _preview(call, env, plan, options["node"], cluster, repository if make_latest else None)
+                _preview(call, env, plan, options["node"], repository if make_latest else None)
                 return
-            summary, report = _run(call, env, plan, yes)
+            summary, report = _run(call, env, plan, yes=yes, make_latest=make_latest)
         give_to_owner(destination.root)
         if make_latest and repository is not None:
             upload_history(env.disk, report, repository)
             call.note(f"recorded timeline {report.restored.timeline} in {repository.location}")
-    done = _report_json(report)
-    call.show(
-        {"dry_run": False, "plan": summary, "restored": done}, lambda: _report_text(report, destination)
-    )
+
+    body = {"dry_run": False, "plan": plan_json(summary), "restored": report_json(report)}
+    call.show(body, lambda: report_text(call, report, summary))
     if destination.is_restore_test and not report.already:
-        _compare_rows(call, summary, report.restored)
+        _compare_rows(call, report)
 
 
 def _parse(call: Call, *, dry_run: bool, **options: Any) -> tuple[Request, Destination]:
@@ -169,55 +165,71 @@ def _preview(
     env: Env,
     plan: RestorePlan,
     node: NodeOptions,
-    cluster: ClusterView,
     make_latest_in: RepositoryFiles | None,
 ) -> None:
     """Print the result of a dry run."""
     roster = roster_of_restore(env.disk, plan)
-    summary = plan_json(plan, roster.notes)
-    refusal: NeumannError | None
-    why_skipped = ""
+    refusal, why_skipped = _forecast(call, env, plan, node, roster, make_latest_in)
+    command = restore_command(plan)
+    summary = summarize(plan, roster.notes, make_latest=make_latest_in is not None)
+
+    lines = [*plan_lines(summary), ""]
+    if refusal:
+        outcome = f"be refused: {refusal}"
+    elif why_skipped:
+        outcome = f"change nothing: {why_skipped}; {how_to_repeat(plan)}"
+        summary = summary._replace(notes=(*summary.notes, f"the restore will {outcome}"))
+    else:
+        outcome = "reach this point"
+        lines += [*output.labelled("next", *steps_after_preview(call, summary, command)), ""]
+    lines.append(f"the same command without --dry-run will {outcome}")  # Scripts read the last line.
+
+    refused = refusal and {"error": refusal.message, "code": refusal.code, "remedy": refusal.remedy}
+    call.show({"dry_run": True, "plan": plan_json(summary), "refusal": refused}, lambda: "\n".join(lines))
+
+
+def _forecast(
+    call: Call,
+    env: Env,
+    plan: RestorePlan,
+    node: NodeOptions,
+    roster: Roster,
+    make_latest_in: RepositoryFiles | None,
+) -> Forecast:
+    """Predict how the real restore ends. Unlike its dry run, it needs a directory and a node id."""
     try:
         find_node(call, node, needed=not plan.destination.to)
     except ConfigError as error:
-        refusal = ConfigError(
-            error.message, remedy=f"{error.remedy}; or restore to a new directory with --to DIR"
-        )
-    else:
-        refusal, why_skipped = forecast_restore(
-            env, plan, outdated_peers=roster.refusal, make_latest_in=make_latest_in
-        )
-    lines = plan_lines(summary)
-    if cluster.is_running and not plan.destination.is_restore_test:
-        lines.append("first      stop this node and its peers: the restore is refused while they serve")
-    outcome = f"be refused: {refusal}" if refusal else "reach this point"
-    if why_skipped:
-        remedy = "name a new directory" if plan.destination.to else "--again repeats the restore"
-        outcome = f"change nothing: {why_skipped}; {remedy}"
-        summary["notes"].append(f"the restore will {outcome}")
-    lines.append(f"the same command without --dry-run will {outcome}")
-    refused = refusal and {"error": refusal.message, "code": refusal.code, "remedy": refusal.remedy}
-    call.show({"dry_run": True, "plan": summary, "refusal": refused}, lambda: "\n".join(lines))
+        remedy = f"{error.remedy}; or restore to a new directory with --to DIR"
+        return Forecast(ConfigError(error.message, remedy=remedy))
+    return forecast_restore(env, plan, outdated_peers=roster.refusal, make_latest_in=make_latest_in)
 
 
-def _run(call: Call, env: Env, plan: RestorePlan, yes: bool) -> tuple[dict[str, Any], RestoreReport]:
+def _run(
+    call: Call, env: Env, plan: RestorePlan, *, yes: bool, make_latest: bool
+) -> tuple[PlanSummary, RestoreReport]:
+    """Print the plan, ask for confirmation, and restore."""
     roster = roster_of_restore(env.disk, plan)
-    summary = plan_json(plan, roster.notes)
-    for line in plan_lines(summary):
-        call.note(line)
+    summary = summarize(plan, roster.notes, make_latest=make_latest)
+    _print_plan(call, summary)
     if call.quiet:
-        for warning in warnings_in(summary["notes"]):
+        for warning in warnings_in(summary.notes):
             output.remark(warning)
+
     warnings = NameWarnings(roster.addresses)
     if plan.set_aside_bytes and sys.stdin.isatty() and not yes:
         warnings.check(roster.addresses)
         call.confirm("Continue?", yes)
+
     report = _execute(env, plan, roster, call, warnings)
     if report.plan.path.snapshot != plan.path.snapshot:  # the printed snapshot could not be copied
-        summary = plan_json(report.plan, roster.notes)
-        for line in plan_lines(summary):
-            call.note(line)
+        summary = summary.with_plan(report.plan, roster.notes)
+        _print_plan(call, summary)
     return summary, report
+
+
+def _print_plan(call: Call, summary: PlanSummary) -> None:
+    call.note("\n".join([*plan_lines(summary), ""]))
 
 
 def _query_cluster(call: Call, dry_run: bool) -> ClusterView:
@@ -234,7 +246,7 @@ def _query_cluster(call: Call, dry_run: bool) -> ClusterView:
     return NO_CLUSTER
 
 
-def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) -> None:
+def _compare_rows(call: Call, report: RestoreReport) -> None:
     """WrongHistory if the running cluster has other rows. Nothing is compared if it has written since."""
     if call.admin is None and call.config is None:
         return
@@ -244,7 +256,8 @@ def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) ->
     except NeumannError as error:
         call.note(f"not compared with the running cluster: {error.message}")
         return
-    if compare_restored(restored, summary["cluster_id"], summary["cut"]["timeline"], status, stats):
+    restored, history = report.restored, report.plan.path.cut.history
+    if compare_restored(restored, history.cluster_id.hex(), str(history.timeline), status, stats):
         call.note(f"the running cluster has the same {row_count(restored.rows)}")
 
 
@@ -275,137 +288,3 @@ async def _query_peers(plan: RestorePlan, roster: Roster, call: Call, warnings: 
         return await query_peers(net, roster, plan.path.cut.history.cluster_id)
     finally:
         await net.close()
-
-
-def plan_json(plan: RestorePlan, more_notes: Sequence[str] = ()) -> dict[str, Any]:
-    """The plan as values for JSON. Times are in ISO 8601 with milliseconds, and in nanoseconds."""
-    destination, catalog, path = plan.destination, plan.catalog, plan.path
-    manifest, cut = path.snapshot.manifest, path.cut
-    taken, not_taken = entries_around(catalog, cut)
-    return {
-        "target": path.target.text,
-        "cluster_id": cut.history.cluster_id.hex(),
-        "snapshot": {
-            "kind": path.snapshot.kind,
-            "id": manifest.snapshot_id,
-            "index": manifest.point.index,
-            "time": time_text(manifest.time_ns),
-            "directory": path.snapshot.directory,
-            "timeline": str(manifest.history.timeline),
-        },
-        "log": {
-            "first_index": path.parts[0].after_index + 1 if path.parts else 0,
-            "last_index": path.parts[-1].through_index if path.parts else 0,
-            "files": [part.segment.path for part in path.parts],
-            "bytes": path.log_bytes,
-            "entries": path.entries,
-        },
-        "cut": {
-            "index": cut.index,
-            "time": time_text(cut.time_ns),
-            "time_ns": cut.time_ns,
-            "timeline": str(cut.history.timeline),
-            "inside_frame": cut.next_frame is not None and cut.next_frame == cut.last_frame,
-        },
-        "taken": _entry_json(taken),
-        "not_taken": _entry_json(not_taken),
-        "as_new_cluster": destination.as_new_cluster,
-        "becomes": path.seen.number + 1,
-        "sole_voter": destination.node_id,
-        "set_aside_bytes": plan.set_aside_bytes,
-        "needed_bytes": plan.needed_bytes,
-        "free_bytes": plan.free_bytes,
-        "notes": [*plan.notes, *more_notes],
-    }
-
-
-def plan_lines(summary: dict[str, Any]) -> list[str]:
-    """The plan as text."""
-    snapshot, log = summary["snapshot"], summary["log"]
-    begin = f"{snapshot['index']:,}  {snapshot['time']}  timeline {snapshot['timeline']}"
-    if not snapshot["index"]:
-        begin = "none is needed: the log starts with the first entry"
-    lines = [f"snapshot   {begin}"]
-    if files := log["files"]:
-        lines.append(
-            f"log        {log['first_index']:,}..{log['last_index']:,}  {counted(len(files), 'file')}, "
-            f"{output.size(log['bytes'])}, every byte checked, no gap"
-        )
-    else:
-        lines.append("log        none is needed")
-    for title, key in (("cut after", "taken"), ("not taken", "not_taken")):
-        if entry := summary[key]:
-            lines.append(f"{title}  {entry['index']:,}  {entry['time']}  {entry['what']}")
-    if summary["cut"]["inside_frame"]:
-        lines.append("           both were proposed together: the cut is inside of one frame of the log")
-    becomes = "a new cluster, timeline 1" if summary["as_new_cluster"] else f"timeline {summary['becomes']}"
-    lines.append(f"becomes    {becomes}, sole voter {summary['sole_voter']}")
-    sizes = f"needs {output.size(summary['needed_bytes'])}, {output.size(summary['free_bytes'])} free"
-    if summary["set_aside_bytes"]:
-        lines.append(
-            f"sets aside raft/ store/ -> aside/ ({output.size(summary['set_aside_bytes'])}; {sizes})"
-        )
-    else:
-        lines.append(f"sets aside nothing ({sizes})")
-    return lines + [f"note       {note}" for note in summary["notes"]]
-
-
-def _entry_json(entry: EntrySummary | None) -> dict[str, object] | None:
-    return None if entry is None else {**entry._asdict(), "time": time_text(entry.time_ns)}
-
-
-def _report_json(report: RestoreReport) -> dict[str, Any]:
-    restored = report.restored
-    return {
-        "already": report.already,
-        "has_gone_on": report.has_advanced,
-        "index": restored.reached_index,
-        "time": time_text(restored.reached_time_ns),
-        "rows": restored.rows,
-        "content_digest": restored.digest.hex(),
-        "timeline": str(restored.timeline),
-        "base_index": restored.base_index,
-        "entries": report.entries,
-        "seconds": round(report.seconds, 3),
-        "copied_bytes": report.copied_bytes,
-        "aside": report.adopted.aside_id if report.adopted else "",
-        "silent": list(report.silent),
-    }
-
-
-def _report_text(report: RestoreReport, destination: Destination) -> str:
-    restored, root = report.restored, destination.root
-    if report.has_advanced:
-        return (
-            f"already restored: {root} was restored to this point at {_made(restored)}, and has since "
-            f"advanced to index {output.count(report.end_index)}; nothing was changed. --again repeats the "
-            "restore"
-        )
-    if report.already:
-        return f"already restored: {root} is at this point since {_made(restored)}; nothing was changed"
-    assert report.adopted is not None
-    cluster, following = "", steps_after_bootstrap(destination.node_id, destination.peers)
-    if report.silent:
-        following += (
-            f"\nwarning    {', '.join(report.silent)} did not respond. If they are serving behind a network "
-            "partition, they keep running and this node is fenced"
-        )
-    if destination.as_new_cluster:
-        cluster = f"cluster {report.adopted.base.history.cluster_id.hex()}, "
-        begin = admin_command("archive-check", "--begin")
-        following = f"start this node: a cluster of its own. It archives nothing before {begin}"
-    lines = [
-        f"restored   {output.count(restored.reached_index)}  {time_text(restored.reached_time_ns)}",
-        f"holds      {row_count(restored.rows)}, content digest {restored.digest.hex()}",
-        f"is now     {cluster}timeline {restored.timeline}, index {output.count(restored.base_index)}, "
-        f"sole voter {destination.node_id}",
-        "           the index skips ahead, so that no revision that a client may have seen is used again",
-        f"took       {report.seconds:.1f} s for {entry_count(report.entries)}",
-    ]
-    if report.adopted.aside_id:
-        lines.append(f"set aside  {root}/aside/{report.adopted.aside_id}")
-    return "\n".join([*lines, f"next       {following}"])
-
-
-def _made(restored: Restored) -> str:
-    return time_text(restored.made_ns, 3)

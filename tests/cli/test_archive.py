@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -191,7 +192,8 @@ def test_wal_search_finds_the_entry_that_deleted_a_row(admin: Admin, cluster: Cl
     text = admin("wal-search", "--wal-dir", cluster.archive, "--table", "t", "--op", "delete").out
     assert "3 of 4 rows of a batch" in text and "conditional" in text
     back = ("wal-replay", "--wal-dir", cluster.archive, "--until-index", index, "--exclusive", "--dry-run")
-    assert "batch of 4 rows" in admin(*back).out
+    assert "batch of 4 rows" in admin(*back, "--format", "json").json["plan"]["not_taken"]["what"]
+    assert re.search(rf"first: .*delete .* \(index {index}\)", admin(*back).out)
 
 
 def test_wal_search_by_time_and_limit(admin: Admin, cluster: Cluster) -> None:

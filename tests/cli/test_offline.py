@@ -103,7 +103,7 @@ def test_a_restore_to_a_point_and_again(admin: Admin, archive: Path, tmp_path: P
     options = ("--data-dir", target, "--node-id", "n1")
     plan = admin(*words, "--dry-run")
     assert plan.code == 0
-    assert plan.out.splitlines()[0].startswith("snapshot ")
+    assert plan.out.splitlines()[0].startswith("restores ")
     assert not target.exists()
     done = admin(*words, *options, "--format", "json").json["restored"]
     assert (done["rows"], done["already"], done["aside"]) == (5, False, "")
@@ -174,9 +174,10 @@ def test_the_plan_of_a_new_cluster_names_it(admin: Admin, archive: Path, tmp_pat
     plan = admin(*words, *options, "--dry-run")
     assert "becomes    a new cluster, timeline 1, sole voter drill" in plan.out.splitlines()
     old = admin(*words, *options, "--dry-run", "--format", "json").json["plan"]["cluster_id"]
-    report = {line[:10].rstrip(): line[11:] for line in admin(*words, *options).out.splitlines()}
+    result, _, steps = admin(*words, *options).out.partition("\nnext ")
+    report = {line[:10].rstrip(): line[11:] for line in result.splitlines()}
     assert re.match("cluster [0-9a-f]{32}, timeline 1-", report["is now"]) and old not in report["is now"]
-    assert "archive-check --begin" in report["next"] and "join" not in report["next"]
+    assert "archive-check --begin" in steps and "join" not in steps
 
 
 @pytest.mark.parametrize(

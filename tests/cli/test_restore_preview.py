@@ -1,11 +1,14 @@
 """Bug: `restore --dry-run` promised success although the real run was refused."""
 
 import os
+import re
+import shlex
 import shutil
 
 import pytest
 
 import neumann.sync
+from tests.support.aged_repository import time_of, write_aged
 from tests.support.cli import files
 from tests.support.cluster import BIN, run
 from tests.support.programs import require
@@ -101,3 +104,31 @@ def test_a_second_rollback_to_one_point_is_not_promised(restore, option, directo
     assert "again=True" in in_python.notes[-1]
     assert restore(f"{line} --format json").json["restored"]["already"]
     assert restore(f"--data-dir {directory} --again --dry-run").out.endswith("will reach this point\n")
+
+
+@pytest.mark.parametrize("target", [["latest"], ["--until", "1 minute ago"]])
+def test_the_printed_command_fixes_a_target_that_moves(admin, tmp_path, monkeypatch, target):
+    write_aged(tmp_path / "my repo", segments=6, per_backup=3)
+    words = "restore", *target, "--repo", tmp_path / "my repo", "--to", tmp_path / "new", "--dry-run"
+    with monkeypatch.context() as earlier:
+        earlier.setattr("time.time_ns", lambda: time_of(2))
+        text, preview = admin(*words).out, admin(*words, "--format", "json").json
+
+    [command] = map(shlex.split, re.findall(r"1\. neumann-admin (.*)", text))
+    restored = admin(*command, "--format", "json").json["restored"]
+
+    assert target[-1] not in command
+    assert restored["index"] == preview["plan"]["cut"]["index"]
+
+
+@pytest.mark.parametrize(
+    ("options", "is_copy"),
+    [("--to new", True), ("--to new --make-latest", False), ("--data-dir data", False)],
+)
+def test_only_a_restore_beside_the_store_is_called_a_copy(restore, options, is_copy):
+    assert ("leaves out" in restore(f"{options} --dry-run").out) == is_copy
+
+
+@pytest.mark.parametrize(("options", "has_rejoin"), [("--data-dir new", True), ("--to new", False)])
+def test_without_a_configuration_only_a_member_may_have_peers(restore, options, has_rejoin):
+    assert ("neumann-admin rejoin" in restore(f"{options} --node-id n1").out) == has_rejoin

@@ -41,6 +41,7 @@ def test_the_commands(tmp_path):
             wait_protected(site.cluster)
             if section == "Restore":
                 site.put("berlin", 2)
+                site.cluster["n1"].must_request("POST", "/admin/archive/flush")  # The dry run shows it.
             site.section(section)
         for cluster in (site.cluster, site.new_cluster):
             cluster.wait_serving()

@@ -23,6 +23,8 @@ evidence.py       how far the log went, according to a repository's records
 losses.py         known losses, which a restore of `latest` does not need
 clock_errors.py   unreliable timestamps
 entries.py        describes the entries around a target
+later_writes.py   counts the writes that a restore discards
+preview.py        predicts the outcome for a dry run
 sibling_snapshots.py  uses the snapshots/ beside a --wal-dir
 notes.py          what a plan tells the operator
 latest_warnings.py  what a restore of the backup `latest` leaves out

@@ -27,6 +27,11 @@ class EntrySummary(NamedTuple):
     time_ns: int
     what: str
 
+    @property
+    def is_write(self) -> bool:
+        """Return whether it is a put, a delete or a batch."""
+        return self.what.split()[0] in (*_OPERATIONS.values(), "batch")
+
 
 def entries_around(catalog: Catalog, cut: CutPoint) -> tuple[EntrySummary | None, EntrySummary | None]:
     """The last entry that is restored, and the first that is not. None where the log has none."""

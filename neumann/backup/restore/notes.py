@@ -16,6 +16,7 @@ from neumann.errors import (
     NotFound,
     WrongHistory,
 )
+from neumann.format.ids import Timeline
 from neumann.format.times import time_text
 
 WARNING = "warning: "
@@ -86,12 +87,19 @@ def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
     return notes
 
 
-def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
-    """The target may mean another timeline, or none, when the cluster is stopped for the restore."""
+def timeline_to_name(catalog: Catalog, path: RecoveryPath) -> Timeline | None:
+    """Return the path's timeline if the target will mean another one, or none, once the cluster stops."""
     timeline = path.stretches[-1].timeline
     with contextlib.suppress(WrongHistory):
-        if timelines.lineage_of(catalog, path.target).timeline == timeline:
-            return []
+        if timelines.meanings(catalog, path.target) == [timeline]:
+            return None
+    return timeline
+
+
+def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
+    timeline = timeline_to_name(catalog, path)
+    if timeline is None:
+        return []
     return [
         f"the running cluster is on timeline {timeline}; when it is stopped for the restore, add --timeline "
         f"{timeline}"

@@ -187,11 +187,5 @@ def run_stopped(node_id: str, flags: NodeFlags, *words: str, remark: str = "") -
     )
 
 
-def steps_after_bootstrap(first: str, others: Collection[str]) -> str:
-    """What follows when a restore or init-cluster has bootstrapped `first`."""
-    rest = f"; start {_listed(others)}, which join it, or show the next step on /health" if others else ""
-    return f"start {first}{rest}"
-
-
 def _listed(names: Collection[str]) -> str:
     return ", ".join(sorted(names))

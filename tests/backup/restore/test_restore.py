@@ -18,7 +18,8 @@ from neumann.backup.archive.targets import parse_target
 from neumann.backup.restore import replay
 from neumann.backup.restore.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
 from neumann.backup.restore.survey import survey
-from neumann.cli.restore import plan_json, plan_lines
+from neumann.cli.restore_summary import plan_json, summarize
+from neumann.cli.restore_text import plan_lines
 from neumann.env.disk import RealDisk
 from neumann.errors import (
     BadInput,
@@ -132,7 +133,7 @@ def test_dry_run_needs_no_data_directory_and_changes_nothing(tmp_path: Path) -> 
     before = sorted(str(path) for path in tmp_path.rglob("*"))
     wanted = request(by_time(left_out.time_ns, exclusive=True), cluster, f"{tmp_path}/nowhere/at/all")
     plan = plan_restore(make_env(DISK), wanted)
-    summary = plan_json(plan)
+    summary = plan_json(summarize(plan))
     assert summary["taken"] == {
         "index": reached.last,
         "time": summary["cut"]["time"],
@@ -140,7 +141,7 @@ def test_dry_run_needs_no_data_directory_and_changes_nothing(tmp_path: Path) -> 
         "what": "put t/a",
     }
     assert summary["not_taken"]["what"] == "put t/b"
-    assert any("every byte checked" in line for line in plan_lines(summary))
+    assert any("every byte checked" in line for line in plan_lines(summarize(plan)))
     assert sorted(str(path) for path in tmp_path.rglob("*")) == before
 
 
@@ -149,8 +150,8 @@ def test_a_cut_inside_a_frame_is_reported(tmp_path: Path) -> None:
     frame = cluster.data(5)
     cluster.seal()
     plan = plan_restore(make_env(DISK), request(parse_target(until_index=frame.first + 2), cluster))
-    assert plan_json(plan)["cut"]["inside_frame"] is True
-    assert any("inside of one frame" in line for line in plan_lines(plan_json(plan)))
+    assert plan_json(summarize(plan))["cut"]["inside_frame"] is True
+    assert any("inside of one frame" in line for line in plan_lines(summarize(plan)))
 
 
 def test_targets_outside_the_archive_print_what_is_recoverable_and_it_is_true(tmp_path: Path) -> None:

@@ -1,0 +1,174 @@
+"""The numbered steps that follow `restore`, its dry run and `init-cluster`.
+
+tests/procedures/test_printed_steps.py follows them on a cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import click
+from click.core import ParameterSource
+
+from neumann.backup.archive.targets import TargetKind
+from neumann.backup.restore.destination import Destination, RestorePlan
+from neumann.backup.restore.notes import timeline_to_name
+from neumann.cli.call import Call
+from neumann.cli.restore_summary import PlanSummary
+from neumann.format.times import time_text
+from neumann.remedy import admin_command
+
+_EMBEDDED = "embedded"
+"""The default id of a node that runs in an application."""
+_CONNECTION_OPTIONS = "--admin", "--config", "--token-file", "--ca-file"
+_WAIT_S = 300
+
+
+def steps_after_preview(call: Call, summary: PlanSummary, command: str) -> list[str]:
+    """Return the steps up to the real restore. Only that queries the peers, so none of these is `rejoin`."""
+    plan, later = summary.plan, summary.later
+    destination, request = plan.destination, plan.request
+    if destination.to:
+        return _numbered(["stop the application", command] if summary.make_latest else [command])
+
+    node = "the application" if destination.node_id == _EMBEDDED else destination.node_id
+    others = _listed(destination.peers)
+    is_serving = request.running.is_serving and request.running.cluster_id == plan.path.cut.history.cluster_id
+    if destination.as_new_cluster:  # The node's id may also be that of a node of the original cluster.
+        return _numbered([f"stop the node in {destination.root}, if one runs there", command])
+    if not is_serving:  # The others may be serving without this node, so no step stops them.
+        lines = _numbered([f"stop {node}, if it runs", command])
+        if others:
+            lines.append(f"Step 2 is refused while any of {others} serves. Otherwise it prints their steps.")
+        return lines
+    if request.target.kind is TargetKind.LATEST and not request.timeline:
+        return ["nothing: the cluster is serving, and a restore is refused until it is stopped"]
+
+    lines = []
+    if later.first and not later.is_other_branch and request.repo:
+        lines += [
+            "To undo only some writes, while the cluster keeps serving:",
+            f"   {_history_command(plan)}",
+        ]
+    if others:
+        lines.append(f"To roll the whole cluster back (step 2 prints the steps for {others}):")
+        return lines + _numbered([f"stop {node}, {others}", f"on {node}: {command}"])
+    if call.config is None and destination.node_id != _EMBEDDED:  # The peers are unknown.
+        node += ", and any other nodes"
+    return [*lines, "To roll all tables back:", *_numbered([f"stop {node}", command])]
+
+
+def steps_after_restore(call: Call, destination: Destination, *, make_latest: bool) -> list[str]:
+    """Return the steps that put a restored directory to use."""
+    root = destination.root
+    resume = [f"to accept writes: {admin_command('resume-writes')}"] if destination.start_paused else []
+
+    # This command's options name the original cluster, so the steps for a copy do not repeat them.
+    if destination.as_new_cluster:
+        begin = f"to archive its log, run on that node: {admin_command('archive-check', '--begin')}"
+        return _numbered([f"start a node on {root}: a cluster of its own", *resume, begin])
+    if destination.to and make_latest:
+        return _numbered(["start the application: it restores this state from the repository"])
+    if destination.to:
+        return _numbered([f"to look at it: {admin_command('tables', '--data-dir', root)}"])
+
+    return steps_to_start(
+        call, destination.node_id, root, destination.peers, is_paused=destination.start_paused
+    )
+
+
+def steps_to_start(
+    call: Call,
+    node_id: str,
+    root: str,
+    others: Collection[str],
+    *,
+    is_new: bool = False,
+    is_paused: bool = False,
+) -> list[str]:
+    """Return the steps from a stopped sole voter to SAFE. A cluster that `is_new` replaces no older state."""
+    if node_id == _EMBEDDED:
+        resume = f"to accept writes: {admin_command('resume-writes', '--data-dir', root)}"
+        return _numbered(["start the application", *([resume] if is_paused else [])])
+
+    steps = _start_steps(call, node_id, others, is_new=is_new)
+    connection = _given(*_CONNECTION_OPTIONS)
+    if is_paused:  # A paused cluster is DEGRADED.
+        steps.append(f"to accept writes: {admin_command('resume-writes', *connection)}")
+    steps.append(admin_command("status", "--wait", _WAIT_S, *connection))
+    if not is_new:
+        steps.append("restart the applications, so that they connect again")
+    return _numbered(steps)
+
+
+def _start_steps(call: Call, node_id: str, others: Collection[str], *, is_new: bool) -> list[str]:
+    """Return the steps that start all nodes, and replace the old data of the others."""
+    if call.config is None:  # The peers are unknown.
+        names, where = "any other nodes", "on any other node that"
+    elif others:
+        names = _listed(others)
+        where = f"on each of {names} that" if len(others) > 1 else f"on {names}, if it"
+    else:
+        return [f"start {node_id}"]
+    if is_new:
+        return [f"start {node_id}", f"start {names}"]
+
+    # Once this node leads, `rejoin` works on stopped and on running nodes. It fails on an empty disk.
+    options = " and ".join(option for option in ("--config", "--data-dir") if _given(option))
+    own_options = f", with its own {options}" if options else ""
+    return [
+        f"start {node_id}, and wait until it serves",
+        f"{where} still has its old data{own_options}: {admin_command('rejoin')}",
+        f"start {names}",
+    ]
+
+
+def restore_command(plan: RestorePlan) -> str:
+    """Return the command line without --dry-run, and with a target that will still mean the same point."""
+    request, options = plan.request, _given_options()
+    del options["--dry-run"]
+
+    if request.target.is_relative:
+        options["--until"] = [time_text(request.target.time_ns)]
+    if request.running.is_serving and not request.timeline:
+        timeline = timeline_to_name(plan.catalog, plan.path)
+        if timeline is not None:
+            options["--timeline"] = [str(timeline)]
+
+    words = [word for option, values in options.items() for word in (option, *values)]
+    if click.get_current_context().params["backup"]:  # The plan has resolved `latest` or a name to an id.
+        words.insert(0, request.target.name)
+    return admin_command("restore", *words)
+
+
+def _history_command(plan: RestorePlan) -> str:
+    options = _given("--repo", "--encryption-key-file", *_CONNECTION_OPTIONS)
+    if not _given("--config", "--admin"):  # For `history`, this option names a running embedded store.
+        options += _given("--data-dir")
+    cut = plan.path.cut
+    return admin_command("history", "--from", time_text(cut.time_ns) if cut.time_ns else cut.index, *options)
+
+
+def _given_options() -> dict[str, list[str]]:
+    """Return the options on this command line, each with its value. A flag has none."""
+    context = click.get_current_context()
+    return {
+        param.opts[0]: [] if param.is_flag else [str(context.params[param.name])]
+        for param in context.command.params
+        if isinstance(param, click.Option) and param.name
+        if context.get_parameter_source(param.name) is ParameterSource.COMMANDLINE
+    }
+
+
+def _given(*wanted: str) -> list[str]:
+    """Return the words with which this command line gave these options."""
+    options = _given_options()
+    return [word for option in wanted if option in options for word in (option, *options[option])]
+
+
+def _numbered(steps: Sequence[str]) -> list[str]:
+    return [f"{number}. {step}" for number, step in enumerate(steps, 1)]
+
+
+def _listed(node_ids: Collection[str]) -> str:
+    return ", ".join(sorted(node_ids))
