@@ -123,11 +123,15 @@ def _start_steps(call: Call, node_id: str, others: Collection[str], *, is_new: b
     ]
 
 
-def restore_command(plan: RestorePlan) -> str:
-    """Return the command line without --dry-run, and with a target that will still mean the same point."""
+def restore_command(call: Call, plan: RestorePlan) -> str:
+    """Return the command line without --dry-run, in a form that means the same once the nodes are stopped."""
     request, options = plan.request, _given_options()
     del options["--dry-run"]
 
+    if call.is_local and request.repo:  # An embedded store reports these only while it runs.
+        options.setdefault("--repo", [request.repo])
+        if call.key_file:
+            options.setdefault("--encryption-key-file", [call.key_file])
     if request.target.is_relative:
         options["--until"] = [time_text(request.target.time_ns)]
     if request.running.is_serving and not request.timeline:

@@ -170,7 +170,7 @@ def _preview(
     """Print the result of a dry run."""
     roster = roster_of_restore(env.disk, plan)
     refusal, why_skipped = _forecast(call, env, plan, node, roster, make_latest_in)
-    command = restore_command(plan)
+    command = restore_command(call, plan)
     summary = summarize(plan, roster.notes, make_latest=make_latest_in is not None)
 
     lines = [*plan_lines(summary), ""]

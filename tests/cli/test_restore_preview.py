@@ -8,8 +8,11 @@ import shutil
 import pytest
 
 import neumann.sync
+from neumann.env.disk import RealDisk
+from neumann.format import history, names
+from neumann.storage.store.manifests import load_newest
 from tests.support.aged_repository import time_of, write_aged
-from tests.support.cli import files
+from tests.support.cli import Server, files
 from tests.support.cluster import BIN, run
 from tests.support.programs import require
 
@@ -132,3 +135,37 @@ def test_only_a_restore_beside_the_store_is_called_a_copy(restore, options, is_c
 @pytest.mark.parametrize(("options", "has_rejoin"), [("--data-dir new", True), ("--to new", False)])
 def test_without_a_configuration_only_a_member_may_have_peers(restore, options, has_rejoin):
     assert ("neumann-admin rejoin" in restore(f"{options} --node-id n1").out) == has_rejoin
+
+
+@pytest.mark.integration
+def test_the_printed_command_works_once_the_application_is_stopped(admin, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    os.mkdir("repo")
+    admin("key-create", "key")
+    with neumann.sync.open("data", protect="repo", encryption_key_file="key") as db:
+        db.restore_point("empty")
+        db.put("t", "a", 1)
+        preview = admin("restore", "--data-dir", "data", "--until-name", "empty", "--dry-run").out
+
+    [command] = map(shlex.split, re.findall(r"2\. neumann-admin (.*)", preview))
+
+    assert admin(*command, "--format", "json").json["restored"]["rows"] == 0
+
+
+@pytest.mark.integration
+def test_the_printed_command_names_the_timeline_that_was_serving(admin, tmp_path):
+    server = Server(tmp_path / "server")
+    source = "restore", "--wal-dir", server.archive
+    with server.running("--bootstrap"):
+        server.must_request("PUT", "/kv/t/a", 1)
+        assert admin("restore-point", "good", "--config", server.config).code == 0
+        # A rehearsal leaves a higher timeline in the archive, which lacks that restore point.
+        assert admin(*source, "--until-index", 1, "--to", tmp_path / "rehearsal").code == 0
+        rehearsal = load_newest(RealDisk(), f"{tmp_path}/rehearsal/store").history
+        (server.archive / names.history_name(rehearsal.timeline)).write_bytes(history.encode(rehearsal))
+        preview = admin(*source, "--config", server.config, "--until-name", "good", "--dry-run").out
+
+    [command] = map(shlex.split, re.findall(r"2\. neumann-admin (.*)", preview))
+
+    assert "--timeline" in command
+    assert admin(*command, "--format", "json").json["restored"]["rows"] == 1
