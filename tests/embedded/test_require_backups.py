@@ -28,7 +28,8 @@ def count_rows(root, **settings):
 @pytest.mark.parametrize("directory", ["missing", "unused"])
 def test_an_empty_store_is_refused_until_it_can_be_restored(tmp_path, volume, directory):
     if directory == "unused":
-        neumann.sync.open(tmp_path / "data").close()
+        with neumann.sync.open(tmp_path / "data") as db:
+            assert db.count("t") == 0
 
     for restores in (True, False):
         with pytest.raises(Unavailable, match="require_backups"):
