@@ -80,7 +80,7 @@ def if_both_fenced(own: PeerReport, reports: Mapping[str, PeerReport]) -> str:
     bootstrap = keeper.flags.add_to(admin_command("init-cluster", "--bootstrap", "--new-timeline"))
     rejoin = f"{admin_command('rejoin')} on {others}, which keeps their rows in aside/"
     if any(any(report.flags) for report in nodes.values()):
-        rejoin = f"follow /health on {others}"  # Each prints `rejoin` with its own options.
+        rejoin = f"follow the remedy in the status of {others}"  # Each prints `rejoin` with its own options.
     return (
         f"both timelines are fenced, so continue with the newer one; stop {', '.join(sorted(node_ids))}; "
         f"{bootstrap} on {keeper.node_id}; start {keeper.node_id}, {others}; {rejoin}"
