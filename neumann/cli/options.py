@@ -176,12 +176,12 @@ def source_repo(call: Call, archive: ArchiveOptions, data_dir: str | None) -> st
     return repo
 
 
-def check_default_repository(call: Call, repository: RepositoryFiles) -> None:
+def check_default_repository(call: Call, repository: RepositoryFiles, data_dir: str | None) -> None:
     """Warn if the repository that is used without --repo is not that of the store in --data-dir."""
-    if call.node_dir is not None and call.config is not None and call.backup.repo == call.config.backup.repo:
+    if data_dir is not None and call.config is not None and call.backup.repo == call.config.backup.repo:
         from neumann.cli.store_repository import warn_of_other_cluster
 
-        warn_of_other_cluster(settings.absolute(call.node_dir), repository.backend)
+        warn_of_other_cluster(settings.absolute(data_dir), repository.backend)
 
 
 def find_source(call: Call, files: Backends, archive: ArchiveOptions) -> Source:
@@ -221,7 +221,7 @@ def open_repository(
             files.backend(name).make_directory()
         repository = access.open_repository(file_env(files), name, call.key_file, may_be_new=may_be_new)
         if not repo:
-            check_default_repository(call, repository)
+            check_default_repository(call, repository, call.node_dir)
         yield repository
 
 

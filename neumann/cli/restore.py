@@ -26,6 +26,7 @@ from neumann.cli.options import (
     NodeOptions,
     archive_options,
     changing,
+    check_default_repository,
     find_node,
     if_log_end_option,
     local,
@@ -109,6 +110,9 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
     """
     request, destination = _parse(call, dry_run=dry_run, **options)
     with changing(destination.root), open_archive(call, request.repo) as (files, repository):
+        if repository is not None and not options["archive"].repo:
+            check_default_repository(call, repository, options["node"].data_dir)
+
         env = file_env(files)
         cluster = _query_cluster(call, dry_run) if dry_run or destination.is_restore_test else NO_CLUSTER
         with planned_restore(

@@ -65,3 +65,15 @@ def test_the_stores_repository_under_another_name_gets_no_warning(admin, site, t
     ended = admin("backup-list", "--data-dir", site / "data", "--config", write_config(tmp_path, moved))
 
     assert (ended.code, ended.err) == (0, "")
+
+
+def test_a_restore_to_another_directory_gets_the_warning_too(admin, site, tmp_path):
+    """Unlike a restore into the store's directory, it is not refused."""
+    other = Months(tmp_path)
+    other.pass_days(1)
+    options = "--data-dir", site / "data", "--config", write_config(tmp_path, other.path)
+
+    ended = admin("restore", "--until", "latest", "--to", tmp_path / "out", *options)
+
+    assert ended.code == 0
+    assert f"--repo '{site}/own backups'" in ended.err
