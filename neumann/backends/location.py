@@ -15,7 +15,8 @@ SCHEMES = {"s3": "neumann.backends.s3"}
 `profile` names the credentials, or is empty. `retries` repeats requests during an outage (outages.py)."""
 
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://([^/]*)(.*)", re.DOTALL)
-_BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
+_BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{2,254}")
+"""Amazon's rules for a new bucket are stricter, but its old buckets and other services have such names."""
 _HOST_PATH = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_.@-]*):(.*)", re.DOTALL)
 _MISTYPED_URLS = frozenset({*SCHEMES, "s3a", "file", "http", "https"})
 _FORMS = "name a directory, host:path or s3://bucket/prefix"

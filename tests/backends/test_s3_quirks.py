@@ -222,3 +222,15 @@ def test_each_storage_class_gets_its_own_restore_request(store):
         r"for key in (.*?);.*?--restore-request (.*?);", backend.cold_error(store.objects).remedy
     )
     assert loops == [("wal/a", "'{}'"), ("wal/b", "Days=7")]
+
+
+@pytest.mark.parametrize(
+    "name", ["ShopBackups", "shop_backups", pytest.param("shop." * 20 + "eu", id="long")]
+)
+def test_a_bucket_may_have_a_name_that_amazon_no_longer_allows(store, backends, name):
+    paths = []
+    store.reset(lambda number, request: paths.append(request.path))
+
+    backends.backend(f"s3://{name}/repo").create("file", b"data")
+
+    assert set(paths) == {f"/{name}/repo/file"}
