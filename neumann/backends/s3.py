@@ -59,7 +59,9 @@ _ON_EXISTING = frozenset({"get_object", "head_object", "delete_object"})
 _OPTIONAL = frozenset({"abort_multipart_upload", "delete_objects", "list_multipart_uploads"})
 """Their callers can do without them, so they do not wait for the end of an outage."""
 _CHANGED = frozenset({"412", "PreconditionFailed"})
-_CONFLICT = frozenset({"409", "ConditionalRequestConflict"})
+_CONFLICT = frozenset({"409", "ConditionalRequestConflict", "OperationAborted"})
+_CONFLICT_PAUSE_S = 0.25
+"""The time that a conflicting operation gets to finish before a request is repeated."""
 _UNSUPPORTED = frozenset({"501", "NotImplemented"})
 _BAD_CREDENTIALS = ("ExpiredToken", "InvalidAccessKeyId", "SignatureDoesNotMatch")
 _NEEDS_RESTART = "a running node needs a restart to see a change of its environment"
@@ -426,6 +428,8 @@ class S3Backend(Backend):
                     raise missing(self.path(key)) from error
                 if not tries_left:
                     raise
+                if isinstance(error, ConcurrentWriter):
+                    time.sleep(_CONFLICT_PAUSE_S)
         raise AssertionError("unreachable")
 
     def _request(self, operation: str, key: str, **options: object) -> dict[str, Any]:
