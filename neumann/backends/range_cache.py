@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from functools import partial
 from itertools import groupby
 
+from neumann.backends.per_process import PerProcess
 from neumann.backends.prefetch import read_each
 from neumann.backends.reader_pool import ReaderPool
 from neumann.backends.router import open_exact
@@ -30,6 +31,8 @@ class RangeCache:
 
     A small job downloads only the pages that it reads. A large one would spend its time waiting for one
     request after the other, so it downloads whole extents, several at a time.
+
+    Forked processes share the temporary file. That is safe, because they write the same bytes to each page.
     """
 
     def __init__(self, files: Files, path: str) -> None:
@@ -42,13 +45,13 @@ class RangeCache:
         self._misses = Counter[int]()
         self._complete_extents = set[int]()
         self._copy = scratch_file()
-        self._lock = threading.Lock()
+        self._lock = PerProcess(threading.Lock)
 
     def pread(self, length: int, offset: int) -> bytes:
         end = min(offset + length, self._size)
         if end <= offset:
             return b""
-        with self._lock:
+        with self._lock.get():
             pages = range(offset // _PAGE_BYTES, _pages_in(end))
             missing = [page for page in pages if not self._has_page[page]]
             for extent, wanted in groupby(missing, lambda page: page // _EXTENT_PAGES):

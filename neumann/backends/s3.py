@@ -45,6 +45,7 @@ from neumann.backends.base import (
 )
 from neumann.backends.location import parse
 from neumann.backends.outages import Retries, Transient
+from neumann.backends.per_process import PerProcess
 from neumann.backends.s3_client import CONNECTIONS_MAX, Client
 from neumann.backends.s3_secrets import without_password
 from neumann.env.interfaces import ReadableFile
@@ -122,9 +123,13 @@ class S3Backend(Backend):
         super().__init__(location)
         self._root = parse(location).root
         self._bucket = self._root.partition("://")[2]
-        self._client = Client(_TRIES, profile)
+        self._clients = PerProcess(lambda: Client(_TRIES, profile))
         self._retries = retries or Retries()
         self._learned = _Learned()
+
+    @property
+    def _client(self) -> Client:
+        return self._clients.get()
 
     def close(self) -> None:
         self._client.close()

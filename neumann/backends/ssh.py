@@ -32,6 +32,7 @@ from typing import IO, TypeVar
 from neumann.backends.activity import note_received
 from neumann.backends.base import Backend, Entry, taken
 from neumann.backends.directory import DirectoryBackend, as_entry
+from neumann.backends.per_process import PerProcess
 from neumann.backends.remote import RemoteFile
 from neumann.backends.sftp import SERVERS, Sftp
 from neumann.env.files import no_file
@@ -224,7 +225,8 @@ class _Shell:
                     stream.close()
 
 
-_Pool = list[_Shell]
+_Pool = PerProcess[list[_Shell]]
+"""The idle connections of one kind."""
 
 
 class SshFiles:
@@ -234,9 +236,9 @@ class SshFiles:
         assert not host.startswith("-")
         self._host = host
         self._command = shlex.split(os.environ.get(COMMAND_VARIABLE, "")) or ["ssh"]
-        self._shells: _Pool = []
-        self._readers: _Pool = []
-        self._handshakes = threading.Semaphore(_HANDSHAKES_MAX)
+        self._shells: _Pool = PerProcess(list)
+        self._readers: _Pool = PerProcess(list)
+        self._handshakes = PerProcess(lambda: threading.Semaphore(_HANDSHAKES_MAX))
         self._sync_kind = ""
 
     def close(self) -> None:
@@ -442,7 +444,7 @@ class SshFiles:
         shell = _take(pool)
         try:
             if shell is None:
-                with self._handshakes:
+                with self._handshakes.get():
                     if (shell := _take(pool)) is None:
                         shell = _Shell(self._command, self._host)
                         shell.log_in()
@@ -450,13 +452,13 @@ class SshFiles:
                             shell.start_sftp()
             result = work(shell)
         except (OSError, Corrupt):  # a complete response, so the connection is still in step
-            pool.extend([shell] if shell is not None else [])
+            pool.get().extend([shell] if shell is not None else [])
             raise
         except BaseException:
             if shell is not None:
                 shell.close()
             raise
-        pool.append(shell)
+        pool.get().append(shell)
         return result
 
     def _unreachable(self, stderr: str) -> Unavailable:
@@ -481,7 +483,7 @@ class SshFile(RemoteFile):
 
 def _take(pool: _Pool) -> _Shell | None:
     try:
-        return pool.pop()
+        return pool.get().pop()
     except IndexError:
         return None
 

@@ -74,6 +74,7 @@ class Spool:
         self._memory_bytes = 0
         self._spilled: dict[str, tuple[int, int]] = {}
         self._file: IO[bytes] | None = None
+        self._process_id = os.getpid()
 
     def __contains__(self, name: str) -> bool:
         return name in self._memory or name in self._spilled
@@ -109,6 +110,8 @@ class Spool:
         return not self._keeps_all and self._memory_bytes > _MEMORY_BYTES and len(self._memory) > 1
 
     def _spill(self, name: str, data: bytes) -> None:
+        if self._process_id != os.getpid():
+            self._spills = False  # A forked child shares the file's offset, so only the parent may append.
         if not self._spills:
             return
         try:

@@ -449,10 +449,10 @@ def test_a_connection_that_is_lost_is_made_again(
     places = Backends(DISK)
     files = places.backend("backup:")._host
     assert places.open(f"backup:{tmp_path}/file").size() == 1000
-    files._readers[0]._process.kill()
+    files._readers.get()[0]._process.kill()
     assert places.open(f"backup:{tmp_path}/file").pread(1000, 0) == b"x" * 1000
     monkeypatch.setattr(files, "_command", ("false",))
-    files._readers[0]._process.kill()
+    files._readers.get()[0]._process.kill()
     with pytest.raises(Unavailable):
         places.open(f"backup:{tmp_path}/file").pread(10, 0)
     places.close()

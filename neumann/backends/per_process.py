@@ -1,0 +1,31 @@
+"""Gives each process its own connections and locks, so that a backend still works after a fork.
+
+Two processes that share a connection receive each other's responses, which look like corrupt files. And a
+lock that another thread held during the fork is never released in the child.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+
+class PerProcess(Generic[T]):
+    """Holds one value for each process. A forked child leaves the value of its parent untouched.
+
+    `create` must have no side effects: if several threads call it at once, only one result is kept.
+    """
+
+    def __init__(self, create: Callable[[], T]) -> None:
+        self._create = create
+        self._by_process_id: dict[int, T] = {}
+
+    def get(self) -> T:
+        """Return the value of this process, which the first call creates."""
+        process_id = os.getpid()
+        if process_id not in self._by_process_id:
+            self._by_process_id.setdefault(process_id, self._create())
+        return self._by_process_id[process_id]
