@@ -30,7 +30,7 @@ from neumann.backup.archive.ownership import require_own
 from neumann.backup.archive.parts import PartBytes
 from neumann.backup.archive.push import PushResult, push
 from neumann.backup.archive.writer import read_intact
-from neumann.backup.copy_check import latest_warning
+from neumann.backup.copy_check import check_latest
 from neumann.backup.copy_selection import (
     Selection,
     Site,
@@ -180,7 +180,7 @@ def copy(
     data_ns = 0 if problems else newest_data_ns(afterwards())
     run = CopyRun(target.location, clock(), newest, data_ns)
     record_copy(source, run, len(problems), was_empty=was_empty)
-    if not backups_only and (text := latest_warning(source, target, afterwards, lost.backups - moved.keys())):
+    if not backups_only and (text := check_latest(source, there, afterwards, lost.backups - moved.keys())):
         warn(text)
     copied = tuple(name for name in missing if name in moved)
     return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))

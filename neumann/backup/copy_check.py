@@ -2,30 +2,58 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection
 
 from neumann.backup.archive import timelines
-from neumann.backup.archive.catalog import describe_lost_log
+from neumann.backup.archive.catalog import Catalog, describe_lost_log
+from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.copy_selection import Site
+from neumann.backup.files.header_cache import add_to_cache
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.losses import intact_bases
-from neumann.backup.restore.path import latest_history, latest_refusal, newest_uncontradicted, on_lineage
+from neumann.backup.restore.path import (
+    Stop,
+    latest_history,
+    latest_refusal,
+    likely_segments,
+    newest_uncontradicted,
+    on_lineage,
+)
 from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, NeumannError, NotFound, WrongHistory
 from neumann.remedy import admin_command, repository_options
+from neumann.storage.wal.segment_file import End
+
+_logger = logging.getLogger("neumann.backup")
+_UNCACHED_SEGMENTS_MIN = 5
+_UNCACHED_BYTES_MAX = 32 * 1024 * 1024
+_CACHE_ENTRIES_PER_DOWNLOAD = 1000
+"""Rewriting so many entries of the header cache is taken to cost as much as downloading a small segment."""
 
 
-def latest_warning(
+def check_latest(
     source: RepositoryFiles,
-    target: RepositoryFiles,
+    before: Site,
     read_target: Callable[[], Site],
     corrupt_backups: Collection[str],
 ) -> str:
-    """A warning, or "" if `latest` can be restored from the target. A check that cannot be completed is a
-    warning too, and not an error, because the files have been copied."""
+    """Return a warning, or "" if `latest` can be restored from the target, and cache the checked headers.
+
+    `before` is the target at the start of the copy, and `read_target` returns it as it is now. A check that
+    cannot be completed is a warning too, and not an error, because the files have been copied.
+    """
+    target = before.repository
     try:
-        refusal = _refusal(read_target(), corrupt_backups)
+        after = read_target()
+        refusal = _refusal(after, corrupt_backups)
     except (NeumannError, OSError) as error:
         return f"cannot check whether `latest` can be restored from {target.location}: {error}"
+
+    try:
+        _cache_headers(before, after)
+    except (NeumannError, OSError) as error:
+        _logger.warning("the next copy to %s will be slower: %s", target.location, error)
+
     if refusal is None:
         return ""
     return (
@@ -46,8 +74,45 @@ def _refusal(target: Site, corrupt_backups: Collection[str]) -> NeumannError | N
             return BeyondArchive("it has neither a log nor a usable backup")
         if newest.manifest.archiving.on:
             return NotFound(describe_lost_log(catalog.directory, newest.manifest.snapshot_id))
+    if newest is None:
+        return latest_refusal(catalog, bases, history)
+
     # With older backups, a refusal would read all of their log, to list what they can restore.
-    return latest_refusal(catalog, bases if newest is None else [newest], history)
+    if (problem := latest_refusal(catalog, [newest], history)) is not None:
+        return problem
+
+    # A segment whose headers are cached was not read, and may have moved to cold storage since.
+    try:
+        catalog.require_warm(likely_segments(catalog, timelines.stretches(history), newest, Stop()))
+    except ColdObject as refusal:
+        return refusal
+    return None
+
+
+def _cache_headers(before: Site, after: Site) -> None:
+    """Add the checked segments to the target's header cache, so that later copies do not download them."""
+    cached = before.catalog.reader.known_scans()
+    uncached = {
+        name: segment
+        for name, segment in _checked_segments(after.catalog).items()
+        if f"{after.catalog.directory}/{name}" not in cached
+    }
+
+    # The cache is one record, which can have megabytes. A few small segments do not justify rewriting it.
+    are_many = len(uncached) >= max(_UNCACHED_SEGMENTS_MIN, len(cached) // _CACHE_ENTRIES_PER_DOWNLOAD)
+    are_large = sum(segment.bytes for segment in uncached.values()) > _UNCACHED_BYTES_MAX
+    if are_many or are_large:
+        add_to_cache(after.repository, uncached)
+
+
+def _checked_segments(catalog: Catalog) -> dict[str, KnownSegment]:
+    """Return the sealed segments whose headers the check has used, by name."""
+    return {
+        name: segment
+        for name, segment in catalog.known_files().items()
+        if segment.scan.end is End.SEALED
+        and catalog.reader.scanned(f"{catalog.directory}/{name}", bodies=False)
+    }
 
 
 def _remedy(source: RepositoryFiles, refusal: NeumannError) -> str:

@@ -8,7 +8,7 @@ import pytest
 from neumann import Repository
 from neumann.backends.keys import create_key_file
 from neumann.backup.files.access import opened
-from neumann.backup.files.header_cache import remember_log
+from neumann.backup.files.header_cache import known_files, remember_log
 from neumann.errors import NeumannError, Unavailable
 from tests.support.aged_repository import add_part, write_aged
 from tests.support.bucket import LOCATION, serving
@@ -143,3 +143,78 @@ def test_it_reads_only_unknown_segments_after_the_newest_backup(source, target, 
         with opened(LOCATION, key_file) as (_, repository):
             remember_log(repository)
         assert downloads_of_a_copy() == []
+
+
+@pytest.fixture
+def long_source(tmp_path):
+    """Sixteen segments, with a backup after the eighth. The rest are enough for a copy to cache them."""
+    write_aged(tmp_path / "source", 16, 8)
+    return tmp_path / "source"
+
+
+@pytest.fixture
+def target_bucket(target, monkeypatch):
+    """An S3 server that has the directory `target` at LOCATION."""
+    with serving(target) as bucket:
+        for name, value in bucket.environ.items():
+            monkeypatch.setenv(name, value)
+        yield bucket
+
+
+@pytest.mark.parametrize("has_gap", [False, True])
+def test_a_copy_does_not_download_what_the_last_one_checked(long_source, target_bucket, caplog, has_gap):
+    """Bug: each copy downloaded the log since the newest backup, until `expire` ran at the target."""
+    if has_gap:
+        lose(long_source, -2)
+    Repository(long_source).copy_to(LOCATION)
+    target_bucket.reset()
+    caplog.clear()
+
+    assert Repository(long_source).copy_to(LOCATION).ok
+
+    assert not [key for key in target_bucket.downloads if key.endswith(".wal")]
+    assert len(caplog.records) == has_gap
+
+
+def test_a_cached_segment_that_is_lost_raises_the_warning(long_source, target, caplog):
+    Repository(long_source).copy_to(target)
+    lose(long_source, -2)
+    lose(target, -2)
+
+    Repository(long_source).copy_to(target)
+
+    assert len(caplog.records) == 1
+
+
+def test_a_cached_segment_in_cold_storage_raises_the_warning(long_source, target_bucket, caplog):
+    Repository(long_source).copy_to(LOCATION)
+    name = segments(long_source)[-2].name
+    target_bucket.cold.update(key for key in target_bucket.downloads if key.endswith(name))
+
+    assert Repository(long_source).copy_to(LOCATION).ok
+
+    [warning] = caplog.messages
+    assert name in warning
+
+
+def test_a_copy_keeps_the_cached_evidence_of_a_lost_segment(long_source, target):
+    *earlier, last = segments(long_source)
+    shutil.copytree(long_source, target, dirs_exist_ok=True)
+    lose(target, *range(len(earlier)))
+    with opened(str(target), "") as (_, repository):
+        remember_log(repository)
+    lose(target, -1)
+    last.unlink()
+
+    Repository(long_source).copy_to(target)
+
+    with opened(str(target), "") as (_, repository):
+        assert known_files(repository).keys() >= {earlier[-1].name, last.name}
+
+
+def test_a_cache_that_cannot_be_written_does_not_fail_the_copy(long_source, target, caplog):
+    (target / "records/log/headers.json").mkdir(parents=True)
+
+    assert Repository(long_source).copy_to(target).ok
+
+    assert len(caplog.records) == 1

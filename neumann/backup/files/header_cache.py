@@ -2,8 +2,9 @@
 
 A sealed segment never changes and a part only grows, so an entry counts as long as the listing shows the same
 size. A file that was uploaded late is therefore always read. An automatic restore adds what it has read,
-and `expire` adds all segments. If the record is missing or corrupt, commands are slower and have the same
-result. A restore reads the files that it replays, and a full verification reads all.
+a copy adds what it has checked at its target, and `expire` adds all segments. If the record is missing or
+corrupt, commands are slower and have the same result. A restore reads the files that it replays, and a full
+verification reads all.
 
 A month of log has 43,200 segments, so the record is packed: msgpack, then base64.
 """
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgpack
@@ -76,11 +77,21 @@ def remember_log(repository: RepositoryFiles, catalog: Catalog | None = None) ->
 
 
 def remember_read(repository: RepositoryFiles, catalog: Catalog) -> None:
-    """Write down what the catalog knows by now. Parts have their own field, which earlier releases ignore."""
+    """Write down what the catalog knows by now."""
+    _write(repository, catalog.known_files())
+
+
+def add_to_cache(repository: RepositoryFiles, files: Mapping[str, KnownSegment]) -> None:
+    """Add these files, by name. The entries of missing files stay, because they are evidence of lost log."""
+    _write(repository, known_files(repository) | dict(files))
+
+
+def _write(repository: RepositoryFiles, files: Mapping[str, KnownSegment]) -> None:
+    """Replace the record. Parts have their own field, which earlier releases ignore."""
     segments = bytearray()
     parts = bytearray()
     packer = msgpack.Packer()
-    for name, known in reversed(catalog.known_files().items()):
+    for name, known in sorted(files.items(), reverse=True):
         if name.endswith(names.PART):
             parts += packer.pack((name, known.scan.last_time_ns, _row(known)))
         else:
