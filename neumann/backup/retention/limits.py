@@ -5,6 +5,7 @@ the longer of the default and the one in the record `cluster/config`. Only the l
 any other writer may have another configuration, or an outdated copy of the record. It does so only for a key
 that the user has set, because the configuration of a replacement machine may lack the others. And it
 waits while another voter reports a longer limit, because the mistake may be in its own configuration.
+For the same reason, a sole voter waits for the reports of the nodes that have yet to join it.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ CONFIG = "config"
 _KEEP_KEYS = ("keep_full_days", "keep_snapshot_days", "keep_weekly_days", "keep_min")
 KEYS = (*_KEEP_KEYS, "backup_every")
 """The keys of [backup] that retention reads. `backup_every` sets how long a gap between backups counts."""
-VoterLimits = Mapping[str, Mapping[str, float]]
-"""The limits that the other voters last reported, by node id and key."""
+VoterLimits = Mapping[str, Mapping[str, float] | None]
+"""The limits that the other voters last reported, by node id and key. While the cluster lacks voters, the
+future ones count too. None stands for a node whose first report a sole voter waits for."""
 
 
 class Limit(NamedTuple):
@@ -136,8 +138,12 @@ def record_as_leader(
         after = wanted | _held_back(_longer_in(stored, wanted), wanted, voters)
     elif voters is None:
         return True
+    elif corruption and _unreported(voters):  # It may have had longer limits, and it stops every expiry.
+        _warn_of_waiting("the corrupt record of the retention limits is not replaced", voters)
+        return True
     else:  # A lost record may have had the limits of any voter.
-        after = {key: max(limits.get(key, 0) for limits in (wanted, *voters.values())) for key in KEYS}
+        reports = [wanted, *filter(None, voters.values())]
+        after = {key: max(limits.get(key, 0) for limits in reports) for key in KEYS}
     # Without a record the leader applies its own limits, so even defaults are recorded if they are longer.
     if after != before or corruption or (not stored and after != wanted):
         record["backup"] |= after
@@ -160,9 +166,17 @@ def _held_back(
     """Those of the `longer` recorded limits that must not be lowered yet."""
     if voters is None:
         return longer
+    if _unreported(voters):
+        for key, recorded in longer.items():
+            _warn_of_waiting(f"the recorded {key} is not lowered from {recorded} to {wanted[key]}", voters)
+        return longer
+
     held = {}
     for key, recorded in longer.items():
-        if holders := [node_id for node_id, limits in voters.items() if limits.get(key, 0) > wanted[key]]:
+        holders = [
+            node_id for node_id, limits in voters.items() if limits and limits.get(key, 0) > wanted[key]
+        ]
+        if holders:
             held[key] = recorded
             _log.info(
                 "the recorded %s stays %s, because %s last reported more than this node's %s",
@@ -172,6 +186,19 @@ def _held_back(
                 wanted[key],
             )
     return held
+
+
+def _unreported(voters: VoterLimits) -> list[str]:
+    return [node_id for node_id, limits in voters.items() if limits is None]
+
+
+def _warn_of_waiting(consequence: str, voters: VoterLimits) -> None:
+    _log.warning(
+        "%s, because this node is the only voter, and waits for %s to join and report their retention; "
+        "if [node] peers is outdated, correct it",
+        consequence,
+        " and ".join(_unreported(voters)),
+    )
 
 
 def _warn_of_changes(

@@ -8,10 +8,12 @@ from collections.abc import Callable
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.retention import limits
 from neumann.errors import NeumannError
+from neumann.node import missing_nodes
 from neumann.node.node import Node
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.monitor import Monitor
 from neumann.node.replica.replica import Replica
+from neumann.node.status import voters_configured
 
 _log = logging.getLogger("neumann.protection")
 _PATIENCE_S = 10.0
@@ -32,7 +34,7 @@ class RecordedLimits:
     ) -> None:
         self._node = node
         self._cluster_id = replica.identity.cluster_id
-        self._setups = replica.peers.setups
+        self._replica = replica
         self._repository = repository
         self._monitor = monitor
         self._calls = calls
@@ -56,7 +58,7 @@ class RecordedLimits:
             return  # the repository may belong to another instance
         base = view.findings.base
         current = limits.configured(config), base.backup if base is not None else ""
-        voters = self._setups.retention_of_voters()
+        voters = self._reported_limits()
         is_due = current != self._compared or (self._is_held_back and voters != self._compared_voters)
         if not is_due or monitor.now_s < self._retry_at_s:
             return
@@ -70,3 +72,18 @@ class RecordedLimits:
             _log.warning("the retention limits in the repository may be outdated until a retry: %s", error)
         else:
             self._compared, self._compared_voters = current, voters
+
+    def _reported_limits(self) -> limits.VoterLimits | None:
+        """Return the limits of the nodes that can hold a limit back, or None until the voters were polled."""
+        replica = self._replica
+        setups = replica.peers.setups
+        voters = setups.retention_of_voters()
+        if voters is None or len(replica.raft.voters) >= voters_configured(replica):
+            return voters
+
+        # After a restore or `init-cluster`, the other nodes of the cluster have yet to become voters.
+        joining = {node_id: setups.retention_of(node_id) for node_id in missing_nodes.without_vote(replica)}
+        if replica.raft.is_sole_voter:
+            return joining
+        # They are promoted one by one, and the first promotion must not discard the reports of the rest.
+        return voters | {node_id: report for node_id, report in joining.items() if report is not None}

@@ -25,7 +25,9 @@ class ReportedSetups:
 
     def record_down(self, node_id: str) -> None:
         """This member was polled, and is down."""
-        self._polls[node_id] = self._raft.term, None
+        # A learner may start and be promoted before the next poll. It must not pass for a voter that is down.
+        if node_id in self._raft.voters:
+            self._polls[node_id] = self._raft.term, None
 
     def of_voters(self) -> dict[str, BackupSetup | None]:
         """The other voters that were polled in this term, with their reports."""
@@ -33,6 +35,10 @@ class ReportedSetups:
         return {
             n: setup for n, (term, setup) in self._polls.items() if term == raft.term and n in raft.voters
         }
+
+    def retention_of(self, node_id: str) -> Mapping[str, float] | None:
+        """Return the last limits of this node, or None if it has never responded."""
+        return self._retention.get(node_id)
 
     def retention_of_voters(self) -> dict[str, Mapping[str, float]] | None:
         """The last limits of the other voters, by node id. None until all were polled in this term."""

@@ -128,6 +128,24 @@ def test_a_lost_record_gets_the_longest_limit_of_the_voters(months, is_corrupt):
     assert full_days(months.repository()) == 90
 
 
+def test_a_sole_voter_that_awaits_a_report_only_raises_limits(months):
+    lead(months, {"n2": {"keep_full_days": 2}, "n3": None}, keep_full_days=2, keep_weekly_days=999)
+
+    keep = limits.for_listing(months.repository(), {})
+    assert (keep.full_days, keep.weekly_days) == (180, 999)
+
+
+def test_a_sole_voter_that_awaits_a_report_writes_a_missing_record_but_keeps_a_corrupt_one(months):
+    path = months.path / "records/cluster/config.json"
+    path.write_text("{")
+    assert lead(months, {"n2": None}, keep_full_days=90)
+    assert path.read_text() == "{"
+
+    path.unlink()
+    lead(months, {"n2": None}, keep_full_days=90)
+    assert full_days(months.repository()) == 90
+
+
 def test_a_missing_record_is_written_if_the_other_voters_have_the_default(months):
     """Bug: the defaults seemed to need no record, so the leader applied its own limit."""
     (months.path / "records/cluster/config.json").unlink()

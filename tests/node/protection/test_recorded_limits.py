@@ -10,7 +10,9 @@ from neumann.backup.retention import limits
 from neumann.backup.retention.policy import DAY_NS
 from neumann.config import changes
 from neumann.errors import Unavailable
+from neumann.format.status import Problem
 from tests.node.protection.simulated import simulated
+from tests.sim.disk import SimDisk
 from tests.support.polling import until
 
 
@@ -142,3 +144,95 @@ async def test_a_voter_without_a_report(it, third, days):
     keep(2, first, second)
     await asyncio.sleep(20)
     assert recorded_days(it) == days and not (await it.ask()).notes
+
+
+async def recover_on_a_node_that_keeps_two_days(it):
+    """Lose the disks of `three_voters`, and restore one node. Return it, and the two that are still down."""
+    hosts = odd, *_ = await three_voters(it)
+    keep(2, odd)
+    for host in hosts:
+        host.crash(loses_power=True)
+        host.disk = SimDisk()
+
+    it.world.restore(odd.disk, odd.config)
+    await odd.boot()
+    await asyncio.sleep(15)
+    return hosts
+
+
+@pytest.mark.integration
+@simulated
+async def test_a_recovered_node_lowers_no_limit_before_its_peers_agree(it):
+    """Bug: as the sole voter, it lowered the record immediately."""
+    _, *others = await recover_on_a_node_that_keeps_two_days(it)
+    assert recorded_days(it) == 90
+
+    await asyncio.gather(*(host.boot() for host in others))
+    await it.until_safe()
+    await asyncio.sleep(5)
+    assert recorded_days(it) == 90
+
+    keep(2, *others)
+    await asyncio.sleep(5)
+    assert recorded_days(it) == 2
+
+
+@pytest.mark.integration
+@simulated
+async def test_a_recovered_node_warns_and_waits_until_an_outdated_peers_is_corrected(it, caplog):
+    odd, *others = await recover_on_a_node_that_keeps_two_days(it)
+    warning = next(text for text in caplog.messages if "keep_full_days" in text and "[node] peers" in text)
+    assert all(host.config.node.id in warning for host in others)
+
+    odd.process.run(odd.node.take_config, replace(odd.config, node=replace(odd.config.node, peers={})))
+    await asyncio.sleep(5)
+
+    assert recorded_days(it) == 2
+
+
+@pytest.mark.integration
+@simulated
+async def test_a_sole_voter_waits_for_neither_a_removed_member_nor_a_held_learner(it):
+    odd, removed, held = await recover_on_a_node_that_keeps_two_days(it)
+
+    await it.call("member_add", removed.config.node.id, removed.address)
+    await it.call("member_remove", removed.config.node.id)
+    await odd.process.call(odd.node.member_add(held.config.node.id, held.address, learner=True))
+    await asyncio.sleep(5)
+
+    assert recorded_days(it) == 2
+
+
+@pytest.mark.integration
+@simulated
+async def test_the_report_of_a_learner_still_counts_after_the_promotion_of_another(it):
+    odd, agreeing, keeping_more = await recover_on_a_node_that_keeps_two_days(it)
+    await odd.stop()
+    odd.config = replace(odd.config, raft=replace(odd.config.raft, auto_promote=False))
+    await asyncio.gather(odd.boot(), agreeing.boot(), keeping_more.boot())
+    keep(2, agreeing)
+    await asyncio.sleep(15)
+
+    await it.call("member_promote", agreeing.config.node.id)
+    await asyncio.sleep(5)
+
+    assert recorded_days(it) == 90
+
+
+@pytest.mark.integration
+@simulated
+async def test_a_learner_that_was_down_is_awaited_after_its_promotion(it):
+    async def lost_poll(replica, node_id, address):
+        return Problem("contact", "the response was lost", "")
+
+    odd, *others = await recover_on_a_node_that_keeps_two_days(it)
+    odd.node.host.formation.probe_member = lost_poll
+    for host in others:
+        await it.call("member_add", host.config.node.id, host.address)
+    await asyncio.sleep(10)
+
+    await asyncio.gather(*(host.boot() for host in others))
+    await until(lambda: len(odd.node.replica.raft.voters) == 3)
+    await asyncio.sleep(5)
+
+    assert recorded_days(it) == 90
