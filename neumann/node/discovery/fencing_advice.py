@@ -39,6 +39,19 @@ def while_waiting(meeting: Meeting, old_nodes: Collection[str], own_entry: str) 
     return f"{other}, and this node waits for that timeline's leader to {awaited}", remedy
 
 
+def beside_original(lower: PeerTimeline, own_id: str) -> tuple[str, str]:
+    """Return why a restored copy of a running member does not serve, and how to end the wait."""
+    reason = (
+        f"{lower.node_id} runs the older {describe(lower.history)}, where another node was found running as "
+        f"{own_id}, so this copy does not take over"
+    )
+    remedy = (
+        "for a separate cluster, repeat the restore with --as-new-cluster; to replace the older timeline "
+        f"instead, shut down the other {own_id}, and then restart this node"
+    )
+    return reason, remedy
+
+
 def why_lower_ends(winner: PeerTimeline) -> str:
     """Return the reason that the last entry of a lower timeline records."""
     return f"{winner.node_id} serves {describe(winner.history)}, while this timeline was inactive"

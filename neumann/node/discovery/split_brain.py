@@ -72,6 +72,7 @@ class TimelineGuard:
         self._lower_callers: dict[str, History] = {}
         self._higher_callers: dict[str, _SentHistory] = {}
         self._restored_members: dict[str, _RestoredMember] = {}
+        self._timeline_of_original: Timeline | None = None  # Another node runs there with this node's id.
 
     @property
     def is_ending(self) -> bool:
@@ -120,6 +121,9 @@ class TimelineGuard:
         decides = replica.raft.role == "leader" or replica.raft.configuration.voters == (node.id,)
         if decides and self._meeting and self._meeting.lower.timeline < replica.identity.timeline:
             old_nodes = [one.node_id for one in self._beside if one.timeline == self._meeting.lower.timeline]
+            is_copy = self._timeline_of_original == self._meeting.lower.timeline
+            if is_copy and self._meeting.verdict is Verdict.INACTIVE:
+                return fencing_advice.beside_original(self._meeting.lower, node.id)
             return fencing_advice.while_waiting(self._meeting, old_nodes, own_entry)
 
         if not self._beside or self._beside[0].timeline == replica.identity.timeline:  # it has rejoined
@@ -301,12 +305,18 @@ class TimelineGuard:
             for node_id, report in reports.items()
             if report.history == meeting.lower.history and report.activity  # Earlier releases lack the RPC.
         }
-        own_id = replica.identity.node_id
-        await _notify(replica, addresses, fencing.ABOVE, [own_id, encode(replica.manifest.history), own_id])
 
-    async def on_above(self, replica: Replica, node_id: str, data: bytes) -> None:
+        # A copy stops naming itself. Otherwise it would take over as soon as its original restarts.
+        own_id = replica.identity.node_id
+        leader_id = "" if self._timeline_of_original == meeting.lower.timeline else own_id
+        params: list[object] = [own_id, encode(replica.manifest.history), leader_id]
+        if any(await _notify(replica, addresses, fencing.ABOVE, params)):
+            self._timeline_of_original = meeting.lower.timeline
+
+    async def on_above(self, replica: Replica, node_id: str, data: bytes) -> bool:
         """Accept the history of the higher timeline that `node_id` leads, or pass it on to the leader.
 
+        Returns whether a member with that id runs on this timeline, so that the sender is a copy of it.
         Raises WrongHistory unless it is a higher timeline of this cluster (R11).
         """
         history = decode(data, f"the history that {node_id} sent")
@@ -318,23 +328,26 @@ class TimelineGuard:
                 remedy=f"correct `peers` on {node_id}",
             )
         if replica.state.feature_level < FENCING_LEVEL or replica.state.ended is not None:
-            return
+            return False
 
         if replica.raft.role != "leader":
             if address := replica.address_of(replica.raft.leader):
                 params: list[object] = [replica.identity.node_id, data, node_id]
-                await replica.env.net.call(address, fencing.ABOVE, params, _NOTIFY_TIMEOUT_S)
-            return
+                return bool(await replica.env.net.call(address, fencing.ABOVE, params, _NOTIFY_TIMEOUT_S))
+            return False
 
         _record_evidence(replica, history)
         # The call replaces a probe, so it counts only from a node that this leader probes. That excludes an
         # unknown node, and a restored copy of a member whose original still follows this leader.
-        if node_id in self._unheard(replica):
-            self._enter_term(replica)
-            expires_ns = replica.env.clock.elapsed_ns() + _SENT_HISTORY_NS
-            self._higher_callers[node_id] = _SentHistory(history, expires_ns)
-            if not replica.is_settled or _verdict(replica, history) is Verdict.INACTIVE:
-                self._set_serves(replica, serves=False)  # Writes until the next round would be lost.
+        if node_id not in self._unheard(replica):
+            return replica.raft.configuration.member(node_id) is not None
+
+        self._enter_term(replica)
+        expires_ns = replica.env.clock.elapsed_ns() + _SENT_HISTORY_NS
+        self._higher_callers[node_id] = _SentHistory(history, expires_ns)
+        if not replica.is_settled or _verdict(replica, history) is Verdict.INACTIVE:
+            self._set_serves(replica, serves=False)  # Writes until the next round would be lost.
+        return False
 
     async def announce_stop(self, replica: Replica) -> None:
         """A stopping follower has its leader log that the term has lasted until now, and waits briefly for
@@ -410,13 +423,18 @@ def _record_evidence(replica: Replica, higher: History) -> None:
         replica.record_activity(only_if_serving=False)
 
 
-async def _notify(replica: Replica, addresses: Collection[str], method: str, params: list[object]) -> None:
-    """Call nodes of another timeline. The probe has dropped the shared connections to them."""
+async def _notify(
+    replica: Replica, addresses: Collection[str], method: str, params: list[object]
+) -> list[object]:
+    """Call nodes of another timeline, and return the results of those that respond."""
+    results: list[object] = []
     for address in sorted(filter(None, addresses)):
         try:
-            await replica.env.net.call_separately(address, method, params, _NOTIFY_TIMEOUT_S)
+            # The probe has dropped the shared connection.
+            results.append(await replica.env.net.call_separately(address, method, params, _NOTIFY_TIMEOUT_S))
         except NeumannError as error:
             log.debug("%s to %s failed, and the next round repeats it: %s", method, address, error)
+    return results
 
 
 def _foreign_members(cluster_id: bytes, reports: Mapping[str, PeerReport]) -> dict[str, bytes]:

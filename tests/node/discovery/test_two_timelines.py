@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,7 +15,9 @@ from neumann.env import net
 from neumann.errors import Unavailable
 from neumann.format.special import Ended
 from neumann.node.discovery import fencing
+from neumann.node.discovery.split_brain import TimelineGuard
 from neumann.node.lifecycle import peer_watch
+from neumann.node.replica.replica import Replica
 from neumann.runtime import real_env
 from tests.campaigns.advice.steps import Step, steps
 from tests.support.nodes import (
@@ -186,6 +189,50 @@ async def test_a_cluster_that_ran_on_through_a_restore_keeps_running(
             return
         await rejoined(running, running[:1])
         assert len(await keys_of(running[0].node)) == 12
+    finally:
+        await asyncio.gather(*(one.stop() for one in running))
+
+
+async def test_a_copy_of_a_running_member_does_not_fence_the_cluster_when_that_member_stops(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: the copy waited beside the cluster, and took it over at the next restart of its original."""
+    calls: list[str] = []
+    on_above = TimelineGuard.on_above
+
+    async def count_calls(guard: TimelineGuard, replica: Replica, node_id: str, data: bytes) -> bool:
+        result = await on_above(guard, replica, node_id, data)
+        if replica.raft.role == "leader":
+            calls.append(node_id)
+        return result
+
+    monkeypatch.setattr(TimelineGuard, "on_above", count_calls)
+
+    # The copy is made while the cluster is down, and keeps the cluster's other nodes in `peers`.
+    configs = configs_of(tmp_path, 3)
+    await asyncio.gather(*(one.stop() for one in await formed(configs)))
+    original = configs[0].node
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    data_dir = shutil.copytree(original.data_dir, str(tmp_path / "copy"))
+    peers = {**original.peers, original.id: address}
+    node = replace(original, data_dir=data_dir, listen=address, advertise=address, peers=peers)
+    copy = replace(configs[0], node=node)
+    await begin_line(copy)
+
+    running = [*await formed(configs), await start(copy)]
+    try:
+        await until(lambda: len(calls) >= 4, "the copy has met the cluster")
+        await running.pop(0).stop()
+        await until(lambda: len(calls) >= 30 or has_ended(running[0]), "the copy has called for many rounds")
+
+        assert not has_ended(running[0])
+        await write_rows(running[0].node, range(1))
+        assert not leads(running[-1].node)
+
+        # An operator who wants the takeover restarts the copy, as its remedy says.
+        await running.pop().stop()
+        running.append(await start(copy))
+        await until(lambda: has_ended(running[0]) and leads(running[-1].node), "the copy has taken over")
     finally:
         await asyncio.gather(*(one.stop() for one in running))
 
