@@ -72,6 +72,7 @@ class Spool:
         self._spills = spills
         self._memory: dict[str, bytes] = {}
         self._memory_bytes = 0
+        self._optional: set[str] = set()
         self._spilled: dict[str, tuple[int, int]] = {}
         self._file: IO[bytes] | None = None
         self._process_id = os.getpid()
@@ -94,15 +95,30 @@ class Spool:
         for done in range(0, size, _PIECE_BYTES):
             yield os.pread(self._file.fileno(), min(_PIECE_BYTES, size - done), offset + done)
 
-    def put(self, name: str, data: bytes) -> None:
-        """Add a file that is not kept yet."""
+    def put(self, name: str, data: bytes, *, is_optional: bool = False) -> None:
+        """Add a file that is not kept yet. One that `is_optional` never takes disk space."""
         self._memory[name] = data
         self._memory_bytes += len(data)
+        if is_optional:
+            self._optional.add(name)
+
         while self._is_full():
             oldest = next(iter(self._memory))
-            self._spill(oldest, self._memory[oldest])
+            if oldest not in self._optional:
+                self._spill(oldest, self._memory[oldest])
+            elif oldest == name:  # However large it is, the caller is about to read it again.
+                break
             if oldest in self._spilled or self._is_full():  # A failed spill raises the limit.
-                self._memory_bytes -= len(self._memory.pop(oldest))
+                self._release(oldest)
+
+    def drop_optional(self) -> None:
+        """Free the memory of the optional files."""
+        for name in list(self._optional):
+            self._release(name)
+
+    def _release(self, name: str) -> None:
+        self._memory_bytes -= len(self._memory.pop(name))
+        self._optional.discard(name)
 
     def _is_full(self) -> bool:
         if self._spills:

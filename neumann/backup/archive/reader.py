@@ -86,6 +86,7 @@ class LogReader:
         self._tail = tail
         self._prefetcher = prefetcher
         self._time_limit: TimeLimit | None = None
+        self._for_replay = for_replay
         self._keeps_small_files = self.is_remote and downloads is not None
         self._spool = downloads or Spool(spills=for_replay)
         """The bytes of remote files. It may drop them, and they are then downloaded again."""
@@ -115,6 +116,7 @@ class LogReader:
             yield
         finally:
             self._time_limit = None
+            self._spool.drop_optional()
 
     def _access(self, read: Callable[[Files, str], T], path: str) -> T:
         if self._time_limit is None:
@@ -246,7 +248,9 @@ class LogReader:
         if data is None:
             data = self._fetch(path)
             if self.is_remote:
-                self._spool.put(path, data)
+                # Log that is not replayed must not take the disk space that the restore needs.
+                is_optional = not self._for_replay or self._time_limit is not None
+                self._spool.put(path, data, is_optional=is_optional)
         return data
 
     def prefetch(self, segments: Iterable[SegmentFile]) -> None:

@@ -14,6 +14,7 @@ from neumann.backup.restore import later_writes
 from neumann.backup.restore.later_writes import count_later_writes
 from neumann.cli.restore_summary import summarize
 from neumann.cli.restore_text import plan_lines
+from neumann.env import scratch
 from neumann.format import command
 from neumann.format.command import BATCH, DELETE, EXPIRY_TABLE, LOCK_TABLE, PUT, REVISION
 from neumann.format.frame import Kind
@@ -239,6 +240,22 @@ def test_no_file_is_downloaded_twice(repo, restore, target, later_files):
 
     assert (later["puts"], later["unread"]) == (later_files * ROWS, [])
     assert {count for key, count in bucket.downloads.items() if key.endswith(".wal")} == {1}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("target", [TARGET, ("--until-name", BACKUP)])
+def test_log_that_is_not_replayed_takes_no_disk_space(repo, restore, tmp_path, monkeypatch, target):
+    """Bug: the count and the search for a name filled TMPDIR, which is often on the destination's disk."""
+    spilled = tmp_path / "spilled"
+    spilled.touch()
+    monkeypatch.setattr(scratch, "scratch_file", lambda: spilled.open("a+b", buffering=0))
+    monkeypatch.setattr(scratch, "_SPILLING_MEMORY_BYTES", 0)
+    monkeypatch.setattr("neumann.backup.archive.reader._SMALL_FILE_BYTES", 0)
+
+    with serving(repo) as bucket:
+        assert not restore(LOCATION, *target, environ=bucket.environ)["unread"]
+
+    assert segment_files(repo / "wal")[-4].read_bytes() not in spilled.read_bytes()
 
 
 @pytest.mark.integration
