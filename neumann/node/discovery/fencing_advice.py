@@ -47,7 +47,7 @@ def beside_original(lower: PeerTimeline, own_id: str) -> tuple[str, str]:
     )
     remedy = (
         "for a separate cluster, repeat the restore with --as-new-cluster; to replace the older timeline "
-        f"instead, shut down the other {own_id}, and then restart this node"
+        f"instead, shut down all its nodes, restart this node, and start them without the other {own_id}"
     )
     return reason, remedy
 

@@ -73,6 +73,7 @@ class TimelineGuard:
         self._higher_callers: dict[str, _SentHistory] = {}
         self._restored_members: dict[str, _RestoredMember] = {}
         self._timeline_of_original: Timeline | None = None  # Another node runs there with this node's id.
+        self._led_until_ns: dict[tuple[Timeline, str], int] = {}  # The last log time seen under each leader.
 
     @property
     def is_ending(self) -> bool:
@@ -92,6 +93,11 @@ class TimelineGuard:
         """A follower serves once it knows a leader, because that one probes the peers."""
         if leader:
             self.serves = True
+
+    def note_leader(self, replica: Replica) -> None:
+        """Remember that the leader has run until the log's time, in case this node succeeds it."""
+        if replica.raft.leader:
+            self._led_until_ns[replica.identity.timeline, replica.raft.leader] = replica.state.time_ns
 
     def on_start_confirmed(self) -> None:
         """At feature level 1, nothing is fenced. The leader serves if its peers' reports allow it to run."""
@@ -316,7 +322,7 @@ class TimelineGuard:
     async def on_above(self, replica: Replica, node_id: str, data: bytes) -> bool:
         """Accept the history of the higher timeline that `node_id` leads, or pass it on to the leader.
 
-        Returns whether a member with that id runs on this timeline, so that the sender is a copy of it.
+        Returns whether the sender is a copy: a member with its id has run here since the restore.
         Raises WrongHistory unless it is a higher timeline of this cluster (R11).
         """
         history = decode(data, f"the history that {node_id} sent")
@@ -341,6 +347,8 @@ class TimelineGuard:
         # unknown node, and a restored copy of a member whose original still follows this leader.
         if node_id not in self._unheard(replica):
             return replica.raft.configuration.member(node_id) is not None
+        if self._has_run_since(replica, node_id, history.records[-1].time_ns):
+            return True  # The original may only be restarting.
 
         self._enter_term(replica)
         expires_ns = replica.env.clock.elapsed_ns() + _SENT_HISTORY_NS
@@ -348,6 +356,14 @@ class TimelineGuard:
         if not replica.is_settled or _verdict(replica, history) is Verdict.INACTIVE:
             self._set_serves(replica, serves=False)  # Writes until the next round would be lost.
         return False
+
+    def _has_run_since(self, replica: Replica, node_id: str, time_ns: int) -> bool:
+        """Return whether this process has seen that node lead or follow on this timeline after `time_ns`."""
+        seen_ns = self._led_until_ns.get((replica.identity.timeline, node_id), 0)
+        if state := replica.peers.states.get(node_id):
+            # The time of arrival proves nothing: this process may have been suspended during the restore.
+            seen_ns = max(seen_ns, state.status.clock_ns)
+        return seen_ns - fencing.CLOCKS_APART_NS > time_ns
 
     async def announce_stop(self, replica: Replica) -> None:
         """A stopping follower has its leader log that the term has lasted until now, and waits briefly for

@@ -193,10 +193,11 @@ async def test_a_cluster_that_ran_on_through_a_restore_keeps_running(
         await asyncio.gather(*(one.stop() for one in running))
 
 
+@pytest.mark.parametrize("original_is", ["running", "a stopped leader", "a stopped follower"])
 async def test_a_copy_of_a_running_member_does_not_fence_the_cluster_when_that_member_stops(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, original_is: str
 ) -> None:
-    """Bug: the copy waited beside the cluster, and took it over at the next restart of its original."""
+    """Bug: the copy took the cluster over during a restart of its original."""
     calls: list[str] = []
     on_above = TimelineGuard.on_above
 
@@ -219,19 +220,31 @@ async def test_a_copy_of_a_running_member_does_not_fence_the_cluster_when_that_m
     copy = replace(configs[0], node=node)
     await begin_line(copy)
 
-    running = [*await formed(configs), await start(copy)]
+    # The node with the shortest election timeout becomes the leader.
+    first_leader = "n2" if original_is == "a stopped follower" else "n1"
+    patient = RaftConfig(heartbeat_ms=20, election_timeout_ms=2000)
+    running = await formed([c if c.node.id == first_leader else replace(c, raft=patient) for c in configs])
     try:
-        await until(lambda: len(calls) >= 4, "the copy has met the cluster")
-        await running.pop(0).stop()
-        await until(lambda: len(calls) >= 30 or has_ended(running[0]), "the copy has called for many rounds")
+        await write_rows(running[0].node, range(1))
+        await asyncio.sleep(3 * peer_watch._WATCH_S)  # The followers note their leader once a round.
+        if original_is == "running":
+            running.append(await start(copy))
+            await until(lambda: len(calls) >= 4, "the copy has met the cluster")
+            await running.pop(0).stop()
+        else:
+            await running.pop(0).stop()
+            await asyncio.sleep(1.1)  # The leader hears a member for a second after its last reply.
+            running.append(await start(copy))
+        enough = 30 if original_is == "running" else 8
+        await until(lambda: len(calls) >= enough or has_ended(running[0]), "the copy has kept calling")
 
         assert not has_ended(running[0])
         await write_rows(running[0].node, range(1))
         assert not leads(running[-1].node)
 
-        # An operator who wants the takeover restarts the copy, as its remedy says.
-        await running.pop().stop()
-        running.append(await start(copy))
+        # An operator who wants the takeover restarts both sides, as the copy's remedy says.
+        await asyncio.gather(*(one.stop() for one in running))
+        running = [await start(config) for config in (*configs[1:], copy)]
         await until(lambda: has_ended(running[0]) and leads(running[-1].node), "the copy has taken over")
     finally:
         await asyncio.gather(*(one.stop() for one in running))
